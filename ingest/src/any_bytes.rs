@@ -1,6 +1,6 @@
-//! Replay stands any bytes. Records of every kind are taken from a real log and a real image, damaged by seed, and given checksums that
-//! match all the same, so that the damage gets past those and reaches what reads records. It may cost samples, but it always starts,
-//! answers, takes samples and cuts.
+//! Fuzzes replay. Records of every kind are taken from a real WAL and checkpoint, corrupted by a seeded generator and
+//! given valid checksums, so that the corruption reaches the record decoders. Samples may be lost, but the ingester
+//! must always start, serve queries, accept writes and cut blocks.
 
 use crate::{
     state::ended_series::{End, Ends, identity},
@@ -27,9 +27,9 @@ use std::{path::Path, sync::Arc};
 
 const WAL: &str = "/data/wal";
 
-struct Luck(u64);
+struct Rng(u64);
 
-impl Luck {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -37,7 +37,7 @@ impl Luck {
         ((mixed ^ mixed >> 31) % bound.max(1) as u64) as usize
     }
 
-    /// The bytes with something wrong: a bit, a stretch, large numbers, an end, a part twice.
+    /// Corrupts `out` by flipping a bit, overwriting a range, forging large numbers, truncating or repeating a range.
     fn mutate(&mut self, out: &mut Vec<u8>) {
         for _ in 0..=self.below(3) {
             let (at, len) = (self.below(out.len()), 1 + self.below(12));
@@ -65,8 +65,8 @@ fn histogram(count: f64) -> Arc<Histogram> {
     })
 }
 
-/// One series with floats and one with histograms, in order and late, with exemplars and metadata.
-fn everything(at: i64) -> WriteBatch {
+/// Returns a batch with a float and a histogram series, in-order and out-of-order samples, an exemplar and metadata.
+fn batch_of_every_kind(at: i64) -> WriteBatch {
     let mut batch = batch(&[(series(1), &[(at, 1.5), (at + 15_000, 7.0), (at - 60_000, 3.0)])]);
     for (offset, count) in [(0, 4.0), (15_000, 9.0), (-60_000, 2.0)] {
         batch.histograms.push(HistogramSample {
@@ -90,7 +90,7 @@ fn everything(at: i64) -> WriteBatch {
     batch
 }
 
-/// Kind and payload of each record in the files of one kind.
+/// Returns the kind and payload of each record in the WAL files of one kind.
 fn records(fs: &MemoryFs, kind: FileKind) -> Vec<(RecordKind, Vec<u8>)> {
     let mut found = Vec::new();
     for entry in fs.list(Path::new(WAL)).unwrap() {
@@ -103,7 +103,7 @@ fn records(fs: &MemoryFs, kind: FileKind) -> Vec<(RecordKind, Vec<u8>)> {
     found
 }
 
-/// A file of records whose checksums match, whatever they hold.
+/// Encodes a file of records with valid checksums, whatever their payloads.
 fn file(kind: FileKind, records: &[(RecordKind, Vec<u8>)]) -> Vec<u8> {
     let header = SegmentHeader {
         number: 1,
@@ -119,13 +119,13 @@ fn file(kind: FileKind, records: &[(RecordKind, Vec<u8>)]) -> Vec<u8> {
     out
 }
 
-/// The records of a log and of an image that hold something of every kind.
+/// Returns the records of a WAL segment and of a checkpoint, which together include every kind.
 async fn real_records() -> [Vec<(RecordKind, Vec<u8>)>; 2] {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     let ingester = world.open().await;
-    push(&ingester, &everything(NOW)).await;
-    push(&ingester, &everything(NOW + 120_000)).await;
+    push(&ingester, &batch_of_every_kind(NOW)).await;
+    push(&ingester, &batch_of_every_kind(NOW + 120_000)).await;
     let selector = vec![Matcher::equal("series", "1")];
     let tenant = Tenant::default();
     let deleted = ingester.delete_series(&tenant, vec![selector], TimeRange::new(NOW, NOW));
@@ -145,7 +145,7 @@ async fn real_records() -> [Vec<(RecordKind, Vec<u8>)>; 2] {
     [log, image]
 }
 
-/// Reads everything of the tenant whose records are damaged. A chunk may hold nonsense, which is an error and nothing worse.
+/// Reads all data of the tenant whose records were corrupted. A corrupt chunk may cause an error, but no panic.
 async fn read(ingester: &crate::Ingester) {
     let select = ingester.tenant(&Tenant::default());
     let matchers = vec![Matcher::not_equal("__name__", "")];
@@ -161,7 +161,7 @@ async fn read(ingester: &crate::Ingester) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_may_hold_anything() {
+async fn replay_survives_corrupt_payloads_with_valid_checksums() {
     let [log, image] = real_records().await;
     for kind in (1..=7).chain(32..=34) {
         let found = log.iter().chain(&image).any(|(found, _)| *found as u8 == kind);
@@ -169,12 +169,12 @@ async fn records_may_hold_anything() {
     }
     let seeds = std::env::var("NARTHEX_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(600u64) {
-        let mut luck = Luck(seed);
+        let mut rng = Rng(seed);
         let (mut log, mut image) = (log.clone(), image.clone());
         let damaged = if seed % 2 == 0 { &mut log } else { &mut image };
-        for _ in 0..=luck.below(2) {
-            let place = luck.below(damaged.len());
-            luck.mutate(&mut damaged[place].1);
+        for _ in 0..=rng.below(2) {
+            let index = rng.below(damaged.len());
+            rng.mutate(&mut damaged[index].1);
         }
         let fs = MemoryFs::new();
         fs.create_dir(Path::new(WAL)).unwrap();
@@ -187,7 +187,7 @@ async fn records_may_hold_anything() {
         let ingester = world.open().await;
         read(&ingester).await;
         push(&ingester, &batch_of("other", &[(series(9), &[(NOW, 1.0)])])).await;
-        // Something may be in no state to become a block; that is told and costs nobody else.
+        // Corrupt data may fail to become a block. That error must not affect other tenants.
         let _ = ingester.cut_now().await;
         assert_eq!(content(&ingester, "other").await.len(), 1, "seed {seed}");
         ingester.shutdown().await;

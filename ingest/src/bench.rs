@@ -1,5 +1,5 @@
-//! Figures of the commit path, of replay, of memory and of the cut. Not tests of right or wrong: `make speed` runs them, `make gate`
-//! counts instructions. Here is the world in which they are measured.
+//! Benchmarks of the commit path, replay, memory and cuts. `make speed` runs them and `make gate` counts their
+//! instructions. This file holds their shared environment and data.
 
 mod cut;
 mod gate;
@@ -29,9 +29,9 @@ use storage::{bucket::FolderBucket, disk::Disk};
 const BEGIN: Timestamp = block_start(1_700_000_000_000) + BLOCK_RANGE_MS;
 const BATCH: usize = 2000;
 
-struct World;
+struct BenchEnv;
 
-impl Rng for World {
+impl Rng for BenchEnv {
     fn next_u64(&self) -> u64 {
         static DRAWN: AtomicU64 = AtomicU64::new(0x1234_5678_9abc_def0);
         noise(DRAWN.fetch_add(1, Ordering::Relaxed))
@@ -40,7 +40,7 @@ impl Rng for World {
 
 static NOW: AtomicI64 = AtomicI64::new(BEGIN);
 
-impl Clock for World {
+impl Clock for BenchEnv {
     fn now(&self) -> Timestamp {
         NOW.load(Ordering::Relaxed)
     }
@@ -56,7 +56,7 @@ impl Clock for World {
     }
 }
 
-impl Spawn for World {
+impl Spawn for BenchEnv {
     #[expect(
         clippy::disallowed_methods,
         reason = "the benchmark's own implementation of the seam"
@@ -85,8 +85,8 @@ fn noise(seed: u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// What series `number` shows at scrape `step`: constants, idle and busy counters, seconds, pages, small gauges, noise, in about the
-/// shares of a fleet of node and container exporters.
+/// Returns the value of series `number` at scrape `step`. The mix of constants, idle and busy counters, seconds, page
+/// sizes, small gauges and noise approximates a fleet of node and container exporters.
 fn value(number: usize, step: u64) -> f64 {
     let series = noise(number as u64);
     let draw = noise(series ^ step);
@@ -101,7 +101,7 @@ fn value(number: usize, step: u64) -> f64 {
     }
 }
 
-/// Ten labels and about 230 bytes, 500 series to a host.
+/// Returns ten labels of about 230 bytes in total. Each host has 500 series.
 fn labels(number: usize) -> Labels {
     let host = number / 500;
     let metric = number % 500;
@@ -128,18 +128,18 @@ fn labels(number: usize) -> Labels {
 
 async fn open(dir: &std::path::Path) -> Arc<Ingester> {
     let env = Env {
-        clock: Arc::new(World),
-        rng: Arc::new(World),
+        clock: Arc::new(BenchEnv),
+        rng: Arc::new(BenchEnv),
         fs: Arc::new(Disk),
-        spawn: Arc::new(World),
+        spawn: Arc::new(BenchEnv),
     };
     let mut settings = IngestSettings::new(dir);
     settings.maintenance_interval = Duration::from_secs(1 << 20);
     settings.pending_bytes_max = 1 << 40;
-    // As a process without a bucket elsewhere has it.
+    // A local directory bucket, as in a process without an object store.
     let bucket = dir.join("bucket");
     Disk.create_dir(&bucket).expect("a folder");
-    let bucket = Arc::new(FolderBucket::open(&bucket, Some(dir), Arc::new(World)).expect("it opens"));
+    let bucket = Arc::new(FolderBucket::open(&bucket, Some(dir), Arc::new(BenchEnv)).expect("it opens"));
     let ingester = Ingester::open(env, settings, bucket, &mut Registry::default()).expect("it opens");
     while !ingester.is_ready() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -147,7 +147,7 @@ async fn open(dir: &std::path::Path) -> Arc<Ingester> {
     ingester
 }
 
-/// Batches of one scrape of all series, in order.
+/// Returns the batches of one scrape of all series, in the given order.
 fn scrape(refs: &[SeriesRef], order: &[u32], step: u64) -> Vec<WriteBatch> {
     let at = BEGIN + step as i64 * 15_000;
     let batch = |part: &[u32]| {
@@ -169,7 +169,7 @@ async fn register(ingester: &Ingester, count: usize) -> Vec<SeriesRef> {
     let mut refs = Vec::with_capacity(count);
     let numbers: Vec<usize> = (0..count).collect();
     let begin = cpu();
-    let mut made = Duration::ZERO;
+    let mut setup_time = Duration::ZERO;
     for part in numbers.chunks(BATCH) {
         let before = cpu();
         let mut batch = WriteBatch::default();
@@ -181,11 +181,11 @@ async fn register(ingester: &Ingester, count: usize) -> Vec<SeriesRef> {
             });
             batch.finish_series(SeriesId::New(labels(number)));
         }
-        made += cpu() - before;
+        setup_time += cpu() - before;
         let outcome = ingester.push(&batch, BEGIN).await.expect("it is taken");
         refs.extend(outcome.refs.iter().map(|(_, series_ref)| *series_ref));
     }
-    let spent = cpu() - begin - made;
+    let spent = cpu() - begin - setup_time;
     eprintln!(
         "registration: {:.2} us CPU per series",
         spent.as_secs_f64() * 1e6 / count as f64
@@ -193,7 +193,7 @@ async fn register(ingester: &Ingester, count: usize) -> Vec<SeriesRef> {
     refs
 }
 
-/// CPU time of this process.
+/// Returns the CPU time of this process.
 fn cpu() -> Duration {
     #[expect(clippy::disallowed_methods, reason = "asks the kernel")]
     let stat = String::from_utf8(std::fs::read("/proc/self/stat").expect("there is a /proc")).expect("it is text");
@@ -202,7 +202,7 @@ fn cpu() -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-/// Resident memory in MiB.
+/// Returns the resident memory in MiB.
 fn resident() -> f64 {
     #[expect(clippy::disallowed_methods, reason = "asks the kernel")]
     let statm = String::from_utf8(std::fs::read("/proc/self/statm").expect("there is a /proc")).expect("it is text");
@@ -215,7 +215,7 @@ fn resident() -> f64 {
         / 1048576.0
 }
 
-/// CPU time of this thread.
+/// Returns the CPU time of this thread.
 fn thread_cpu() -> Duration {
     #[expect(clippy::disallowed_methods, reason = "asks the kernel")]
     let stat = String::from_utf8(std::fs::read("/proc/thread-self/schedstat").expect("a /proc")).expect("it is text");
@@ -227,7 +227,7 @@ fn thread_cpu() -> Duration {
     )
 }
 
-/// Commits scrapes and gives nanoseconds of CPU and WAL bytes per sample; nothing is written to the disk.
+/// Commits scrapes without writing to disk. Returns CPU nanoseconds and WAL bytes per sample.
 fn measure(core: &Core, refs: &[SeriesRef], order: &[u32], steps: std::ops::Range<u64>) -> (f64, f64) {
     let (mut spent, mut bytes, mut samples) = (Duration::ZERO, 0usize, 0usize);
     for step in steps {
@@ -246,7 +246,7 @@ fn measure(core: &Core, refs: &[SeriesRef], order: &[u32], steps: std::ops::Rang
 
 #[test]
 #[ignore = "measures time; make speed"]
-fn commit_path() {
+fn commit_cost_per_sample_in_order_and_shuffled() {
     for count in [100_000usize, 1_000_000] {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

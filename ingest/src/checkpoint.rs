@@ -16,7 +16,7 @@ use crate::{
         format::{FileKind, RecordHeader, RecordKind, SegmentHeader},
         parity::Parity,
         payload::{SymbolsEncoder, encode_metadata, put_exemplar, put_tenant, read_tenant},
-        writer::put_in_place,
+        writer::write_atomically,
     },
 };
 use model::{
@@ -33,17 +33,17 @@ use std::{
 use storage::chunk::ENCODING_XOR;
 use ulid::Ulid;
 
-/// Payloads of the image are about this large.
+/// Target size of a checkpoint record's payload.
 const PAYLOAD_BYTES: usize = 256 << 10;
 
-/// What an image stands for.
+/// The summary record of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ImageSummary {
-    /// Blocks whose samples are neither in the image nor in the segments that go with it.
+    /// Blocks whose samples are in neither the checkpoint nor the segments that follow it.
     pub(crate) absorbed: Vec<Ulid>,
-    /// Up to where each tenant was cut.
+    /// The time up to which each tenant has been cut.
     pub(crate) cut_until: Vec<(Tenant, Timestamp)>,
-    /// Number of the next new series.
+    /// The number for the next new series.
     pub(crate) next_number: u64,
 }
 
@@ -75,16 +75,16 @@ impl ImageSummary {
     }
 }
 
-/// What may still happen to a chunk of an image.
+/// The state of a chunk in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChunkState {
-    /// It is complete.
+    /// A complete chunk.
     Sealed,
-    /// Samples may still be added.
+    /// An open chunk, to which samples may still be appended.
     Open,
-    /// The same for floats, with how it ends: so it goes on without being read.
+    /// An open float chunk with its encoder state, so that appending resumes without decoding it.
     Paused(Paused),
-    /// It holds samples that came out of order; it may overlap others.
+    /// A chunk of out-of-order samples, which may overlap others.
     Late,
 }
 
@@ -119,7 +119,7 @@ impl ChunkState {
     }
 }
 
-/// A chunk in an image.
+/// A chunk in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ImageChunk<'a> {
     pub(crate) min_time: Timestamp,
@@ -130,11 +130,11 @@ pub(crate) struct ImageChunk<'a> {
     pub(crate) data: &'a [u8],
 }
 
-/// A series in an image.
+/// A series in a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ImageSeries<'a> {
     pub(crate) number: u64,
-    /// The newest sample; it may be in no chunk.
+    /// The timestamp and value bits of the newest sample, which need not be in any chunk.
     pub(crate) last_at: Timestamp,
     pub(crate) last_bits: u64,
     /// Whether the newest sample is a histogram.
@@ -160,7 +160,7 @@ impl ImageSeries<'_> {
     }
 }
 
-/// Reads the payload of an image record and hands over each series.
+/// Decodes a checkpoint record of series and calls `visit` for each.
 pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_>)) -> Result<(), Damage> {
     let mut cursor = Cursor::new(payload);
     while !cursor.is_empty() {
@@ -191,10 +191,11 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_
     Ok(())
 }
 
-/// Series that are written under one lock, for which commits wait as long, if all of their chunks are in memory: they are fetched together.
-const TOGETHER: usize = 16;
+/// Series that are prefetched and encoded under one shard lock, which blocks commits. Applies only if none of the
+/// shard's chunks are in files.
+const SERIES_PER_LOCK: usize = 16;
 
-/// Writes records into a file.
+/// Writes checkpoint records to a file and computes their parity.
 struct ImageWriter<'a> {
     file: &'a mut dyn File,
     parity: Parity,
@@ -213,7 +214,7 @@ impl<'a> ImageWriter<'a> {
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.parity.take(bytes);
+        self.parity.update(bytes);
         self.file.append(bytes)
     }
 
@@ -225,28 +226,30 @@ impl<'a> ImageWriter<'a> {
     }
 }
 
-/// Writes the image with the number of segment `number`, which was begun before. `safe` are the blocks whose samples are left out. Gives
-/// its size.
+/// Writes checkpoint `number` and returns its size in bytes. Segment `number` must already have been started. Samples
+/// in the `safe` blocks are omitted.
 pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock>]) -> io::Result<u64> {
     let fs = &*core.env.fs;
     let named = |kind: FileKind| dir.join(kind.file_name(number));
-    // When nothing was logged since, there is an image of this number already. What mends that one would ruin this.
+    // If nothing was logged since the last checkpoint, it has the same number. Its parity would corrupt the new one.
     match fs.remove_file(&named(FileKind::Parity)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Err(_) => {}
         Ok(()) => fs.sync_dir(dir)?,
     }
-    let written = put_in_place(fs, &named(FileKind::Image), |file| fill(core, number, safe, file));
+    let written = write_atomically(fs, &named(FileKind::Image), |file| {
+        write_records(core, number, safe, file)
+    });
     let parity = written?.encode();
-    let beside = put_in_place(fs, &named(FileKind::Parity), |file| file.append(&parity));
-    if let Err(error) = beside {
+    let parity_written = write_atomically(fs, &named(FileKind::Parity), |file| file.append(&parity));
+    if let Err(error) = parity_written {
         tracing::warn!(%error, "cannot write parity for the new head checkpoint; it cannot be repaired if damaged");
     }
     fs.size(&named(FileKind::Image))
 }
 
-/// Writes the records of an image; gives its parity.
-fn fill(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File) -> io::Result<Parity> {
+/// Writes the records of a checkpoint and returns its parity.
+fn write_records(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File) -> io::Result<Parity> {
     let header = SegmentHeader {
         number,
         first_sequence: 1,
@@ -254,9 +257,9 @@ fn fill(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File)
         continues: false,
     };
     let mut writer = ImageWriter::new(file, &header)?;
-    // What was set aside before is in the head again, or lost.
-    let aside = core.blocks.quarantine.blocks()?;
-    write_summary(core, safe, &aside, &mut writer)?;
+    // The samples of quarantined blocks are either back in the head or lost.
+    let quarantined = core.blocks.quarantine.blocks()?;
+    write_summary(core, safe, &quarantined, &mut writer)?;
     let marks: HashSet<u32> = safe.iter().map(|block| block.mark).collect();
     for (position, shard) in core.head.shards().iter().enumerate() {
         write_shard(core, (position * SHARD_SLOTS) as u32, shard, &marks, &mut writer)?;
@@ -269,7 +272,7 @@ fn fill(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut dyn File)
 fn write_summary(
     core: &Core,
     safe: &[Arc<LocalBlock>],
-    aside: &[Ulid],
+    quarantined: &[Ulid],
     writer: &mut ImageWriter<'_>,
 ) -> io::Result<()> {
     let committer = core.committer.lock();
@@ -281,7 +284,7 @@ fn write_summary(
         absorbed: safe
             .iter()
             .map(|block| block.ulid)
-            .chain(aside.iter().copied())
+            .chain(quarantined.iter().copied())
             .collect(),
         cut_until: cut.collect(),
         next_number: committer.next_number,
@@ -292,7 +295,7 @@ fn write_summary(
     writer.record(RecordKind::ImageSummary, &payload)
 }
 
-/// Series of one shard: first who they are, then what they hold.
+/// Writes the series of one shard: first their labels, then their chunks.
 fn write_shard(
     core: &Core,
     first: u32,
@@ -300,21 +303,21 @@ fn write_shard(
     safe_marks: &HashSet<u32>,
     writer: &mut ImageWriter<'_>,
 ) -> io::Result<()> {
-    let (live, together): (Vec<(u32, u64)>, usize) = {
+    let (live, series_per_lock): (Vec<(u32, u64)>, usize) = {
         let shard = shard.lock();
-        // What lies in files may have to come from the disk first.
+        // Chunks in files may have to be read from disk, so the lock is then held for one series at a time.
         let is_in_memory = !shard.has_spilled();
         let series = (first..).zip(&shard.hot).filter(|(_, hot)| hot.flags & FLAG_FREE == 0);
         let live = series.map(|(slot, hot)| (slot, hot.number)).collect();
-        (live, if is_in_memory { TOGETHER } else { 1 })
+        (live, if is_in_memory { SERIES_PER_LOCK } else { 1 })
     };
     for payload in encode_labels(core, &live) {
         writer.record(RecordKind::Series, &payload)?;
     }
     let (mut payload, mut data) = (Vec::new(), Vec::new());
-    for series in live.chunks(together) {
+    for series in live.chunks(series_per_lock) {
         let places = series.iter().map(|(slot, number)| ((slot - first) as usize, *number));
-        let shard = shard.lock_behind();
+        let shard = shard.lock_fair();
         places.clone().for_each(|(place, _)| shard.prefetch_chunks(place));
         for (place, number) in places {
             write_series(&shard, place, number, safe_marks, &mut data, &mut payload)?;
@@ -331,7 +334,7 @@ fn write_shard(
     Ok(())
 }
 
-/// Payloads that say who some series are, one for each tenant.
+/// Encodes the labels of the `live` series, as one payload per tenant.
 fn encode_labels(core: &Core, live: &[(u32, u64)]) -> Vec<Vec<u8>> {
     let mut by_tenant: BTreeMap<u32, (SymbolsEncoder, Vec<u8>)> = BTreeMap::new();
     let mut pairs = Vec::new();
@@ -355,7 +358,7 @@ fn encode_labels(core: &Core, live: &[(u32, u64)]) -> Vec<Vec<u8>> {
     by_tenant.into_values().map(|(_, payload)| payload).collect()
 }
 
-/// Adds a series to a payload; `data` is only memory.
+/// Appends a series to `payload`. `data` is a scratch buffer.
 fn write_series(
     shard: &Shard,
     place: usize,
@@ -409,7 +412,7 @@ fn write_series(
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let histogram = hot.flags & FLAG_HISTOGRAM != 0;
-    // Then the value is of no use, and may be that of a purged sample.
+    // In that case `last_bits` is unused, and may be the value of a purged sample.
     let is_outdated = histogram && shard.open_chunk(place).is_none();
     ImageSeries {
         number,
@@ -438,7 +441,7 @@ fn write_extras(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
         };
         let mut payload = Vec::new();
         if !metadata.is_empty() {
-            // Who reads them takes the last one for the newest.
+            // Oldest first, because replay treats the last entry as the newest.
             encode_metadata(&mut payload, &tenant, metadata.iter().rev());
             writer.record(RecordKind::Metadata, &payload)?;
         }
@@ -469,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_and_summaries_come_back() {
+    fn series_and_summary_round_trip() {
         let summary = ImageSummary {
             absorbed: vec![Ulid::from_parts(1, 2), Ulid::from_parts(3, 4)],
             cut_until: vec![(Tenant::default(), -5), (Tenant::new("x").unwrap(), 7_200_000)],

@@ -1,16 +1,16 @@
-//! Numbers and texts in bytes, as the WAL and the head image write them: little-endian, LEB128 where small numbers are common.
+//! Encoding of numbers and strings in the WAL and checkpoints: little-endian, or LEB128 where small numbers are common.
 //!
-//! Everything that is read goes through [`Cursor`], which checks every length against the bytes that are there.
+//! All decoding goes through [`Cursor`], which checks every length against the remaining bytes.
 
 use storage::cursor;
 pub(crate) use storage::cursor::{put_uvarint, put_varint, zigzag};
 
-/// Bytes that contradict themselves or end too early.
+/// A decoding error: the data is inconsistent or truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Damage(pub(crate) &'static str);
 
-/// Adds bytes with their length in front.
+/// Appends length-prefixed bytes.
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_uvarint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
@@ -59,18 +59,18 @@ impl<'a> Cursor<'a> {
         self.0.varint().ok_or(BAD_NUMBER)
     }
 
-    /// Bytes with their length in front.
+    /// Reads length-prefixed bytes.
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], Damage> {
         self.0.counted().ok_or(Damage("a length exceeds the remaining bytes"))
     }
 
-    /// Text with its length in front.
+    /// Reads a length-prefixed UTF-8 string.
     pub(crate) fn text(&mut self) -> Result<&'a str, Damage> {
         std::str::from_utf8(self.bytes()?).map_err(|_| Damage("a string is not UTF-8"))
     }
 
-    /// How many things follow, of which each takes at least `bytes_min` bytes: a count that cannot be true is refused before
-    /// memory is reserved for it.
+    /// Reads the count of the following elements, each at least `bytes_min` bytes long. An impossible count is rejected
+    /// before memory is allocated for it.
     pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, Damage> {
         let count = self.uvarint()?;
         if count > (self.0.remaining() / bytes_min.max(1)) as u64 {
@@ -87,7 +87,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_come_back(unsigned in any::<u64>(), signed in any::<i64>(), text in ".{0,20}") {
+        fn numbers_and_strings_round_trip_and_detect_truncation(unsigned in any::<u64>(), signed in any::<i64>(), text in ".{0,20}") {
             let mut out = Vec::new();
             put_uvarint(&mut out, unsigned);
             put_varint(&mut out, signed);

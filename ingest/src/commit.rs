@@ -1,8 +1,8 @@
-//! The commit: from an accepted batch to verdicts, the one place that touches both WAL and head.
+//! The commit turns an accepted batch into per-sample verdicts. It is the only code that changes both WAL and head.
 //!
-//! All of it happens under one short lock, in one pass over the batch: resolve each series, judge each sample, put it into the head and
-//! into the WAL buffer. What is in the buffer is not durable yet; the caller waits for that before it answers. So order in the WAL equals
-//! order in the head, and whoever gets a verdict gets it after everything that the verdict rests on is safe.
+//! One pass under one short lock resolves each series, checks each sample, and appends it to the head and the WAL
+//! buffer. The order in the WAL therefore equals the order in the head. The buffer is not durable yet, so the caller
+//! waits for it before responding: a client sees a verdict only after everything it depends on is on disk.
 
 mod order;
 mod floats;
@@ -29,33 +29,33 @@ use model::{
 use out_of_order::{Judged, LateStep};
 use std::{ops::Range, sync::Arc};
 
-/// No slot: a series that came by labels and was not taken in.
-const NOT_TAKEN: u32 = u32::MAX;
-/// No slot: as above, because a series limit refused it.
+/// Slot sentinel: the series was given by labels and not created.
+const NOT_CREATED: u32 = u32::MAX;
+/// Slot sentinel: a series limit refused the series.
 const TOO_MANY: u32 = u32::MAX - 1;
 
-/// What became of a batch, before it is durable.
+/// The result of a commit, which is not yet durable.
 #[derive(Debug, Default)]
 pub(crate) struct Committed {
     pub(crate) outcome: WriteOutcome,
-    /// The WAL record up to which everything must be durable before the outcome may be told.
+    /// The WAL sequence number that must be durable before the outcome is returned to the client.
     pub(crate) sequence: u64,
-    /// Exceptions that say "out of order" or "too old" only as far as the head knows; local blocks may know the sample.
-    pub(crate) doubtful: Vec<Doubt>,
-    /// Floats and histograms that were stored.
+    /// Exceptions whose "out of order" or "too old" verdict is provisional, because a local block may have the sample.
+    pub(crate) undecided: Vec<UndecidedSample>,
+    /// Number of floats and histograms stored.
     pub(crate) written: u64,
-    /// Of those, samples older than the newest of their series.
+    /// Number of stored samples that took the out-of-order path.
     pub(crate) late: u64,
-    /// Whether samples could not be taken now that can be later; the rest of the batch is stored all the same.
+    /// Whether some samples were refused for now and can be retried. The rest of the batch is still stored.
     pub(crate) refused: bool,
 }
 
-/// A sample that local blocks may know.
+/// A sample whose verdict depends on whether a local block has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Doubt {
-    /// Index of the exception that names it.
+pub(crate) struct UndecidedSample {
+    /// The index of the sample's exception in the outcome.
     pub(crate) exception: u32,
-    /// Whether it is to be stored if the blocks do not know it.
+    /// Whether the sample is to be stored if no block has it.
     pub(crate) storable: bool,
 }
 
@@ -78,9 +78,9 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
     let state = &mut committer.tenants[tenant as usize];
     let newest_before = state.newest;
-    if !state.was_heard() && newest_before > i64::MIN {
-        // It goes on where it was before the start.
-        state.hear(now);
+    if !state.has_lag_estimate() && newest_before > i64::MIN {
+        // First write since the restart: continue the tenant's time from its replayed samples.
+        state.update_lag(now);
     }
     let acceptable = state.advance(now, &core.settings);
     let open_windows = state.windows.len();
@@ -92,12 +92,12 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         durable,
         starts,
     };
-    if state.has_nothing() && core.settings.age_max.is_none() {
+    if state.has_no_data() && core.settings.age_max.is_none() {
         step.admit_history();
     }
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
-    // New series first: in the WAL they stand before their samples.
+    // Create series first, so that they precede their samples in the WAL.
     step.resolve(&mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut late);
     step.histograms(&mut committer, &mut log, &mut committed, &mut late);
@@ -107,7 +107,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let state = &mut committer.tenants[tenant as usize];
     state.end_commit(oldest_before);
     if state.newest > newest_before {
-        state.hear(now);
+        state.update_lag(now);
     }
     committed.sequence = log.sequence();
     wal.submit(&mut log);
@@ -138,8 +138,8 @@ fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
     outcome
 }
 
-/// Stores the samples of an earlier commit of the batch that were left open and that local blocks up to `read_until` do not know.
-/// What can be stored by now is no exception any more; what is in doubt again, since a block was cut meanwhile, stays in doubt.
+/// The second pass: stores the batch's undecided samples, which the local blocks up to `read_until` do not have. Their
+/// exceptions get final verdicts, except where a block was cut in the meantime; those stay undecided.
 pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Committed, read_until: u32, now: Timestamp) {
     let Some(wal) = core.wal() else { return };
     let durable = wal.durable();
@@ -159,18 +159,18 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
     };
     let oldest_before = std::mem::replace(&mut committer.tenants[tenant as usize].oldest, i64::MAX);
     let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
-    for doubt in std::mem::take(&mut committed.doubtful) {
-        let exception = &mut committed.outcome.exceptions[doubt.exception as usize];
-        match step.open_sample(&committer, exception, doubt, &mut late) {
+    for pending in std::mem::take(&mut committed.undecided) {
+        let exception = &mut committed.outcome.exceptions[pending.exception as usize];
+        match step.recheck_sample(&committer, exception, pending, &mut late) {
             Some(Judged::Verdict(verdict)) => exception.verdict = verdict,
             Some(Judged::Open { verdict, storable }) => {
                 exception.verdict = verdict;
                 if storable {
-                    committed.doubtful.push(doubt);
+                    committed.undecided.push(pending);
                 }
             }
-            // The series went meanwhile; the sender comes again and begins it anew.
-            None => committed.refused |= doubt.storable,
+            // The series was dropped in the meantime. The client's retry will recreate it.
+            None => committed.refused |= pending.storable,
         }
     }
     step.late(late, &mut committer, &mut log, committed);
@@ -192,7 +192,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
         adds_zeros: false,
         ..core.starts.use_for(batch)
     };
-    let mut committer = core.committer.lock_behind();
+    let mut committer = core.committer.lock_fair();
     let mut log = wal.log();
     log.prepare();
     let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
@@ -216,7 +216,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     committed.written
 }
 
-/// One commit under way.
+/// The context of one commit.
 struct Step<'a> {
     core: &'a Core,
     batch: &'a WriteBatch,
@@ -250,7 +250,7 @@ impl Step<'_> {
         }
     }
 
-    /// The samples of a series of the batch. Ends that run backwards or over the column, which no honest caller sends, are cut.
+    /// Returns the column ranges of a batch series. Invalid offsets (descending or out of bounds) are clamped.
     fn columns(&self, position: usize) -> Columns {
         let series = &self.batch.series;
         let before = position.checked_sub(1).map(|before| &series[before]);
@@ -274,18 +274,18 @@ impl Step<'_> {
         }
     }
 
-    /// A sample that an earlier commit left open; `None` when its series is not there any more.
-    fn open_sample(
+    /// Re-checks a sample that the first pass left undecided. Returns `None` if its series no longer exists.
+    fn recheck_sample(
         &self,
         committer: &Committer,
         exception: &Exception,
-        doubt: Doubt,
+        pending: UndecidedSample,
         late: &mut LateStep<'_>,
     ) -> Option<Judged> {
         let series = self.batch.series.get(exception.series as usize)?;
         let (slot, generation) = match &series.id {
             SeriesId::Known(known) => {
-                let (slot, generation) = self.core.open_ref(*known);
+                let (slot, generation) = self.core.decode_ref(*known);
                 (slot, Some(generation))
             }
             SeriesId::New(labels) => (self.core.head.index.read().find(self.tenant, labels)?, None),
@@ -313,15 +313,15 @@ impl Step<'_> {
             }
             SampleKind::Exemplar => return None,
         };
-        if doubt.storable {
+        if pending.storable {
             return Some(late.sample(&mut shard, place, at, value));
         }
-        // Too old to be stored; but it may repeat one of this batch that was stored by now.
+        // Too old to store, but it may duplicate a sample of this batch that has been stored since.
         let verdict = out_of_order::known(&shard, place, at, &value).unwrap_or(exception.verdict);
         Some(Judged::Verdict(verdict))
     }
 
-    /// Writes down the late samples that were taken.
+    /// Logs the stored out-of-order samples to the WAL and updates the tenant's state.
     fn late(&self, late: LateStep<'_>, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
         committed.refused |= late.refused;
         if late.taken.is_empty() {
@@ -349,8 +349,8 @@ impl Step<'_> {
             && (self.acceptable.min <= start && at <= self.acceptable.max)
     }
 
-    /// Why a sample of a series was refused that was not taken in.
-    fn reason_not_taken(&self, slot: u32, at: Timestamp) -> Reason {
+    /// Returns the rejection reason for a sample whose series was not created.
+    fn reason_not_created(&self, slot: u32, at: Timestamp) -> Reason {
         match slot {
             TOO_MANY => Reason::SeriesLimit,
             _ if at > self.acceptable.max => Reason::TooFarInFuture,
@@ -359,14 +359,14 @@ impl Step<'_> {
     }
 }
 
-/// Where the samples of one series lie in the columns of its batch.
+/// The index ranges of one series' samples in the columns of its batch.
 struct Columns {
     floats: Range<usize>,
     histograms: Range<usize>,
     exemplars: Range<usize>,
 }
 
-/// Goes from shard to shard; a run of series in one shard costs one lock.
+/// Keeps the current shard locked, so that consecutive series in one shard need only one lock.
 struct ShardWalk<'a> {
     shards: &'a [Arc<Mutex<Shard>>],
     current: Option<(usize, MutexGuard<'a, Shard>)>,
@@ -377,7 +377,7 @@ impl<'a> ShardWalk<'a> {
     fn shard(&mut self, slot: u32) -> Option<&mut Shard> {
         let number = shard_of(slot);
         if self.current.as_ref().is_none_or(|(current, _)| *current != number) {
-            // The old lock goes before the new one comes, so nobody ever holds two.
+            // Release the old lock before taking the new one, so that two are never held.
             self.current = None;
             let shards: &'a [Arc<Mutex<Shard>>] = self.shards;
             self.current = Some((number, shards.get(number)?.lock()));
@@ -386,7 +386,7 @@ impl<'a> ShardWalk<'a> {
     }
 }
 
-/// Whether the place holds the series that the caller means: of this tenant and, when it came by ref, of this generation.
+/// Returns whether `place` holds a live series of this tenant and, if it was given by reference, of this generation.
 #[inline(always)]
 fn is_series(shard: &Shard, place: usize, generation: Option<u32>, tenant: u32) -> bool {
     shard.hot.get(place).is_some_and(|hot| {
@@ -396,7 +396,8 @@ fn is_series(shard: &Shard, place: usize, generation: Option<u32>, tenant: u32) 
     })
 }
 
-/// A verdict that local blocks may know better, on a sample that is not stored whatever they say.
+/// Returns a provisional verdict for a sample that will not be stored, but that a local block may show to be a
+/// duplicate or conflict.
 fn open(verdict: Verdict) -> Judged {
     Judged::Open {
         verdict,
@@ -404,14 +405,14 @@ fn open(verdict: Verdict) -> Judged {
     }
 }
 
-/// Notes a sample that was not simply written in order.
+/// Records an exception for a sample that was not written.
 #[cold]
-fn note(committed: &mut Committed, position: usize, sample: usize, kind: SampleKind, judged: Judged) {
+fn record_exception(committed: &mut Committed, position: usize, sample: usize, kind: SampleKind, judged: Judged) {
     let exception = committed.outcome.exceptions.len() as u32;
     let verdict = match judged {
         Judged::Verdict(verdict) => verdict,
         Judged::Open { verdict, storable } => {
-            committed.doubtful.push(Doubt { exception, storable });
+            committed.undecided.push(UndecidedSample { exception, storable });
             verdict
         }
     };

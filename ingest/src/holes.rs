@@ -85,7 +85,7 @@ pub(crate) struct Filled {
 /// It is after all local blocks, because replay assumes that a block has every in-order sample in its span. It is not
 /// before this node's first sample, because the node knows nothing of earlier deletions.
 fn oldest_fillable(core: &Core, tenant: &Tenant) -> Option<Timestamp> {
-    let committer = core.committer.lock_behind();
+    let committer = core.committer.lock_fair();
     let first = committer.tenants.iter().map(|state| state.oldest).min()?;
     let state = committer.tenants.iter().find(|state| state.tenant == *tenant)?;
     let from = state.acceptable(core.env.clock.now(), &core.settings).min;
@@ -233,7 +233,7 @@ fn identify(core: &Core, tenant: &Tenant, slot: u32) -> Option<(u64, Labels)> {
 /// The chunks of a series, and the time of its newest sample.
 fn own_chunks(core: &Core, (slot, number): (u32, u64), from: Timestamp) -> Option<(Chunks, Timestamp)> {
     let shard = core.head.shard(slot)?;
-    let shard = shard.lock_behind();
+    let shard = shard.lock_fair();
     let newest = shard.series(place(slot), number)?.last_at;
     Some((chunks_since(&shard, place(slot), from), newest))
 }
@@ -323,7 +323,7 @@ impl<'a> Filler<'a> {
     fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp) {
         let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
         if let Some(shard) = self.core.head.shard(series.slot) {
-            shard.lock_behind().splice(place(series.slot), &mut missed);
+            shard.lock_fair().splice(place(series.slot), &mut missed);
         }
         self.samples += missed.len() as u64;
         for (at, _) in missed {
@@ -370,7 +370,7 @@ impl<'a> Filler<'a> {
     /// Returns the number of samples that were inserted.
     fn finish(mut self) -> u64 {
         self.commit();
-        let mut committer = self.core.committer.lock_behind();
+        let mut committer = self.core.committer.lock_fair();
         let mut tenants = committer.tenants.iter_mut();
         if let Some(state) = tenants.find(|state| state.tenant == self.batch.tenant) {
             for at in self.windows.into_values() {

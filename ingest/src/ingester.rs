@@ -1,7 +1,7 @@
-//! The ingester as the node sees it: opened on a data folder, takes batches, answers queries.
+//! The ingester's public interface: it opens a data directory, accepts batches and serves queries.
 
 use crate::{
-    commit::{Committed, Doubt, commit, commit_late},
+    commit::{Committed, UndecidedSample, commit, commit_late},
     head::{Head, HeadMemory, extras::Extras, shard::is_same_histogram},
     lock::Mutex,
     maintenance::{CutError, Maintenance, cut::CutBlock, recovery::Recovered},
@@ -57,57 +57,58 @@ mod holes;
 #[cfg(test)]
 mod tests;
 
-/// When to try again after a start, a full disk or an overload.
+/// The retry delay suggested to clients during startup, a full disk or overload.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A late sample is compared with the blocks again when a block was cut meanwhile; more often than this a push is sent back.
-const DOUBT_ROUNDS: usize = 4;
+/// Maximum rounds of checking out-of-order samples against local blocks. Each concurrent cut forces another round;
+/// beyond this, the client must retry.
+const BLOCK_CHECK_ROUNDS_MAX: usize = 4;
 
-/// Why an ingester cannot be opened.
+/// An error from opening an ingester.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process works in the folder.
+    /// Another process has locked the data directory.
     #[error(
         "data directory {} is in use by another process; stop that process, or choose another --data.dir",
         dir.display()
     )]
     Locked {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The folder cannot be used.
+    /// An I/O operation on the data directory failed.
     #[error("open data directory {}: {error}", dir.display())]
     Io {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What went wrong.
+        /// The underlying error.
         error: io::Error,
     },
 }
 
-/// How far the replay of the WAL is.
+/// The progress of WAL replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayProgress {
-    /// Bytes replayed.
+    /// Bytes replayed so far.
     pub bytes_done: u64,
-    /// Bytes to replay in all.
+    /// Total bytes to replay.
     pub bytes_total: u64,
-    /// Whether replay is over and batches are taken.
+    /// Whether replay has finished and writes are accepted.
     pub ready: bool,
 }
 
-/// Takes samples, keeps the newest of them in memory, and makes blocks of them.
+/// Accepts samples, keeps the newest in memory, and cuts them into blocks.
 pub struct Ingester {
     core: Arc<Core>,
     maintenance: Arc<Maintenance>,
-    /// Held as long as this process works in the folder.
+    /// The data directory's lock, held until shutdown.
     lock: Mutex<Option<Box<dyn Send + Sync>>>,
     tenants: AllTenants,
 }
 
 impl Ingester {
-    /// Opens the data folder of `settings` and begins to replay it in the background; until that is done, pushes and queries are
-    /// answered with "unavailable". Blocks go to `bucket`.
+    /// Opens the data directory in `settings` and starts replay in the background. Until replay finishes, pushes and
+    /// queries fail as unavailable. Blocks are uploaded to `bucket`.
     pub fn open(
         env: Env,
         settings: IngestSettings,
@@ -140,7 +141,7 @@ impl Ingester {
         Self::open_as(env, settings, (tenant_labels, true, None), bucket, registry)
     }
 
-    /// Like [`Self::open_with_labels`] in the place of a Thanos component.
+    /// Like [`Self::open_with_labels`], as a replacement for a Thanos component.
     pub fn open_for_thanos(
         env: Env,
         settings: IngestSettings,
@@ -264,7 +265,7 @@ impl Ingester {
         (stored.iter()).fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
     }
 
-    /// How far the replay is.
+    /// Returns the progress of WAL replay.
     pub fn progress(&self) -> ReplayProgress {
         let state = &self.core.replay;
         ReplayProgress {
@@ -274,15 +275,16 @@ impl Ingester {
         }
     }
 
-    /// Whether replay is over and batches are taken.
+    /// Returns whether replay has finished and writes are accepted.
     pub fn is_ready(&self) -> bool {
         self.core.serving_wal().is_some()
     }
 
-    /// Time of the newest sample that this folder is known to have taken; none when it is empty, or not replayed yet.
+    /// Returns the newest timestamp that this data directory is known to have accepted, or `None` if it is empty or not
+    /// yet replayed.
     pub fn newest(&self) -> Option<Timestamp> {
         let committer = self.core.committer.lock();
-        let taken = committer.tenants.iter().filter(|tenant| !tenant.has_nothing());
+        let taken = committer.tenants.iter().filter(|tenant| !tenant.has_no_data());
         taken
             .map(|tenant| tenant.cut_until.unwrap_or(i64::MIN).max(tenant.newest))
             .max()
@@ -306,12 +308,12 @@ impl Ingester {
         Some(local.map(|block| block.range().min).fold(open, Timestamp::min))
     }
 
-    /// What the head holds of a tenant, with lists of at most `limit`.
+    /// Returns the head statistics of a tenant, with at most `limit` entries per list.
     pub fn stats(&self, tenant: &Tenant, limit: usize) -> HeadStats {
         stats::stats(&self.core, tenant, limit)
     }
 
-    /// Descriptions of the tenant's blocks on this disk, oldest first.
+    /// Returns the metadata of the tenant's local blocks, oldest first.
     pub fn blocks(&self, tenant: &Tenant) -> Vec<BlockMeta> {
         let blocks = self.core.blocks.of(tenant, TimeRange::ALL);
         // One that cannot be read was deleted meanwhile.
@@ -319,7 +321,7 @@ impl Ingester {
         blocks.iter().filter_map(meta).collect()
     }
 
-    /// What the head takes, for all tenants.
+    /// Returns the head's memory use, for all tenants.
     pub fn memory(&self) -> HeadMemory {
         let mut memory = self.core.head.memory();
         let committer = self.core.committer.lock();
@@ -331,7 +333,7 @@ impl Ingester {
         memory
     }
 
-    /// How many series of each tenant are in the head.
+    /// Returns each tenant's number of series in the head.
     pub fn series_by_tenant(&self) -> Vec<(Tenant, u64)> {
         let index = self.core.head.index.read();
         let tenants = index.tenants().iter().zip(0u32..);
@@ -349,8 +351,8 @@ impl Ingester {
             .collect()
     }
 
-    /// Cuts everything that the head holds into blocks, also windows that are not over, and answers when they are in the bucket.
-    /// Blocks that had waited for their upload before are in the list as well.
+    /// Cuts the whole head into blocks, including unfinished windows, and returns once they are in the bucket. The
+    /// result also lists earlier blocks that were still awaiting upload.
     pub async fn cut_now(&self) -> Result<Vec<CutBlock>, CutError> {
         self.maintenance.cut_now().await
     }
@@ -367,13 +369,13 @@ impl Ingester {
             })
     }
 
-    /// Where blocks go.
+    /// Returns the bucket that blocks are uploaded to.
     pub fn bucket(&self) -> Arc<dyn ObjectStore> {
         Arc::clone(&self.maintenance.bucket)
     }
 
-    /// Makes durable what was accepted and ends. Nothing is cut or uploaded: the next start finds everything in the WAL. A cut
-    /// that is under way is waited for; an upload is given up, the next start goes on with it.
+    /// Makes all accepted writes durable and stops. Nothing is cut or uploaded, since the next start recovers from the
+    /// WAL. A running cut is awaited; a running upload is abandoned and resumes after the next start.
     pub async fn shutdown(&self) {
         self.maintenance.close();
         self.maintenance.closed().await;
@@ -384,17 +386,17 @@ impl Ingester {
         *self.lock.lock() = None;
     }
 
-    /// The inside, for measurements.
+    /// Returns the internal state, for benchmarks and tests.
     #[cfg(test)]
     pub(crate) fn core(&self) -> &Core {
         &self.core
     }
 
-    /// Takes a batch if it can be taken now.
+    /// Commits a batch and waits until it is durable, or fails if it cannot be accepted now.
     async fn push_batch(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         let wal = self.admit(&batch.tenant).map_err(|reason| self.unavailable(&reason))?;
-        // Another member may have taken the batch from its sender. Where a clock is behind, theirs or ours, the other one counts: else
-        // samples of now were refused as samples of the future, and senders give those up.
+        // `received` may come from another member's clock. Use the later of the two clocks: a slow one would reject
+        // current samples as too far in the future, and senders drop those.
         let received = received.max(self.core.env.clock.now());
         let prepared = self.core.starts.prepare_for(batch);
         prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
@@ -407,10 +409,10 @@ impl Ingester {
             let reason = "the new series of these old samples fit into --memory.limit only after the next block cut";
             return Err(self.unavailable(reason));
         }
-        // Also a batch of nothing but duplicates waits: the samples that it repeats may not be durable yet.
+        // A batch of only duplicates waits too, because the originals may not be durable yet.
         let durable = wal.wait(committed.sequence).await;
         durable.map_err(|reason| self.unavailable(&reason))?;
-        self.settle_doubts(batch, &mut committed, received, wal).await?;
+        self.resolve_undecided(batch, &mut committed, received, wal).await?;
         if committed.refused {
             let reason = self.core.late_memory.refusal(&batch.tenant);
             let reason = reason.as_deref().unwrap_or("their series or its blocks just changed");
@@ -422,7 +424,7 @@ impl Ingester {
         Ok(committed.outcome)
     }
 
-    /// Counts a push that is sent back for later, and says why.
+    /// Counts a push that the client must retry, and returns its error.
     fn unavailable(&self, reason: &str) -> PushError {
         self.core.metrics.pushes_unavailable.inc();
         PushError::Unavailable {
@@ -431,21 +433,21 @@ impl Ingester {
         }
     }
 
-    /// Reads local blocks for what the head alone cannot judge, and stores what they do not know.
-    async fn settle_doubts(
+    /// Checks undecided samples against local blocks, and stores those that the blocks do not have.
+    async fn resolve_undecided(
         &self,
         batch: &WriteBatch,
         committed: &mut Committed,
         received: Timestamp,
         wal: &Wal,
     ) -> Result<(), PushError> {
-        for _ in 0..DOUBT_ROUNDS {
-            if committed.doubtful.is_empty() {
+        for _ in 0..BLOCK_CHECK_ROUNDS_MAX {
+            if committed.undecided.is_empty() {
                 break;
             }
             let read_until = self.core.blocks.added();
-            self.ask_blocks(batch, committed).await;
-            if committed.doubtful.is_empty() {
+            self.check_blocks(batch, committed).await;
+            if committed.undecided.is_empty() {
                 break;
             }
             let commit = || commit_late(&self.core, batch, committed, read_until, received);
@@ -453,13 +455,13 @@ impl Ingester {
             let durable = wal.wait(committed.sequence).await;
             durable.map_err(|reason| self.unavailable(&reason))?;
         }
-        committed.refused |= !committed.doubtful.is_empty();
+        committed.refused |= !committed.undecided.is_empty();
         let exceptions = &mut committed.outcome.exceptions;
         exceptions.retain(|exception| exception.verdict != Verdict::Written);
         Ok(())
     }
 
-    /// Whether a batch of the tenant can be taken now; if not, why.
+    /// Returns the WAL if a batch of `tenant` can be accepted now, or else the reason why not.
     fn admit(&self, tenant: &Tenant) -> Result<&Arc<Wal>, String> {
         let wal = self.core.serving_wal().ok_or_else(|| self.core.not_ready())?;
         if let Some(failure) = wal.failure() {
@@ -483,51 +485,51 @@ impl Ingester {
         Ok(wal)
     }
 
-    /// Looks up samples that the head knows no more in the local blocks: what is there was stored before. Leaves in doubt what is not
-    /// there and can be stored.
-    async fn ask_blocks(&self, batch: &WriteBatch, committed: &mut Committed) {
-        let mut doubtful = std::mem::take(&mut committed.doubtful);
-        let known = self.known_in_blocks(batch, committed, &doubtful).await;
+    /// Looks up undecided samples in local blocks and gives a final verdict to those found. The others stay undecided
+    /// if any of them can be stored.
+    async fn check_blocks(&self, batch: &WriteBatch, committed: &mut Committed) {
+        let mut undecided = std::mem::take(&mut committed.undecided);
+        let known = self.known_in_blocks(batch, committed, &undecided).await;
         for &(position, verdict) in &known {
             committed.outcome.exceptions[position].verdict = verdict;
         }
         let known: HashSet<usize> = known.into_iter().map(|(position, _)| position).collect();
-        doubtful.retain(|doubt| !known.contains(&(doubt.exception as usize)));
-        // What is not stored in any case is only looked at again beside something that is.
-        if doubtful.iter().any(|doubt| doubt.storable) {
-            committed.doubtful = doubtful;
+        undecided.retain(|pending| !known.contains(&(pending.exception as usize)));
+        // Samples that cannot be stored need a second pass only if another sample can.
+        if undecided.iter().any(|pending| pending.storable) {
+            committed.undecided = undecided;
         }
     }
 
-    /// Verdicts for doubtful samples that local blocks know, by the index of their exception.
+    /// Returns the exception index and verdict of each undecided sample that a local block has.
     async fn known_in_blocks(
         &self,
         batch: &WriteBatch,
         committed: &Committed,
-        doubtful: &[Doubt],
+        undecided: &[UndecidedSample],
     ) -> Vec<(usize, Verdict)> {
-        let mut series: BTreeMap<u32, Vec<Asked>> = BTreeMap::new();
-        for doubt in doubtful {
-            let position = doubt.exception;
+        let mut series: BTreeMap<u32, Vec<Probe>> = BTreeMap::new();
+        for pending in undecided {
+            let position = pending.exception;
             let exception = &committed.outcome.exceptions[position as usize];
             let (at, sample) = match exception.kind {
                 SampleKind::Float => {
                     let sample = &batch.floats[exception.sample as usize];
-                    (sample.at, AskedSample::Float(sample.value.to_bits()))
+                    (sample.at, ProbeValue::Float(sample.value.to_bits()))
                 }
                 SampleKind::Histogram => {
                     let sample = &batch.histograms[exception.sample as usize];
-                    (sample.at, AskedSample::Histogram(Arc::clone(&sample.histogram)))
+                    (sample.at, ProbeValue::Histogram(Arc::clone(&sample.histogram)))
                 }
                 SampleKind::Exemplar => continue,
             };
-            series.entry(exception.series).or_default().push(Asked {
+            series.entry(exception.series).or_default().push(Probe {
                 exception: position as usize,
                 at,
                 sample,
             });
         }
-        let times = || series.values().flatten().map(|asked| asked.at);
+        let times = || series.values().flatten().map(|probe| probe.at);
         let (Some(min), Some(max)) = (times().min(), times().max()) else {
             return Vec::new();
         };
@@ -535,25 +537,25 @@ impl Ingester {
         if blocks.is_empty() {
             return Vec::new();
         }
-        let asked: Vec<_> = series
+        let probe: Vec<_> = series
             .into_iter()
             .filter_map(|(position, samples)| Some((self.labels_of(batch, position)?, samples)))
             .collect();
-        let answers = Arc::new(Mutex::new(Vec::new()));
-        let out = Arc::clone(&answers);
-        let work = move || *out.lock() = look_up(&blocks, asked);
+        let verdicts = Arc::new(Mutex::new(Vec::new()));
+        let out = Arc::clone(&verdicts);
+        let work = move || *out.lock() = look_up(&blocks, probe);
         self.core.env.spawn.blocking("old samples", Box::new(work)).await;
-        let mut answers = answers.lock();
-        std::mem::take(&mut *answers)
+        let mut verdicts = verdicts.lock();
+        std::mem::take(&mut *verdicts)
     }
 
     fn labels_of(&self, batch: &WriteBatch, position: u32) -> Option<Labels> {
         match &batch.series.get(position as usize)?.id {
             SeriesId::New(labels) => Some(Labels::clone(labels)),
             SeriesId::Known(known) => {
-                let (slot, generation) = self.core.open_ref(*known);
+                let (slot, generation) = self.core.decode_ref(*known);
                 let index = self.core.head.index.read();
-                // Another series may have the slot by now.
+                // The slot may have been reused for another series.
                 let is_same = index.number(slot) as u32 == generation;
                 index.labels(slot).filter(|_| is_same)
             }
@@ -578,7 +580,7 @@ impl Ingester {
     }
 }
 
-/// Replays, then starts what runs in the background.
+/// Replays the WAL, then starts the WAL writer and opens the ingester for writes.
 async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: PathBuf) {
     let begin = core.env.clock.monotonic();
     let Recovered { replayed, is_partial } = match maintenance.recover().await {
@@ -621,7 +623,7 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
         maintenance.replace_log(&wal).await;
     }
     core.settle_replayed_exemplars();
-    // Whoever sees the WAL may use it.
+    // Set last, because this publishes the WAL to writers.
     let _ = core.wal.set(wal);
 }
 
@@ -630,48 +632,48 @@ fn fail(core: &Core, reason: String) {
     *core.replay.failure.lock() = Some(reason);
 }
 
-/// A sample that may be in a local block.
-struct Asked {
-    /// Index of the exception that names it.
+/// A sample to look up in local blocks.
+struct Probe {
+    /// The index of the sample's exception in the outcome.
     exception: usize,
     at: Timestamp,
-    sample: AskedSample,
+    sample: ProbeValue,
 }
 
-enum AskedSample {
-    /// Bits of a float.
+enum ProbeValue {
+    /// The bit pattern of a float.
     Float(u64),
     Histogram(Arc<Histogram>),
 }
 
-/// Verdicts for samples that may be in blocks, each with the index of its exception.
-fn look_up(blocks: &[Arc<LocalBlock>], asked: Vec<(Labels, Vec<Asked>)>) -> Vec<(usize, Verdict)> {
+/// Returns the exception index and verdict of each sample that `blocks` contain.
+fn look_up(blocks: &[Arc<LocalBlock>], probe: Vec<(Labels, Vec<Probe>)>) -> Vec<(usize, Verdict)> {
     let mut verdicts = Vec::new();
-    for (labels, samples) in asked {
-        let times = || samples.iter().map(|asked| asked.at);
+    for (labels, samples) in probe {
+        let times = || samples.iter().map(|probe| probe.at);
         let range = TimeRange::new(times().min().unwrap_or(0), times().max().unwrap_or(0));
-        // A block that cannot be read knows nothing; the verdict stays what it is.
+        // An unreadable block is treated as empty, which leaves the verdict unchanged.
         let known = block_on(read_series(blocks, &labels, range)).unwrap_or_default();
-        let verdict = |asked: &Asked| Some((asked.exception, verdict_of(&known, asked)?));
+        let verdict = |probe: &Probe| Some((probe.exception, verdict_of(&known, probe)?));
         verdicts.extend(samples.iter().filter_map(verdict));
     }
     verdicts
 }
 
-fn verdict_of(known: &SampleBuffer, asked: &Asked) -> Option<Verdict> {
+fn verdict_of(known: &SampleBuffer, probe: &Probe) -> Option<Verdict> {
     let float = known
         .timestamps
-        .binary_search(&asked.at)
+        .binary_search(&probe.at)
         .ok()
         .map(|index| known.values[index].to_bits());
     let histogram = known
         .histograms
-        .binary_search_by_key(&asked.at, |sample| sample.at)
+        .binary_search_by_key(&probe.at, |sample| sample.at)
         .ok();
-    let same = match (&asked.sample, float, histogram) {
+    let same = match (&probe.sample, float, histogram) {
         (_, None, None) => return None,
-        (AskedSample::Float(bits), Some(known), _) => *bits == known,
-        (AskedSample::Histogram(asked), _, Some(index)) => is_same_histogram(asked, &known.histograms[index].histogram),
+        (ProbeValue::Float(bits), Some(known), _) => *bits == known,
+        (ProbeValue::Histogram(probe), _, Some(index)) => is_same_histogram(probe, &known.histograms[index].histogram),
         _ => false,
     };
     Some(if same {
@@ -732,7 +734,7 @@ impl SelectTenants for Ingester {
 impl Drop for Ingester {
     fn drop(&mut self) {
         self.maintenance.close();
-        // Without this the background would go on writing for an ingester that nobody has any more.
+        // Stop the background writer, which would otherwise outlive the ingester.
         if let Some(wal) = self.core.wal() {
             wal.close();
         }

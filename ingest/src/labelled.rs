@@ -13,7 +13,7 @@ use model::{
     time::TimeRange,
 };
 use std::sync::Arc;
-use storage::external::WithExternalLabels;
+use storage::merge::external_labels::WithExternalLabels;
 
 /// An ingester whose series carry its visible external labels.
 pub struct Labelled(pub Arc<Ingester>);

@@ -1,10 +1,10 @@
-//! From an accepted batch to an uploaded block: WAL, head, cut, ship.
+//! The write path from an accepted batch to an uploaded block: WAL, head, cut and upload.
 //!
-//! A push is committed in memory (head and WAL buffer in one pass), waits for the WAL to be on the disk, and is answered. Every two
-//! hours the head's oldest window becomes a Prometheus block, which is uploaded; only then the WAL lets go. Modules are
-//! listed in reading order; a module imports only from those above it.
+//! A push is committed to the head and the WAL buffer in one pass, and acknowledged once the WAL is on disk. Every two
+//! hours the head's oldest window is cut into a Prometheus block and uploaded; only then is the WAL truncated. Modules
+//! are listed in reading order, and a module imports only from those above it.
 
-// What tests in this crate share with those beside it names it as they do.
+// The test support code is shared with the integration tests and refers to this crate as `ingest`.
 #[cfg(test)]
 extern crate self as ingest;
 #[cfg(test)]

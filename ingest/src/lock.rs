@@ -1,22 +1,22 @@
-//! The lock that acknowledgements wait for.
+//! The mutex used on the commit path.
 //!
-//! Who waits for that of `parking_lot` offers the processor to others a few times before it sleeps. Linux puts a thread that does so behind
-//! everybody who computes: with questions on all cores it came back milliseconds after the lock was free. Here it sleeps at once and is
-//! woken. Like that one, the lock stays usable when somebody panics while holding it.
+//! A thread that waits for a `parking_lot` mutex yields the CPU a few times before it sleeps, and Linux then schedules
+//! it behind every busy thread. With queries on all cores, it resumes milliseconds after the lock is free. This mutex
+//! sleeps at once and is woken. Like `parking_lot`'s, it ignores poisoning.
 //!
-//! It goes to whoever asks first when it is free. Who takes it again and again would have it back before a waiting thread has woken, so that
-//! commits would follow a head image through the shards at its pace: such a one asks with [`Mutex::lock_behind`]. Locks for many readers are
-//! those of `parking_lot` all the same: readers there stand back for a writer who waits, which those of the standard library do not.
+//! It is not fair: a thread that locks it in a loop gets it back before a waiter wakes, so commits would trail a
+//! checkpoint through the shards. Such loops use [`Mutex::lock_fair`]. Read-write locks still come from `parking_lot`,
+//! whose readers give way to a waiting writer, unlike the standard library's.
 
 use std::sync::{PoisonError, TryLockError};
 
 pub(crate) use std::sync::MutexGuard;
 
-/// One at a time.
+/// A mutex that sleeps without spinning or yielding, and ignores poisoning.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T> {
     value: std::sync::Mutex<T>,
-    /// Held by whoever waits for the value, until the value is had.
+    /// Held by a waiter until it has acquired `value`.
     waiting: std::sync::Mutex<()>,
 }
 
@@ -43,8 +43,8 @@ impl<T> Mutex<T> {
         self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For work that takes the lock many times in a row: whoever waits already goes first.
-    pub(crate) fn lock_behind(&self) -> MutexGuard<'_, T> {
+    /// Locks after any thread that is already waiting. For work that takes the lock many times in a row.
+    pub(crate) fn lock_fair(&self) -> MutexGuard<'_, T> {
         drop(self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         self.lock()
     }
@@ -56,24 +56,24 @@ mod tests {
     use std::thread;
 
     #[test]
-    fn who_takes_it_again_lets_those_who_wait_go_first() {
+    fn fair_lock_lets_a_waiting_thread_go_first() {
         let lock = Mutex::new(0);
         thread::scope(|scope| {
             for round in 0..100 {
-                let held = lock.lock_behind();
+                let held = lock.lock_fair();
                 let waiter = scope.spawn(|| *lock.lock() += 1);
                 while lock.waiting.try_lock().is_ok() {
                     thread::yield_now();
                 }
                 drop(held);
-                assert_eq!(*lock.lock_behind(), round + 1);
+                assert_eq!(*lock.lock_fair(), round + 1);
                 waiter.join().unwrap();
             }
         });
     }
 
     #[test]
-    fn a_panic_leaves_it_usable() {
+    fn lock_stays_usable_after_a_panic() {
         let lock = Mutex::new(1);
         thread::scope(|scope| {
             let panics = scope.spawn(|| {
@@ -83,6 +83,6 @@ mod tests {
             assert!(panics.join().is_err());
         });
         assert_eq!(*lock.lock(), 1);
-        assert_eq!(*lock.lock_behind(), 1);
+        assert_eq!(*lock.lock_fair(), 1);
     }
 }

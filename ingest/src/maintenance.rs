@@ -51,59 +51,60 @@ use std::{
 use storage::{block::sync_folders, bucket::ObjectStore};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Readers that do not know a block keep the head from forgetting its samples for so long after it is in the bucket. No query takes longer.
+/// How long after a block's upload readers that predate the block can keep its samples in the head. No query runs
+/// longer.
 const READERS_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// A round waits this long for the bucket, and then continues without it.
-const BUCKET_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a round waits for work on the bucket before it continues without it.
+const BUCKET_WAIT: Duration = Duration::from_secs(1);
 
-/// The least time between two rounds when memory is short, and when it stayed short after a round.
-const PRESSED_PAUSE: Duration = Duration::from_millis(250);
-const STILL_PRESSED_PAUSE: Duration = Duration::from_secs(2);
+/// The minimum pause between rounds under memory pressure, and when the pressure persisted after a round.
+const PRESSURE_PAUSE: Duration = Duration::from_millis(250);
+const PERSISTENT_PRESSURE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Pause after an image that failed: each try begins a segment.
+/// The pause after a failed checkpoint, since every attempt starts a new segment.
 const IMAGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// So many windows are cut together at most, which bounds what is marked and not written, and how long the disk is busy with it.
-const TOGETHER_MAX: usize = 256;
+/// Maximum windows cut as one group. Bounds the chunks that are marked but unwritten, and the length of the disk burst.
+const CUT_GROUP_MAX: usize = 256;
 
-/// Fewer windows are cut one by one: to make them durable together would also write what others left in the page cache.
-const TOGETHER_MIN: usize = 8;
+/// Fewer windows than this are cut one by one, because a shared file system sync also flushes unrelated dirty pages.
+const CUT_GROUP_MIN: usize = 8;
 
-/// Pause after a bucket did not answer whether it has a block.
+/// The pause after a failed check of the bucket.
 const BUCKET_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// How often the bucket is listed while a compactor may change blocks that have local copies.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why not everything was cut and uploaded.
+/// The reason why not everything was cut and uploaded.
 #[derive(Debug, thiserror::Error)]
 pub enum CutError {
-    /// The ingester is starting or ending.
+    /// The ingester is starting or shutting down.
     #[error("{0}")]
     NotReady(String),
-    /// Some blocks could not be written or uploaded. They are tried again in the background; nothing is lost.
+    /// Some blocks could not be written or uploaded. They are retried in the background, and nothing is lost.
     #[error("not everything was cut and uploaded: {}", failures.join("; "))]
     Incomplete {
-        /// What failed, and why.
+        /// A description of each failure.
         failures: Vec<String>,
-        /// The blocks that are in the bucket.
+        /// The blocks that were uploaded.
         blocks: Vec<CutBlock>,
     },
 }
 
-/// The background of an ingester.
+/// The state of an ingester's background maintenance.
 pub(crate) struct Maintenance {
     core: Arc<Core>,
     pub(crate) bucket: Arc<dyn ObjectStore>,
     wal_dir: PathBuf,
-    /// Held for a round.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// Held while local blocks are compared with the bucket, and while they are uploaded. Only a holder of `turn` starts
-    /// either.
+    /// Held during a round or an admin operation, so that only one runs at a time.
+    round_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Held while local blocks are compared with the bucket, and while they are uploaded. Only the holder of
+    /// `round_lock` starts either.
     checking: Arc<tokio::sync::Mutex<()>>,
     uploading: Arc<tokio::sync::Mutex<()>>,
-    /// Changed to cancel both.
+    /// Signalled to cancel the bucket check and the uploads.
     cancel: watch::Sender<()>,
     /// The tenant whose writes wait while a deletion copies its head.
     frozen: watch::Sender<Option<Tenant>>,
@@ -111,15 +112,15 @@ pub(crate) struct Maintenance {
     more_blocks: Notify,
     /// Blocks whose local copies the next round deletes.
     confirmed: Mutex<Vec<Arc<LocalBlock>>>,
-    /// Whether a round has looked for series that ended: a replay brings back those that were dropped since the last image.
-    has_looked: AtomicBool,
-    /// After a failure, no image is tried before this moment of the monotonic clock.
+    /// Whether a round has searched for ended series. Replay restores those dropped since the last checkpoint.
+    has_collected_series: AtomicBool,
+    /// After a failure, the monotonic time before which no checkpoint is attempted.
     image_not_before: Mutex<Duration>,
-    /// After a failure, the bucket is not looked at before this moment of the monotonic clock.
+    /// After a failure, the monotonic time before which the bucket is not checked.
     bucket_not_before: Mutex<Duration>,
     /// When [`Self::follow_bucket`] is due, by the monotonic clock.
     follow_at: Mutex<Duration>,
-    /// Whether the loop runs; it ends before its owner may go.
+    /// Whether the loop is running. Shutdown waits for it to end.
     running: watch::Sender<bool>,
 }
 
@@ -129,14 +130,14 @@ impl Maintenance {
             core,
             bucket,
             wal_dir,
-            turn: Arc::default(),
+            round_lock: Arc::default(),
             checking: Arc::default(),
             uploading: Arc::default(),
             cancel: watch::Sender::new(()),
             frozen: watch::Sender::new(None),
             more_blocks: Notify::new(),
             confirmed: Mutex::default(),
-            has_looked: AtomicBool::new(false),
+            has_collected_series: AtomicBool::new(false),
             image_not_before: Mutex::default(),
             bucket_not_before: Mutex::default(),
             follow_at: Mutex::default(),
@@ -144,36 +145,41 @@ impl Maintenance {
         })
     }
 
-    /// Asks the loop to end after the step that it is in.
+    /// Asks the loop to stop after its current step.
     pub(crate) fn close(&self) {
         self.core.closing.send_replace(true);
     }
 
-    /// Completes when the loop has ended, and what was asked for beside it.
+    /// Completes when the loop, admin operations and work on the bucket have all ended.
     pub(crate) async fn closed(&self) {
-        // An error means that the loop is gone as well.
+        // An error also means that the loop has ended.
         let _ = self.running.subscribe().wait_for(|running| !running).await;
-        let _turn = self.turn.lock().await;
+        let _guard = self.round_lock.lock().await;
         // These end by themselves, after recording what was uploaded.
         drop(self.checking.lock().await);
         drop(self.uploading.lock().await);
     }
 
-    /// Starts work on the bucket unless it is still running, and waits a moment for it. For who has the turn.
-    async fn beside(&self, slot: &Arc<tokio::sync::Mutex<()>>, work: impl Future<Output = ()> + Send + 'static) {
+    /// Starts `work` on the bucket unless `slot` is still held by its previous run, and waits briefly for it. The
+    /// caller must hold `round_lock`.
+    async fn spawn_bucket_work(
+        &self,
+        slot: &Arc<tokio::sync::Mutex<()>>,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         let Ok(slot) = Arc::clone(slot).try_lock_owned() else {
             return;
         };
-        let (mut cancel, (tell, told)) = (self.cancel.subscribe(), oneshot::channel::<()>());
+        let (mut cancel, (sender, receiver)) = (self.cancel.subscribe(), oneshot::channel::<()>());
         let task = async move {
             drop(future::select(Box::pin(work), Box::pin(cancel.changed())).await);
-            drop((slot, tell));
+            drop((slot, sender));
         };
         self.core.env.spawn.task("bucket", Box::pin(task));
-        future::select(told, self.core.env.clock.sleep(BUCKET_PATIENCE)).await;
+        future::select(receiver, self.core.env.clock.sleep(BUCKET_WAIT)).await;
     }
 
-    /// Cancels the work on the bucket; the next round resumes it. For who has the turn.
+    /// Cancels the work on the bucket; the next round resumes it. The caller must hold `round_lock`.
     async fn cancel_bucket_work(&self) {
         self.cancel.send_replace(());
         drop(self.checking.lock().await);
@@ -196,33 +202,33 @@ impl Maintenance {
         }
     }
 
-    /// Rounds until closed. Runs as a task of its own.
+    /// Runs rounds until the ingester is closed. Spawned as its own task.
     pub(crate) async fn run(self: Arc<Self>) {
         if let Some(wal) = self.core.wal() {
             let spilling = Arc::clone(&self).keep_spilling(Arc::clone(wal));
             self.core.env.spawn.task("spill", Box::pin(spilling));
-            let (_turn, this) = (self.turn.lock().await, Arc::clone(&self));
-            self.beside(&self.checking, async move { this.follow_bucket(true).await })
+            let (_guard, this) = (self.round_lock.lock().await, Arc::clone(&self));
+            self.spawn_bucket_work(&self.checking, async move { this.follow_bucket(true).await })
                 .await;
             self.remove_confirmed().await;
         }
         while !self.core.is_closing() {
             self.pause().await;
             if !self.core.is_closing() {
-                let _turn = self.turn.lock().await;
+                let _guard = self.round_lock.lock().await;
                 self.round().await;
             }
         }
         self.running.send_replace(false);
     }
 
-    /// Waits for the next round. A log that becomes long meanwhile gets its image at once: a busy node writes hundreds of megabytes
-    /// between two rounds, and a start would have to read them all.
+    /// Waits for the next round, writing a checkpoint whenever the WAL grows too long in the meantime. A busy node logs
+    /// hundreds of megabytes between rounds, all of which a restart would have to replay.
     async fn pause(&self) {
         let clock = &self.core.env.clock;
         let least = match self.core.late_memory.is_short(&self.core.head) {
-            true => STILL_PRESSED_PAUSE,
-            false => PRESSED_PAUSE,
+            true => PERSISTENT_PRESSURE_PAUSE,
+            false => PRESSURE_PAUSE,
         };
         let pressed = async {
             self.core.late_memory.pressure.notified().await;
@@ -231,34 +237,34 @@ impl Maintenance {
         let pause = future::select(clock.sleep(self.core.settings.maintenance_interval), Box::pin(pressed));
         let mut pause = future::select(pause, Box::pin(self.core.closed()));
         while let Some(wal) = self.core.wal() {
-            // Only the waiting may be given up, never an image that is being written.
-            match future::select(pause, Box::pin(wal.grown_by(self.log_room(wal)))).await {
+            // Only the wait may be cancelled, never a checkpoint that is being written.
+            match future::select(pause, Box::pin(wal.grown_by(self.wal_headroom(wal)))).await {
                 Either::Left(_) => return,
                 Either::Right((_, rest)) => pause = rest,
             }
-            let _turn = self.turn.lock().await;
-            if self.log_room(wal) == 0 && !(self.wants_image(wal) && self.try_image(wal).await.is_ok()) {
+            let _guard = self.round_lock.lock().await;
+            if self.wal_headroom(wal) == 0 && !(self.wants_image(wal) && self.try_image(wal).await.is_ok()) {
                 break;
             }
         }
         pause.await;
     }
 
-    /// Cuts and uploads everything that the head holds, and tells when it is in the bucket, as all blocks are then that are here.
+    /// Cuts and uploads the whole head, and returns once all local blocks are in the bucket.
     pub(crate) async fn cut_now(self: &Arc<Self>) -> Result<Vec<CutBlock>, CutError> {
-        let round = self.in_turn(async |this| this.flush().await);
+        let round = self.run_exclusive(async |this| this.flush().await);
         round.await.map_err(CutError::NotReady)?
     }
 
     /// [`Self::cut_now`], and then deletes the local copies of all uploaded blocks.
     pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<(), String> {
-        let done = self.in_turn(async |this| {
+        let done = self.run_exclusive(async |this| {
             // This also confirms that the bucket has every block.
             this.flush().await.map_err(|error| error.to_string())?;
             this.drop_undo_blocks().await.map_err(|error| error.to_string())?;
             let mut copies = this.core.blocks.all();
-            let is_spare = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
-            copies.retain(|local| is_spare(local.state()));
+            let is_removable = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
+            copies.retain(|local| is_removable(local.state()));
             let core = Arc::clone(&this.core);
             this.background("retention", move || local_retention::remove(&core, &copies))
                 .await;
@@ -270,9 +276,9 @@ impl Maintenance {
         done.await?
     }
 
-    /// Deletes samples in head, log and local blocks, and tells when they are gone for good.
+    /// Deletes samples from the head, the WAL and local blocks, and returns once the deletion is durable.
     pub(crate) async fn delete(self: &Arc<Self>, deletion: Deletion) -> Result<Deleted, AdminError> {
-        let deleted = self.in_turn(async move |this| {
+        let deleted = self.run_exclusive(async move |this| {
             let deleted = this.delete_everywhere(deletion.clone()).await;
             this.keep_unfilled(&deletion);
             this.note_change(&deletion);
@@ -281,10 +287,11 @@ impl Maintenance {
         deleted.await.map_err(AdminError::Unavailable)?
     }
 
-    /// Writes local blocks of a tenant anew that have deleted samples. Those that are in the bucket as well go soon as they are.
+    /// Rewrites the tenant's local blocks that have tombstones. Uploaded ones are skipped, since local retention soon
+    /// removes them.
     pub(crate) async fn clean_tombstones(self: &Arc<Self>, tenant: &Tenant) -> Result<(), AdminError> {
         let tenant = Some(tenant.clone());
-        let rewritten = self.in_turn(async |this| this.rewrite(tenant).await);
+        let rewritten = self.run_exclusive(async |this| this.rewrite(tenant).await);
         let failures = rewritten.await.map_err(AdminError::Unavailable)?;
         match failures.is_empty() {
             true => Ok(()),
@@ -292,18 +299,19 @@ impl Maintenance {
         }
     }
 
-    /// Copies what is here of a tenant; gives the name of the folder.
+    /// Writes a snapshot of the tenant's local data and returns the name of its directory.
     pub(crate) async fn snapshot(self: &Arc<Self>, tenant: &Tenant, skip_head: bool) -> Result<String, AdminError> {
         let (core, tenant) = (Arc::clone(&self.core), tenant.clone());
         let copy = move || snapshot(&core, &tenant, skip_head);
-        let copied = self.in_turn(async |this| this.background("snapshot", copy).await);
+        let copied = self.run_exclusive(async |this| this.background("snapshot", copy).await);
         let copied = copied.await.map_err(AdminError::Unavailable)?;
-        copied.ok_or_else(cut_short)?.map_err(AdminError::Storage)
+        copied.ok_or_else(interrupted)?.map_err(AdminError::Storage)
     }
 
-    /// Does what somebody asked for when no cut, upload or image is under way, or says why not. It is a task of its own, since who asked
-    /// may go away: the turn must not end while a thread is still at work, nor a cut or a deletion half done.
-    async fn in_turn<F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<F::Output, String>
+    /// Runs an admin operation while holding `round_lock`, or returns why it cannot run. It is spawned as a task
+    /// because the caller may be cancelled: the lock must not be released while a thread is still working, nor a cut or
+    /// deletion left half done.
+    async fn run_exclusive<F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) -> Result<F::Output, String>
     where
         F: Future<Output: Send> + Send + 'static,
     {
@@ -313,52 +321,52 @@ impl Maintenance {
         if self.core.is_closing() {
             return Err("the ingester is shutting down".into());
         }
-        let turn = Arc::clone(&self.turn).lock_owned().await;
-        let (work, (tell, told)) = (work(Arc::clone(self)), oneshot::channel());
+        let guard = Arc::clone(&self.round_lock).lock_owned().await;
+        let (work, (sender, receiver)) = (work(Arc::clone(self)), oneshot::channel());
         let task = async move {
             let outcome = work.await;
-            drop(turn);
-            // Who went away learns of it by asking again.
-            let _ = tell.send(outcome);
+            drop(guard);
+            // A caller that was cancelled learns the outcome by repeating its request.
+            let _ = sender.send(outcome);
         };
         self.core.env.spawn.task("admin", Box::pin(task));
-        told.await.map_err(|_| "the task was interrupted".into())
+        receiver.await.map_err(|_| "the task was interrupted".into())
     }
 
-    /// Writes blocks anew that have deleted samples and are not in the bucket; gives what failed.
+    /// Rewrites the blocks that have tombstones and are not uploaded yet. Returns the failures.
     async fn rewrite(&self, tenant: Option<Tenant>) -> Vec<String> {
         let core = Arc::clone(&self.core);
-        let is_meant = move |local: &Arc<LocalBlock>| {
+        let needs_rewrite = move |local: &Arc<LocalBlock>| {
             tenant.as_ref().is_none_or(|tenant| local.tenant == *tenant)
                 && local.state().shipped.is_none()
-                && !local.state().awaits_start
+                && !local.state().awaits_restart
                 && local.block.has_tombstones()
         };
         let rewritten = self.background("rewrite", move || {
-            let blocks = core.blocks.all().into_iter().filter(is_meant);
+            let blocks = core.blocks.all().into_iter().filter(needs_rewrite);
             let failed = |local: Arc<LocalBlock>| rewrite(&core, &local).err();
             blocks.filter_map(failed).collect()
         });
         rewritten.await.unwrap_or_default()
     }
 
-    /// For who has the turn. What fails is logged and tried again.
+    /// Runs one round. Failures are logged and retried in the next. The caller must hold `round_lock`.
     async fn round(self: &Arc<Self>) {
         if let Some(wal) = self.core.wal() {
             self.cut(false, wal).await;
-            self.tend_bucket().await;
-            self.let_go(wal).await;
+            self.drive_bucket_work().await;
+            self.truncate(wal).await;
         }
     }
 
-    /// Starts or continues the work on the bucket. For who has the turn.
-    async fn tend_bucket(self: &Arc<Self>) {
+    /// Starts or continues the work on the bucket. The caller must hold `round_lock`.
+    async fn drive_bucket_work(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        self.beside(&self.checking, async move { drop(this.check_bucket(false).await) })
+        self.spawn_bucket_work(&self.checking, async move { drop(this.check_bucket(false).await) })
             .await;
-        // A bucket knows no tombstones, so deleted samples must not get there.
+        // The bucket has no tombstones, so deleted samples must be removed before the upload.
         self.rewrite(None).await;
-        ship::set_damaged_aside(&self.core, &*self.bucket, false).await;
+        ship::quarantine_damaged(&self.core, &*self.bucket, false).await;
         let this = Arc::clone(self);
         let uploads = async move {
             let is_due = |local: &LocalBlock| {
@@ -370,8 +378,8 @@ impl Maintenance {
             ship::ship(&this.core, &*this.bucket, &this.more_blocks, is_due).await;
         };
         self.more_blocks.notify_one();
-        self.beside(&self.uploading, uploads).await;
-        ship::set_unusable_aside(&self.core);
+        self.spawn_bucket_work(&self.uploading, uploads).await;
+        ship::quarantine_unusable(&self.core);
     }
 
     /// Compares the local blocks with the bucket, and notes those that may be deleted.
@@ -392,21 +400,21 @@ impl Maintenance {
         }
     }
 
-    /// A round that cuts everything and waits for the bucket. For who has the turn.
+    /// Runs a round that cuts everything and waits for the uploads. The caller must hold `round_lock`.
     async fn flush(&self) -> Result<Vec<CutBlock>, CutError> {
         let Some(wal) = self.core.wal() else {
             return Err(CutError::NotReady(self.core.not_ready()));
         };
         self.cancel_bucket_work().await;
-        ship::set_unusable_aside(&self.core);
+        ship::quarantine_unusable(&self.core);
         let mut failures = self.cut(true, wal).await;
         failures.extend(self.check_bucket(true).await.err());
         failures.extend(self.rewrite(None).await);
         let waiting: Vec<_> = self.unshipped();
-        failures.extend(ship::set_damaged_aside(&self.core, &*self.bucket, true).await);
+        failures.extend(ship::quarantine_damaged(&self.core, &*self.bucket, true).await);
         failures.extend(ship::ship(&self.core, &*self.bucket, &Notify::new(), |_| true).await);
-        ship::set_unusable_aside(&self.core);
-        failures.extend(self.let_go(wal).await);
+        ship::quarantine_unusable(&self.core);
+        failures.extend(self.truncate(wal).await);
         let in_bucket = waiting.iter().filter(|local| local.state().shipped.is_some());
         let blocks = in_bucket.map(|local| CutBlock::of(local)).collect();
         match failures.is_empty() {
@@ -424,7 +432,7 @@ impl Maintenance {
             .collect()
     }
 
-    /// Cuts what is due; gives what failed.
+    /// Cuts the due windows and returns the failures.
     async fn cut(&self, everything: bool, wal: &Wal) -> Vec<String> {
         let core = Arc::clone(&self.core);
         let due = self.background("cut", move || {
@@ -440,14 +448,14 @@ impl Maintenance {
             return Vec::new();
         };
         let mut failed = BTreeMap::new();
-        for group in jobs.chunks(TOGETHER_MAX) {
-            // Windows of one tenant are cut in order; the other tenants go on.
+        for group in jobs.chunks(CUT_GROUP_MAX) {
+            // A tenant's windows are cut in order, so a failure skips its later ones. Other tenants continue.
             let jobs: Vec<Job> = group
                 .iter()
                 .filter(|job| !failed.contains_key(job.tenant()))
                 .cloned()
                 .collect();
-            if jobs.len() >= TOGETHER_MIN {
+            if jobs.len() >= CUT_GROUP_MIN {
                 failed.extend(self.cut_together(jobs, &workspace, wal).await);
                 continue;
             }
@@ -460,11 +468,11 @@ impl Maintenance {
                 }
             }
         }
-        let told = |(tenant, reason)| format!("cut tenant {tenant}: {reason}");
-        failed.into_iter().map(told).collect()
+        let describe = |(tenant, reason)| format!("cut tenant {tenant}: {reason}");
+        failed.into_iter().map(describe).collect()
     }
 
-    /// Cuts windows of many tenants, with one wait for the log and one for the disk; gives what failed.
+    /// Cuts many windows with one wait for the WAL and one disk sync. Returns the failures by tenant.
     async fn cut_together(
         &self,
         jobs: Vec<Job>,
@@ -473,21 +481,23 @@ impl Maintenance {
     ) -> BTreeMap<Tenant, String> {
         let core = Arc::clone(&self.core);
         let tenants: BTreeSet<Tenant> = jobs.iter().map(|job| job.tenant().clone()).collect();
-        let cut_short = || {
-            let told = |tenant| (tenant, "the task was interrupted".to_owned());
-            tenants.into_iter().map(told).collect()
+        let interrupted = || {
+            let describe = |tenant| (tenant, "the task was interrupted".to_owned());
+            tenants.into_iter().map(describe).collect()
         };
         let mark = |core: &Core, job: Job| (cut::mark(core, &job), job);
         let marked = self.background("cut", move || -> Vec<_> {
             jobs.into_iter().map(|job| mark(&core, job)).collect()
         });
-        let Some(marked) = marked.await else { return cut_short() };
+        let Some(marked) = marked.await else {
+            return interrupted();
+        };
         let until = marked
             .iter()
             .map(|(marking, _)| marking.logged)
             .max()
             .unwrap_or_default();
-        let logged = self.secure_log(wal, until).await;
+        let logged = self.sync_wal(wal, until).await;
         let (core, workspace) = (Arc::clone(&self.core), Arc::clone(workspace));
         let written = self.background("cut", move || match logged {
             Ok(()) => {
@@ -502,14 +512,14 @@ impl Maintenance {
                 marked.into_iter().map(give_up).collect()
             }
         });
-        written.await.unwrap_or_else(cut_short)
+        written.await.unwrap_or_else(interrupted)
     }
 
     async fn cut_window(&self, job: Job, workspace: &Arc<Mutex<Workspace>>, wal: &Wal) -> Result<(), String> {
         let core = Arc::clone(&self.core);
         let marked = self.background("cut", move || (cut::mark(&core, &job), job));
         let (marking, job) = marked.await.ok_or("the task was interrupted")?;
-        let logged = self.secure_log(wal, marking.logged).await;
+        let logged = self.sync_wal(wal, marking.logged).await;
         let (core, workspace) = (Arc::clone(&self.core), Arc::clone(workspace));
         let written = self.background("cut", move || match logged {
             Ok(()) => cut::write(&core, &job, marking, &mut workspace.lock()),
@@ -521,10 +531,10 @@ impl Maintenance {
         written.await.unwrap_or_else(|| Err("the task was interrupted".into()))
     }
 
-    /// Completes when the disk has the log up to a record. A block that outlives a crash must not hold what the log lost: nobody was told
-    /// of that, its sender may send something else in its place, and the next start would take that for a part of the block. So a weaker
-    /// policy waits here as well.
-    async fn secure_log(&self, wal: &Wal, sequence: u64) -> Result<(), Arc<str>> {
+    /// Completes when the WAL is on disk up to `sequence`, whatever the sync policy. A block that survives a crash must
+    /// not hold samples that the WAL lost: the client may then send different samples for those times, and the next
+    /// replay would skip them as already cut.
+    async fn sync_wal(&self, wal: &Wal, sequence: u64) -> Result<(), Arc<str>> {
         if self.core.settings.sync != SyncPolicy::Never {
             return wal.wait_durable(sequence).await;
         }
@@ -535,18 +545,19 @@ impl Maintenance {
         synced.map_err(|error| format!("sync the write-ahead log: {error}").into())
     }
 
-    /// Forgets, writes an image, and deletes local blocks that the bucket is known to have; gives what failed.
-    async fn let_go(&self, wal: &Arc<Wal>) -> Vec<String> {
+    /// Drops safely stored samples from the head, writes a checkpoint if one is due, and deletes local blocks that the
+    /// bucket is confirmed to have. Returns the failures.
+    async fn truncate(&self, wal: &Arc<Wal>) -> Vec<String> {
         let core = Arc::clone(&self.core);
-        let is_first = !self.has_looked.swap(true, Ordering::Relaxed);
+        let is_first = !self.has_collected_series.swap(true, Ordering::Relaxed);
         self.background("forget", move || {
             let now = core.env.clock.now();
-            // A reader that never ends must not keep the head from ever forgetting.
+            // A reader that never finishes must not pin the samples in the head forever.
             let waited_enough = |local: &LocalBlock| {
                 let shipped = local.state().shipped;
                 shipped.is_some_and(|at| now.saturating_sub(at) > millis(READERS_TIME_MAX))
             };
-            let safe: Vec<_> = safe_in_memory(&core)
+            let safe: Vec<_> = droppable_blocks(&core)
                 .into_iter()
                 .filter(|local| !local.state().forgotten)
                 .filter(|local| core.blocks.is_known_to_readers(local) || waited_enough(local))
@@ -600,7 +611,7 @@ impl Maintenance {
         }
     }
 
-    /// Asks the bucket whether it has what we think it has; gives the blocks whose copies here may go.
+    /// Verifies that the bucket has the uploaded blocks, and returns those whose local copies may be deleted.
     async fn confirm(&self, everything: bool) -> Result<Vec<Arc<LocalBlock>>, String> {
         let core = &self.core;
         if !everything && core.env.clock.monotonic() < *self.bucket_not_before.lock() {
@@ -620,10 +631,10 @@ impl Maintenance {
         })
     }
 
-    /// Whether an image lets segments go: all blocks are in the bucket and one is news, or the WAL has become too long.
+    /// Returns whether a checkpoint is due: replay requires one, all new blocks are uploaded, or the WAL is too long.
     fn wants_image(&self, wal: &Wal) -> bool {
         let is_early = self.core.env.clock.monotonic() < *self.image_not_before.lock();
-        if is_early || self.core.is_closing() || self.core.blocks.need_log() {
+        if is_early || self.core.is_closing() || self.core.blocks.must_keep_log() {
             return false;
         }
         let states: Vec<_> = self
@@ -636,18 +647,18 @@ impl Maintenance {
             .collect();
         let all_shipped = states.iter().all(|state| state.shipped.is_some());
         let is_needed = self.core.replay.needs_checkpoint.load(Ordering::Relaxed);
-        is_needed || (!states.is_empty() && all_shipped) || self.log_room(wal) == 0
+        is_needed || (!states.is_empty() && all_shipped) || self.wal_headroom(wal) == 0
     }
 
-    /// So many bytes may be added to the WAL before it is too long. A start reads the image and what came since, so an image much larger
-    /// than the log would cost more than it saves.
-    fn log_room(&self, wal: &Wal) -> u64 {
+    /// Returns how many more bytes the WAL may grow before a checkpoint is due. The limit is at least twice the last
+    /// checkpoint's size, because a checkpoint much larger than the WAL it replaces costs more than it saves.
+    fn wal_headroom(&self, wal: &Wal) -> u64 {
         let image = self.core.replay.image_bytes.load(Ordering::Relaxed);
         let bytes_max = self.core.settings.image_bytes.max(image.saturating_mul(2));
         bytes_max.saturating_sub(wal.bytes())
     }
 
-    /// Writes an image; after a failure, none is tried for a while.
+    /// Writes a checkpoint, and backs off for a while if that fails.
     async fn try_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
         let written = self.write_image(wal).await;
         written.map_err(|reason| {
@@ -660,16 +671,16 @@ impl Maintenance {
 
     async fn write_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
         let number = wal.roll().await.map_err(|reason| reason.to_string())?;
-        // Blocks that the head does not hold any more, or need not: their samples are left out. The others are in the image.
-        let left_out = |local: &Arc<LocalBlock>| local.state().forgotten || local.state().shipped.is_some();
-        let safe: Vec<_> = self.core.blocks.all().into_iter().filter(left_out).collect();
+        // The checkpoint omits the samples of blocks that were dropped from the head or uploaded.
+        let is_omitted = |local: &Arc<LocalBlock>| local.state().forgotten || local.state().shipped.is_some();
+        let safe: Vec<_> = self.core.blocks.all().into_iter().filter(is_omitted).collect();
         let (core, dir, wal) = (Arc::clone(&self.core), self.wal_dir.clone(), Arc::clone(wal));
         let written = self.background("image", move || {
             for local in safe
                 .iter()
                 .filter(|local| local.state().shipped.is_none() && !local.state().absorbed)
             {
-                // Only this block and the segments have its samples, so it is read once before the segments go.
+                // Only this block and the segments have these samples, so verify it before the segments are deleted.
                 let verified = local.verify().unwrap_or_else(|error| Err(error.to_string()));
                 verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }
@@ -688,7 +699,7 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Runs work where blocking hurts nobody, behind all who are served; `None` when it was cut short.
+    /// Runs blocking work on a low-priority thread. Returns `None` if it was interrupted.
     async fn background<T: Send + 'static>(&self, name: &str, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let result = Arc::new(Mutex::new(None));
         let out = Arc::clone(&result);
@@ -710,13 +721,13 @@ fn leave_to_bucket(core: &Core) {
     }
 }
 
-fn cut_short() -> AdminError {
+fn interrupted() -> AdminError {
     AdminError::Unavailable("interrupted: the ingester is shutting down".into())
 }
 
-/// Blocks whose samples the head need not hold: those in the bucket, and of those that wait the oldest, when a tenant has so many that
-/// memory is at stake. Unshipped ones count only when every byte of them was compared.
-fn safe_in_memory(core: &Core) -> Vec<Arc<LocalBlock>> {
+/// Returns the blocks whose samples the head may drop: uploaded ones and, if a tenant has too many awaiting upload or
+/// memory is short, the oldest of those. The latter qualify only after full verification.
+fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
     let mut waiting: BTreeMap<_, Vec<Arc<LocalBlock>>> = BTreeMap::new();
     let mut safe = Vec::new();
     for local in core.blocks.all() {
@@ -744,7 +755,8 @@ fn safe_in_memory(core: &Core) -> Vec<Arc<LocalBlock>> {
     safe
 }
 
-/// Deletes the segments that an image replaced, and older images. What cannot be deleted goes with those of the next image.
+/// Deletes the segments and checkpoints that checkpoint `number` replaces. Files that cannot be deleted are retried
+/// after the next checkpoint.
 fn delete_segments(core: &Core, dir: &std::path::Path, wal: &Wal, number: u64) -> io::Result<()> {
     let fs = &*core.env.fs;
     wal.retire_segments(number);

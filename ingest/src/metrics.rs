@@ -1,4 +1,4 @@
-//! What the ingester tells about itself on `/metrics`.
+//! The ingester's metrics, exposed on `/metrics`.
 
 use model::verdict::Reason;
 use prometheus_client::{
@@ -8,13 +8,13 @@ use prometheus_client::{
 };
 use std::sync::atomic::AtomicU64;
 
-/// Label of the counter of rejected samples.
+/// The label set of the rejected samples counter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
     reason: &'static str,
 }
 
-/// Handles, made once; none is looked up while samples come in.
+/// Metric handles, created once so that the write path needs no lookups.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     pub(crate) pushes: Counter,
@@ -66,7 +66,7 @@ impl Metrics {
             0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0,
         ];
         let long = [0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0];
-        let mut make = Maker(registry);
+        let mut make = Registrar(registry);
         Self {
             pushes: make.counter("pushes", "Batches processed"),
             pushes_unavailable: make.counter("pushes_unavailable", "Batches rejected as a whole"),
@@ -113,7 +113,7 @@ impl Metrics {
         }
     }
 
-    /// The counter of samples rejected for `reason`.
+    /// Returns the counter of samples rejected for `reason`.
     pub(crate) fn rejected(&self, reason: Reason) -> &Counter {
         let index = Reason::ALL
             .iter()
@@ -123,10 +123,10 @@ impl Metrics {
     }
 }
 
-/// Makes and registers in one go.
-struct Maker<'a>(&'a mut Registry);
+/// Creates metrics and registers them.
+struct Registrar<'a>(&'a mut Registry);
 
-impl Maker<'_> {
+impl Registrar<'_> {
     fn counter(&mut self, name: &str, help: &str) -> Counter {
         let counter = Counter::default();
         self.0.register(name, help, counter.clone());

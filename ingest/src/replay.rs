@@ -1,9 +1,11 @@
-//! Replay: reads image and segments at start, over damage if need be, and rebuilds the head.
+//! Replay: rebuilds the head at startup from the checkpoint and the WAL segments, skipping over damage.
 //!
-//! Two halves work side by side, one stretch of records apart: records are read, checked and decoded, then applied, floats shard by
-//! shard on all cores. It ends with the state that the head had: series, samples, verdict state. What depends on something lost is
-//! dropped and counted, never guessed. Records that the last run wrote but perhaps never synced come back to be written once more: they may be known only to
-//! the page cache, and whoever sends their samples again must not be told more than is true.
+//! Two pipelined stages work one batch of records apart. The first reads, verifies and decodes; the second applies,
+//! floats shard by shard on all cores. The result is the head's previous state. Samples that depend on a lost record
+//! are dropped and counted, never guessed.
+//!
+//! Records that the last run wrote but may not have synced are written again. They may exist only in the page cache,
+//! and a resent sample must not be acknowledged as a duplicate of something that is not durable.
 
 mod selection;
 mod series_table;
@@ -21,7 +23,7 @@ use crate::{
     wal::{
         format::{FileKind, SEGMENT_HEADER_BYTES},
         log::Part,
-        reader::{Record, Records, Wounds, first_sequence},
+        reader::{Record, Records, DamageStats, first_sequence},
         writer::SegmentInfo,
     },
 };
@@ -30,15 +32,15 @@ use decode::{Decoder, Step};
 use files::{Source, Sources, sources};
 use std::{io, ops::Range, path::Path, sync::atomic::Ordering};
 
-/// Bytes of records that are decoded in one stretch: several scrapes of a hundred thousand series, so that a shard stays in the cache
-/// while it takes all of them. What comes of a stretch takes about four times as much memory.
-const STRETCH_BYTES: usize = 2 << 20;
+/// Bytes of records decoded per batch: several scrapes of 100,000 series, so that a shard stays cached while all are
+/// applied. The decoded batch takes about four times as much memory.
+const BATCH_BYTES: usize = 2 << 20;
 
-/// After so many stretches complete chunks are moved to files, and the file is mapped anew: of one mapping everything that was read would
-/// stay in memory to the end.
-const STRETCHES_TOGETHER: u32 = 16;
+/// After this many batches, sealed chunks are spilled and the file is remapped. A single mapping would keep every page
+/// that was read resident until the end.
+const BATCHES_PER_MAPPING: u32 = 16;
 
-/// A byte of the WAL takes at most about so many in the head.
+/// The approximate maximum of head bytes produced by one WAL byte.
 const EXPANSION_MAX: usize = 64;
 
 /// Why a replay did not finish.
@@ -50,30 +52,30 @@ pub(crate) enum Stopped {
     Failed(#[from] io::Error),
 }
 
-/// What replay found.
+/// The result of a replay.
 #[derive(Debug, Default)]
 pub(crate) struct Replayed {
-    /// Number of the last record.
+    /// The sequence number of the last record.
     pub(crate) sequence: u64,
-    /// Number of the next segment, and where the one before it ends.
+    /// The number of the next segment, and the length of the one before it.
     pub(crate) next_segment: u64,
     pub(crate) previous_end: u64,
-    /// Records at the end that may be in the page cache only; they are written once more.
+    /// Trailing records that may be only in the page cache and must be written again.
     pub(crate) tail: Option<Part>,
-    /// Segments on the disk.
+    /// The segments on disk.
     pub(crate) segments: Vec<SegmentInfo>,
-    /// What was damaged.
-    pub(crate) wounds: Wounds,
-    /// Samples dropped because something that they depend on was lost.
+    /// The damage that was found.
+    pub(crate) wounds: DamageStats,
+    /// Samples dropped because a record that they depend on was lost.
     pub(crate) samples_dropped: u64,
-    /// Samples put into the head.
+    /// Samples added to the head.
     pub(crate) samples: u64,
 }
 
 /// The files of a WAL, which may be replayed several times.
 pub(crate) struct StoredLog {
     sources: Sources,
-    /// The local blocks that were added up to this one may hold samples of any replay.
+    /// Local blocks added up to this sequence number may hold samples that are also in the WAL.
     blocks: u32,
 }
 
@@ -105,17 +107,17 @@ struct Replay<'a> {
     core: &'a Core,
     decoder: Decoder,
     rebuild: Rebuild<'a>,
-    /// Decoded and not applied yet.
+    /// Steps that are decoded but not yet applied.
     steps: Vec<Step>,
     found: Replayed,
-    /// The last record that is proven to be on the disk.
+    /// The highest sequence number that a later record proves to have been synced.
     proven: u64,
     /// Bytes of records that fit in memory whatever they hold. The head is measured when they are used up.
     unmeasured: usize,
 }
 
-/// A file that was read to its end.
-struct Read<'a> {
+/// A file that has been read to its end.
+struct ReadFile<'a> {
     source: &'a Source,
     bytes: &'a [u8],
     continues: bool,
@@ -123,23 +125,23 @@ struct Read<'a> {
     end: End,
 }
 
-/// How far a file goes.
+/// How the end of a file's valid data is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// To this length, as the next file says.
+    /// The length is known: from the next segment's header, or because the file is a checkpoint.
     Known(usize),
-    /// As far as there are records: who knew it is damaged.
+    /// The next segment is missing or its header is damaged, so the file ends with its last valid record.
     Guessed,
-    /// As far as there are records: it is the last one, whose last write a crash may have torn.
+    /// The last segment, which ends with its last valid record. A crash may have torn the final write.
     Open,
 }
 
-/// A record of the last segment that is not proven to be on the disk.
+/// A record of the last segment that is not proven to have been synced.
 struct Unproven {
     sequence: u64,
-    /// Where it lies in the segment.
+    /// The record's byte range in the segment.
     range: Range<usize>,
-    /// What it should be, when it is not that there.
+    /// The repaired bytes, if the record in the segment is corrupt.
     mended: Option<Vec<u8>>,
 }
 
@@ -171,15 +173,15 @@ impl<'a> Replay<'a> {
             self.file(image, End::Known(image.len))?;
             self.core.replay.image_bytes.store(image.len as u64, Ordering::Relaxed);
             self.found.next_segment = image.number;
-            // Sequence numbers of an image are its own.
+            // A checkpoint has its own sequence numbers.
             self.found.sequence = 0;
-            // An image is written after its segment was begun.
+            // A checkpoint is written only after its segment was started, so that segment must exist.
             if sources.segments.is_empty() {
                 self.note_missing(sources.first);
             }
         }
         self.segments(&sources.segments, sources.first)?;
-        // The count goes on after a checkpoint, also if no record has followed it.
+        // Sequence numbers continue after a checkpoint, even if no record has followed it.
         if let (0, Some(last)) = (self.found.sequence, self.found.segments.last()) {
             self.found.sequence = last.first_sequence.saturating_sub(1);
         }
@@ -203,7 +205,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Replays segments, of which none should be missing from number `expected` on.
+    /// Replays segments, which should be numbered consecutively from `expected`.
     fn segments(&mut self, segments: &[Source], mut expected: u64) -> Result<(), Stopped> {
         for (position, segment) in segments.iter().enumerate() {
             if segment.number != expected {
@@ -211,7 +213,7 @@ impl<'a> Replay<'a> {
             }
             expected = segment.number + 1;
             let next = segments.get(position + 1);
-            // The header of the next one says where this one ends.
+            // The next segment's header records where this one ends.
             let next_header = next.and_then(|next| next.header.as_ref().ok());
             let end = next_header
                 .filter(|next| next.number == segment.number + 1)
@@ -231,7 +233,7 @@ impl<'a> Replay<'a> {
         self.found.wounds.gaps += 1;
     }
 
-    /// Replays a file up to its end; of the last one, keeps what must be written again.
+    /// Replays one file. For the last segment, keeps the records that must be written again.
     fn file(&mut self, source: &Source, end: End) -> Result<(), Stopped> {
         let mut bytes = source.map(&*self.core.env.fs)?;
         let len = match end {
@@ -246,7 +248,7 @@ impl<'a> Replay<'a> {
                 self.found.wounds.gaps += 1;
                 let first = match source.kind {
                     FileKind::Segment => first_sequence(&bytes[..len], SEGMENT_HEADER_BYTES),
-                    // Images count anew.
+                    // A checkpoint's sequence numbers start at 1.
                     _ => Some(1),
                 };
                 (false, first.unwrap_or(self.found.sequence + 1))
@@ -258,13 +260,13 @@ impl<'a> Replay<'a> {
         let mut records = Records::new(&bytes[..len], SEGMENT_HEADER_BYTES, first_sequence.saturating_sub(1));
         let keeps_unproven = end == End::Open && self.core.settings.sync != SyncPolicy::Never;
         let mut unproven = keeps_unproven.then(Vec::new);
-        while !self.stretches(&mut records, &mut unproven)? {
-            let place = records.place();
+        while !self.replay_batches(&mut records, &mut unproven)? {
+            let position = records.position();
             bytes = source.map(&*self.core.env.fs)?;
-            records = Records::resume(&bytes[..len], place);
+            records = Records::resume(&bytes[..len], position);
         }
         let unproven = unproven.unwrap_or_default();
-        let file = Read {
+        let file = ReadFile {
             source,
             bytes: &bytes,
             continues,
@@ -275,11 +277,15 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Replays some stretches of a file; `true` at its end.
-    fn stretches(&mut self, records: &mut Records<'_>, unproven: &mut Option<Vec<Unproven>>) -> Result<bool, Stopped> {
+    /// Replays several batches of records. Returns true at the end of the file or on shutdown.
+    fn replay_batches(
+        &mut self,
+        records: &mut Records<'_>,
+        unproven: &mut Option<Vec<Unproven>>,
+    ) -> Result<bool, Stopped> {
         let core = self.core;
-        let bytes = (core.env.memory().limit() / 2048).min(STRETCH_BYTES);
-        for number in 1..=STRETCHES_TOGETHER {
+        let bytes = (core.env.memory().limit() / 2048).min(BATCH_BYTES);
+        for number in 1..=BATCHES_PER_MAPPING {
             if core.is_closing() {
                 return Ok(true);
             }
@@ -293,18 +299,18 @@ impl<'a> Replay<'a> {
                 ..
             } = self;
             let (sequence, kept) = (&mut found.sequence, unproven.as_mut());
-            // One half applies what the other decoded before.
-            let (decoded, spare) = rayon::join(
+            // Decode the next batch while the previous one is applied.
+            let (decoded, buffers) = rayon::join(
                 || {
-                    // What a long log makes of complete chunks must not gather in memory.
-                    if number == STRETCHES_TOGETHER {
+                    // Keep the sealed chunks of a long WAL from accumulating on the heap.
+                    if number == BATCHES_PER_MAPPING {
                         spill(core);
                     }
-                    stretch(records, bytes, decoder, sequence, proven, kept)
+                    decode_batch(records, bytes, decoder, sequence, proven, kept)
                 },
                 || rebuild.take(steps),
             );
-            decoder.recycle(spare?);
+            decoder.recycle(buffers?);
             let is_end = decoded.is_empty() && records.offset() == before;
             self.steps = decoded;
             core.replay
@@ -318,22 +324,22 @@ impl<'a> Replay<'a> {
         Ok(false)
     }
 
-    /// Notes what was found in a file.
-    fn note_file(&mut self, file: &Read<'_>, records: &Records<'_>, mut unproven: Vec<Unproven>) {
+    /// Records a file's damage and, for a segment, its extent and unsynced tail.
+    fn note_file(&mut self, file: &ReadFile<'_>, records: &Records<'_>, mut unproven: Vec<Unproven>) {
         let source = file.source;
         let mut wounds = records.wounds();
         let path = source.path.display();
         if let End::Known(len) = file.end
             && (source.kind == FileKind::Image || self.core.settings.sync != SyncPolicy::Never)
         {
-            // It was synced before another file spoke of it, so what is missing at its end is no torn write.
+            // The file was synced before its length was recorded, so missing data at its end is not a torn write.
             let missing = len.min(source.len).saturating_sub(records.good_end()) + len.saturating_sub(source.len);
             wounds.gaps += u64::from(missing > 0);
             wounds.gap_bytes += missing as u64;
             wounds.torn_bytes = 0;
         }
         if wounds.gaps > 0 || wounds.mended > 0 {
-            let Wounds {
+            let DamageStats {
                 mended,
                 gaps,
                 gap_bytes,
@@ -361,7 +367,7 @@ impl<'a> Replay<'a> {
             bytes: good,
         });
         self.found.tail = unproven.first().filter(|_| file.end == End::Open).map(|first| Part {
-            fresh: false,
+            starts_segment: false,
             first_sequence: first.sequence,
             last_sequence: self.found.sequence,
             bytes: unproven
@@ -399,7 +405,7 @@ impl<'a> Replay<'a> {
 }
 
 /// Decodes the next records, up to about `bytes` of them.
-fn stretch(
+fn decode_batch(
     records: &mut Records<'_>,
     bytes: usize,
     decoder: &mut Decoder,
@@ -412,7 +418,7 @@ fn stretch(
     while records.offset() < end {
         let Some(record) = records.next() else { break };
         *proven = (*proven).max(record.header.proves_durable());
-        // A record may stand in two segments when a write failed half way.
+        // A record may appear in two segments after a partially failed write.
         if record.header.sequence <= *sequence {
             continue;
         }
@@ -432,7 +438,7 @@ fn keep_unproven(unproven: &mut Vec<Unproven>, record: &Record<'_>, proven: u64)
         range: begin..begin + record.bytes().len(),
         mended: record.mended(),
     });
-    // What was proven since need not be kept; dropping it in steps keeps this linear.
+    // Drop the records that have since been proven synced, periodically to keep the cost linear.
     if unproven.len().is_multiple_of(1024) {
         unproven.retain(|record| record.sequence > proven);
     }

@@ -1,12 +1,12 @@
-//! Reading: series of one tenant, from the head and from the local blocks.
+//! Reads a tenant's series from the head and the local blocks.
 //!
-//! A query takes the lock of the index to find its series, and that of one shard at a time to copy the few hundred bytes of an open
-//! chunk and to share complete ones. Samples are decoded by whoever reads them, outside of all locks. Blocks and head may hold the
-//! same samples for a while; each timestamp comes out once.
+//! A query takes the index lock to find its series, then one shard lock at a time to copy open chunks and share sealed
+//! ones. The caller decodes samples outside all locks. Blocks and the head may hold the same samples for a while; each
+//! timestamp is returned once.
 //!
-//! Reading runs on the threads that also take samples, and waits for nothing here. So it gives way before each batch: without that a
-//! question for everything holds such a thread for some 50 ms, and with it the acknowledgements that are ready to go out. It gives way
-//! in the manner of the runtime, which looks at its sockets first; nobody may block a thread of the runtime on these sources.
+//! Reads may share threads with writes and never wait here, so they yield before each batch. Otherwise a query for
+//! everything would hold a thread for about 50 ms and delay acknowledgements. They yield through the runtime, which
+//! polls its sockets first, so callers must not block a runtime thread on these sources.
 
 mod head;
 mod join;
@@ -42,19 +42,19 @@ use storage::{
 };
 use tokio::task::yield_now;
 
-/// Series handed out in one go.
+/// Series returned per batch.
 const BATCH_SERIES: usize = 256;
 
 /// Memory of an exemplar, besides its text.
 const ITEM_BYTES: usize = 128;
 
-/// The read side of one tenant.
+/// The read interface of one tenant.
 pub(crate) struct TenantSelect {
     core: Arc<Core>,
     tenant: Tenant,
 }
 
-/// The read sides of all tenants.
+/// Provides the read interface of each tenant.
 pub(crate) struct AllTenants(pub(crate) Arc<Core>);
 
 impl SelectTenants for AllTenants {
@@ -107,15 +107,16 @@ impl TenantSelect {
                 return Ok(Box::new(joined));
             }
         }
-        // Series of a block come sorted; to join them with those of the head, the head's must be sorted as well.
+        // Blocks return sorted series, so the head's must be sorted too for the merge.
         let lost = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
         let sorted = request.sorted || !blocks.is_empty() || !lost.is_empty();
         let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await?;
         ordered::merge(head, &blocks, &request, lost).await
     }
 
-    /// Whether the head may have samples of that time that are in no block. Names and values are those of all series of a source that does.
-    fn head_reaches(&self, range: TimeRange) -> bool {
+    /// Returns whether the head may have samples in `range` that are in no block. If so, label queries include all its
+    /// series.
+    fn head_overlaps(&self, range: TimeRange) -> bool {
         let Some(tenant) = self.core.head.index.read().tenant_id(&self.tenant) else {
             return false;
         };
@@ -124,7 +125,7 @@ impl TenantSelect {
         state.is_some_and(|state| state.in_head().overlaps(range))
     }
 
-    /// Head and blocks brought together by identities.
+    /// Hash-joins the series of the head and the blocks by identity.
     async fn join(
         &self,
         request: &SelectRequest,
@@ -141,7 +142,7 @@ impl TenantSelect {
         self.check_range(range)?;
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
-        if self.head_reaches(range) {
+        if self.head_overlaps(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
             let selection = self.core.head.search_bounded(&self.tenant, &matchers).await?;
             let (mut slots, index) = selection.exact(&self.core.head);
@@ -171,7 +172,7 @@ impl TenantSelect {
         self.check_range(range)?;
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
-        if self.head_reaches(range) {
+        if self.head_overlaps(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
             let head = &self.core.head;
             let selection = head.search_bounded(&self.tenant, &matchers).await?;
@@ -337,8 +338,8 @@ impl Select for TenantSelect {
     }
 }
 
-/// What an answer says about a local block that could not be read: it goes on without the block (promises P6 and P7).
-/// A limit is no damage, and fails the read.
+/// Turns an error from a local block into a warning, so that the query continues without the block. A limit error still
+/// fails the query.
 fn damaged(error: SelectError) -> Result<String, SelectError> {
     match error {
         SelectError::Limit(_) => Err(error),

@@ -1,4 +1,4 @@
-//! What an operator may choose about the ingester, with the defaults and what each choice costs.
+//! The ingester's settings, with their defaults and trade-offs.
 
 use model::{matcher::Matcher, tenant::Tenant};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
@@ -13,21 +13,21 @@ pub enum ThanosRole {
     Ruler(Tenant),
 }
 
-/// When accepted samples are forced to the disk, and so what a crash can lose.
+/// When accepted samples are fsynced, which determines what a crash can lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SyncPolicy {
-    /// Before the sender hears of it. A crash of process, kernel or power supply loses nothing that was acknowledged.
+    /// Before each acknowledgement. No acknowledged sample is lost to a process crash, kernel crash or power failure.
     #[default]
     EveryWrite,
-    /// At least this often. A crash of the process loses nothing, one of kernel or power supply at most so much time.
+    /// At least this often. A process crash loses nothing; a kernel crash or power failure loses at most this interval.
     Interval(Duration),
-    /// When the kernel likes. A crash of the process loses nothing, one of kernel or power supply any amount.
+    /// Left to the kernel. A process crash loses nothing; a kernel crash or power failure may lose any amount.
     Never,
 }
 
-/// How far behind the newest sample of its series a sample of a tenant may be.
+/// Each tenant's out-of-order window: how much older than the newest of its series a sample may be.
 ///
-/// The table of tenants may change while the process runs, so it is asked with each push and never remembered.
+/// Tenant overrides may change at run time, so they are looked up for each push and never cached.
 #[derive(Clone)]
 pub struct OutOfOrderWindows {
     default: Duration,
@@ -39,7 +39,7 @@ pub struct OutOfOrderWindows {
 pub(crate) type TenantWindow = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
 
 impl OutOfOrderWindows {
-    /// The same window for all tenants; zero refuses every sample that is older than the newest of its series.
+    /// Returns the same window for all tenants. Zero rejects every sample older than the newest of its series.
     pub fn all(window: Duration) -> Self {
         Self {
             default: window,
@@ -48,7 +48,7 @@ impl OutOfOrderWindows {
         }
     }
 
-    /// Asks `of_tenant` first. It is called for each push, so it must be quick.
+    /// Adds per-tenant overrides. `of_tenant` is called for each push, so it must be fast.
     pub fn with_tenants(self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) -> Self {
         Self {
             of_tenant: Some(Arc::new(of_tenant)),
@@ -68,7 +68,7 @@ impl OutOfOrderWindows {
         own.map_or((self.default, self.backfill), |window| (window, false))
     }
 
-    /// The window of a tenant.
+    /// Returns the window of a tenant.
     pub fn of(&self, tenant: &Tenant) -> Duration {
         self.policy(tenant).0
     }
@@ -84,10 +84,10 @@ impl fmt::Debug for OutOfOrderWindows {
     }
 }
 
-/// Series that tenants may have in the head, and all of them together. Only new series are refused at a limit. 0 is without bound.
-/// Without a limit of the process, series get their share of the memory budget.
+/// Limits on the series in the head, per tenant and in total. Only new series are refused at a limit, and 0 means
+/// unlimited. Without a total limit, series get their share of the memory budget.
 ///
-/// Limits may change while the process runs, so they are asked for with each new series and never remembered.
+/// Limits may change at run time, so they are looked up whenever series are created and never cached.
 #[derive(Clone, Default)]
 pub struct SeriesLimits {
     of_tenant: Option<Arc<TenantSeries>>,
@@ -96,17 +96,17 @@ pub struct SeriesLimits {
     exemplars: Option<Arc<TenantSeries>>,
 }
 
-/// The limit of a tenant that has one of its own.
+/// Returns a tenant's own limit, if it has one.
 type TenantSeries = dyn Fn(&Tenant) -> Option<u64> + Send + Sync;
 
-/// The limit of all tenants together.
+/// Returns the limit for all tenants together.
 type ProcessSeries = dyn Fn() -> Option<u64> + Send + Sync;
 
 /// The limits of a tenant per selector.
 type SelectorSeries = dyn Fn(&Tenant) -> Vec<SelectorLimit> + Send + Sync;
 
 impl SeriesLimits {
-    /// Asks these. They are called for each batch with new series, so they must be quick.
+    /// Takes the limits from these callbacks. They are called for each batch with new series, so they must be fast.
     pub fn new(
         of_tenant: impl Fn(&Tenant) -> Option<u64> + Send + Sync + 'static,
         of_process: impl Fn() -> Option<u64> + Send + Sync + 'static,
@@ -119,7 +119,7 @@ impl SeriesLimits {
         }
     }
 
-    /// Also gives tenants their own number of exemplars in the head; 0 keeps none. It is called for each batch with exemplars.
+    /// Adds per-tenant limits on the exemplars in the head; 0 keeps none. Called for each batch with exemplars.
     pub fn with_exemplars(self, of_tenant: impl Fn(&Tenant) -> Option<u64> + Send + Sync + 'static) -> Self {
         Self {
             exemplars: Some(Arc::new(of_tenant)),
@@ -176,68 +176,68 @@ impl SelectorLimit {
 /// External labels of individual tenants, by tenant id. Labels of the process take precedence.
 pub type TenantLabels = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Settings of an [`crate::Ingester`].
+/// The settings of an [`crate::Ingester`].
 #[derive(Debug, Clone)]
 pub struct IngestSettings {
-    /// Folder of everything local; created when missing, held by one process at a time.
+    /// The data directory. It is created if missing, and locked by one process at a time.
     pub dir: PathBuf,
-    /// Value of the external label `replica` of the blocks of this node. Two nodes that take the same samples must differ in it; `None`
-    /// makes one up and keeps it in the folder.
+    /// The value of the external label that identifies this node's copy of a block. Nodes that receive the same samples
+    /// must have different values. With `None`, one is generated and stored in the data directory.
     pub replica: Option<String>,
-    /// Further external labels of the blocks.
+    /// Additional external labels of the blocks.
     pub external_labels: Vec<(String, String)>,
-    /// When samples are forced to the disk.
+    /// When samples are fsynced.
     pub sync: SyncPolicy,
-    /// A sample so far ahead of our clock is refused.
+    /// Samples further ahead of the local clock than this are rejected.
     pub future_max: Duration,
-    /// How old the first sample of a new series may be, if that is more than the out-of-order window. `None`: two hours before the
-    /// oldest two-hour window that is not cut yet, and any age as long as the tenant has no newer samples.
+    /// The maximum age of a new series' first sample, if longer than the out-of-order window. With `None`, the bound is
+    /// two hours before the oldest uncut window, and there is no bound while the tenant has no newer samples.
     pub age_max: Option<Duration>,
-    /// How far behind the newest sample of its series a sample may be. Local blocks and the ends of series are kept for as long, so that
-    /// repetitions are recognised: days of it cost disk.
+    /// How much older than the newest of its series a sample may be. Local blocks and the last samples of ended series
+    /// are kept this long to detect duplicates, so a window of days costs disk space.
     pub out_of_order: OutOfOrderWindows,
-    /// Memory for samples that came out of order. At half of it their blocks are cut early; beyond, pushes with such samples are
-    /// answered with "unavailable" until some are cut.
+    /// The memory limit for out-of-order samples. At half of it they are cut early. Beyond it, pushes with such samples
+    /// fail as unavailable until some are cut.
     pub out_of_order_bytes_max: usize,
-    /// Samples that came after their window was cut wait so long for others, so that they share a block.
+    /// How long samples for an already cut window wait for more, so that they share a block.
     pub out_of_order_cut_delay: Duration,
-    /// Tenants that the head knows at most; pushes of further ones are answered with "unavailable". None is forgotten before the next start,
-    /// not even one of whom nothing was stored.
+    /// The maximum number of tenants in the head; pushes of further ones fail as unavailable. A tenant counts until the
+    /// next start, even if nothing of it was stored.
     pub tenants_max: usize,
-    /// Series that one tenant may have in the head when `series_limits` says nothing else, 0 for no limit.
+    /// The default limit on a tenant's series in the head, unless `series_limits` overrides it; 0 for no limit.
     pub tenant_series_max: u64,
-    /// Limits of single tenants and of all together.
+    /// Per-tenant and total series limits.
     pub series_limits: SeriesLimits,
-    /// Exemplars kept in memory for each tenant; the oldest go first. 0 keeps none.
+    /// Exemplars kept in memory per tenant; the oldest are evicted first. 0 keeps none.
     pub tenant_exemplars_max: usize,
-    /// Metric families whose metadata is kept for each tenant; what comes later is not kept.
+    /// Metric families per tenant whose metadata is kept. Further families are ignored.
     pub tenant_metadata_max: usize,
-    /// Size at which a WAL segment is finished and the next one begun.
+    /// The size at which the WAL starts a new segment.
     pub segment_bytes_max: u64,
-    /// The largest piece of zeros that is written ahead of the WAL's records, which makes syncs cheaper; 0 writes none. Only where each
-    /// write is synced.
+    /// The most zero bytes written at once ahead of the WAL's records, which makes fsync cheaper; 0 disables it.
+    /// Applies only to [`SyncPolicy::EveryWrite`].
     pub log_ahead_bytes_max: u64,
-    /// Bytes of the WAL that may wait for the disk. Beyond, pushes are answered with "unavailable".
+    /// The maximum WAL bytes waiting to be written. Beyond it, pushes fail as unavailable.
     pub pending_bytes_max: usize,
-    /// How long after the end of a window its block is cut, so that late samples find their place.
+    /// How long after a window's end its block is cut, so that delayed samples are still included.
     pub cut_delay: Duration,
-    /// A window into which chunks still come, as while a sender catches up, is left alone until it was quiet for so long.
+    /// How long a window must have received no new chunks before it is cut, which matters while a sender catches up.
     pub cut_quiet: Duration,
     /// How often the background loop looks for work.
     pub maintenance_interval: Duration,
-    /// How long local blocks stay queryable after their upload, so that readers of the bucket have time to find them.
+    /// How long local blocks stay queryable after upload, so that readers of the bucket have time to find them.
     pub block_retention: Duration,
-    /// Blocks of one tenant that may wait for their upload before the head forgets their samples all the same: they
-    /// are durable locally and stay queryable, and a bucket that is away for long must not fill the memory.
+    /// How many of a tenant's blocks may await upload before the head drops their samples anyway. They are durable and
+    /// queryable locally, and a long bucket outage must not fill the memory.
     pub unshipped_blocks_in_memory_max: usize,
-    /// Complete chunks move from memory to mapped files when they have so many bytes together.
+    /// Sealed chunks move from the heap to memory-mapped files once they total this many bytes.
     pub spill_bytes: usize,
-    /// WAL bytes after which a head image is written although no block was shipped, so that replay stays short.
+    /// The WAL size at which a head checkpoint is written even if no block was uploaded, to keep replay short.
     pub image_bytes: u64,
 }
 
 impl IngestSettings {
-    /// Defaults for a data folder.
+    /// Returns the default settings for a data directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -269,7 +269,7 @@ impl IngestSettings {
 }
 
 impl IngestSettings {
-    /// Series that a tenant may have; `u64::MAX` for no limit.
+    /// Returns a tenant's series limit; `u64::MAX` for none.
     pub(crate) fn tenant_series_max(&self, tenant: &Tenant) -> u64 {
         let own = self
             .series_limits

@@ -48,11 +48,11 @@ use std::{
 use tokio::sync::watch;
 use ulid::Ulid;
 
-/// A tenant that was away may bring samples back from so far behind what was cut last.
+/// How far back the oldest uncut window may lie for a tenant that catches up after an outage.
 const CATCH_UP_MAX_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Samples that come later than this after their time are no matter of a slow sender: they tell of another time.
-const BEHIND_MIN_MS: i64 = BLOCK_RANGE_MS;
+/// A tenant whose newest sample arrives at least this late is treated as writing history, not as merely slow.
+const LAG_MIN_MS: i64 = BLOCK_RANGE_MS;
 
 /// The aligned ranges that compactors merge blocks into, longest first. A block that fits none is never merged.
 const COMPACTION_RANGES_MS: [i64; 3] = [168 * BLOCK_RANGE_MS, 24 * BLOCK_RANGE_MS, 4 * BLOCK_RANGE_MS];
@@ -60,14 +60,14 @@ const COMPACTION_RANGES_MS: [i64; 3] = [168 * BLOCK_RANGE_MS, 24 * BLOCK_RANGE_M
 /// Windows that are older than this may share a block.
 const HISTORY_AGE_MS: i64 = 24 * BLOCK_RANGE_MS;
 
-/// Clocks are believed up to here, so that sums of times cannot overflow.
+/// Timestamps and durations are clamped to this, so that their sums cannot overflow.
 const TIME_MAX: i64 = i64::MAX / 4;
 
-/// Everything an ingester is made of.
+/// The shared state of an ingester.
 pub(crate) struct Core {
     pub(crate) env: Env,
     pub(crate) settings: IngestSettings,
-    /// What the blocks of this node are told apart by.
+    /// The label value that distinguishes this node's blocks from those of its replicas.
     pub(crate) replica: String,
     pub(crate) tenant_labels: Mutex<TenantLabels>,
     /// How long the bucket keeps a tenant's samples; unset or `None` means for ever.
@@ -85,12 +85,12 @@ pub(crate) struct Core {
     pub(crate) spilling: Mutex<()>,
     /// The commit lock.
     pub(crate) committer: Mutex<Committer>,
-    /// Set when replay has finished; before, nothing is taken and nothing answered.
+    /// Set when replay has finished. Until then, writes and queries fail.
     pub(crate) wal: OnceLock<Arc<Wal>>,
     pub(crate) replay: ReplayState,
-    /// Set when the ingester is to end; what takes long looks at it.
+    /// Set on shutdown. Long-running work checks it.
     pub(crate) closing: watch::Sender<bool>,
-    /// Told apart from one start to the next, so that a ref of an earlier run is not taken for one of this run.
+    /// A random value per start, mixed into series references so that those of an earlier run are not accepted.
     pub(crate) salt: u32,
     /// Whether other nodes hold copies of its series.
     pub(crate) is_replica: bool,
@@ -101,15 +101,15 @@ pub(crate) struct Core {
     pub(crate) deletions: deletions::DeletionLog,
 }
 
-/// Says why no block may be uploaded now.
+/// Fails with a reason if no block may be uploaded now.
 pub(crate) type UploadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
-/// How far the replay is.
+/// The progress and status of replay.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayState {
     pub(crate) bytes_done: AtomicU64,
     pub(crate) bytes_total: AtomicU64,
-    /// Size of the newest head image, with which the next start begins.
+    /// The size in bytes of the newest head checkpoint.
     pub(crate) image_bytes: AtomicU64,
     /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
     /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
@@ -118,18 +118,18 @@ pub(crate) struct ReplayState {
     pub(crate) is_catching_up: AtomicBool,
     /// What replay waits for before its next attempt.
     pub(crate) obstacle: Mutex<Option<String>>,
-    /// Why replay could not be finished.
+    /// The reason why replay failed.
     pub(crate) failure: Mutex<Option<String>>,
 }
 
-/// What only the holder of the commit lock changes.
+/// The state guarded by the commit lock.
 #[derive(Debug, Default)]
 pub(crate) struct Committer {
     pub(crate) shards: Vec<Arc<Mutex<Shard>>>,
     pub(crate) tenants: Vec<TenantState>,
-    /// Number of the next new series.
+    /// The number for the next new series.
     pub(crate) next_number: u64,
-    /// Slots of the series of a batch that came by labels; memory kept from push to push.
+    /// The slots of the current batch's series that were given by labels. The buffer is reused between pushes.
     pub(crate) resolved: Vec<u32>,
 }
 
@@ -143,24 +143,25 @@ impl Committer {
     }
 }
 
-/// What is known about the samples of a tenant as a whole.
+/// The per-tenant state of the write path.
 #[derive(Debug, Clone)]
 pub(crate) struct TenantState {
     pub(crate) tenant: Tenant,
-    /// Two-hour windows with chunks that are in no block, by their start.
+    /// The two-hour windows with uncut chunks, keyed by their start.
     pub(crate) windows: BTreeMap<Timestamp, Window>,
     /// Windows that are being cut: no longer in `windows`, and not yet in a block.
     pub(crate) cutting: BTreeSet<Timestamp>,
-    /// Everything before was cut once. New series that begin much earlier are not taken any more. `None` before the first cut.
+    /// All windows before this time were cut at least once, and new series that start much earlier are rejected. `None`
+    /// before the first cut.
     pub(crate) cut_until: Option<Timestamp>,
-    /// The window in which the tenant came; stands for `cut_until` before the first cut.
+    /// The start of the tenant's first window. Used instead of `cut_until` before the first cut.
     pub(crate) since: Timestamp,
-    /// Windows of which a part was cut before they were over.
+    /// Windows that were partly cut before they ended.
     pub(crate) partly_cut: BTreeSet<Timestamp>,
-    /// Newest and oldest timestamp ever taken in this run.
+    /// The newest and oldest timestamp accepted since the start.
     pub(crate) newest: Timestamp,
     pub(crate) oldest: Timestamp,
-    /// What is left of its series that ended.
+    /// The last samples of the tenant's ended series.
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
@@ -168,35 +169,36 @@ pub(crate) struct TenantState {
     pub(crate) deleted_until: Timestamp,
     /// Series created since the start, by replay too.
     pub(crate) series_created: u64,
-    /// About what the replay has put into memory for it, without samples.
+    /// The approximate bytes that replay has loaded for the tenant, excluding samples.
     pub(crate) replayed_bytes: usize,
-    /// How far behind our clock the tenant lives; see [`TenantState::hear`]. `None` until it was heard in this run.
-    behind: Option<i64>,
+    /// Milliseconds by which the tenant's time lags the clock; see [`TenantState::update_lag`]. `None` until its first
+    /// write since the start.
+    lag_ms: Option<i64>,
     /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
     backfill_before: Timestamp,
 }
 
-/// A window with samples that are in no block.
+/// A window with uncut samples.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Window {
-    /// Chunks begun in it so far.
+    /// The number of chunks started in the window.
     pub(crate) chunks: u64,
-    /// The count at the last look of the maintenance, and when it last differed, by the monotonic clock.
+    /// The value of `chunks` at the last maintenance round, and the monotonic time at which it last changed.
     pub(crate) seen_chunks: u64,
     pub(crate) changed: Duration,
-    /// When the maintenance saw it first.
+    /// The monotonic time at which maintenance first saw the window.
     pub(crate) noticed: Option<Duration>,
 }
 
-/// Timestamps that a tenant's samples may have at the moment, both ends included.
+/// The inclusive bounds on the timestamps that a tenant may write at the moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Acceptable {
-    /// For the first sample of a series. With backfill, for every sample that is appended in order.
+    /// The lower bound for the first sample of a series and, with backfill, for every sample appended in order.
     pub(crate) min: Timestamp,
     pub(crate) max: Timestamp,
-    /// How far behind the newest of its series a sample may be.
+    /// The out-of-order window in milliseconds.
     pub(crate) late_ms: i64,
-    /// When that is.
+    /// The time for which the bounds were computed.
     pub(crate) now: Timestamp,
     /// Samples from here on that the limits above reject are stored as backfill; `i64::MAX` if it is disabled.
     pub(crate) backfill_from: Timestamp,
@@ -209,8 +211,8 @@ impl Acceptable {
         at < self.min && at >= self.backfill_from
     }
 
-    /// The oldest sample that a series takes whose newest is `newest`. One from behind our future was taken while a clock was wrong, and
-    /// would shut out everything until that time has come.
+    /// Returns the oldest timestamp accepted for a series whose newest is `newest`. A `newest` beyond `max` was
+    /// accepted while a clock was wrong and would reject everything until that time, so `now` is used instead.
     pub(crate) fn oldest_late(&self, newest: Timestamp) -> Timestamp {
         let newest = if newest > self.max { self.now } else { newest };
         newest.saturating_sub(self.late_ms)
@@ -218,9 +220,9 @@ impl Acceptable {
 }
 
 impl TenantState {
-    /// A tenant who comes at `now`.
+    /// Returns the state of a tenant first seen at `now`.
     pub(crate) fn new(tenant: Tenant, now: Timestamp, cut_delay: Duration) -> Self {
-        let since = block_start(believed(now) - millis(cut_delay));
+        let since = block_start(clamp_time(now) - millis(cut_delay));
         Self {
             tenant,
             windows: BTreeMap::new(),
@@ -235,32 +237,32 @@ impl TenantState {
             deleted_until: i64::MIN,
             series_created: 0,
             replayed_bytes: 0,
-            behind: None,
+            lag_ms: None,
             backfill_before: i64::MIN,
         }
     }
 
-    /// Notes that the newest sample is one that came at `now`. A tenant whose newest sample was hours old when it came does not lose touch:
-    /// somebody fills in what was before, or comes back after a long time. Such a tenant lives so far in the past, and what is taken and
-    /// cut goes by that time. So history can be written to an empty server in its order, as to Prometheus.
-    pub(crate) fn hear(&mut self, now: Timestamp) {
-        let behind = believed(now).saturating_sub(believed(self.newest));
-        self.behind = Some(if behind < BEHIND_MIN_MS { 0 } else { behind });
+    /// Records that the newest sample arrived at `now`. If it was already hours old, the tenant is writing history or
+    /// catching up after a long outage. Acceptance and cuts then follow the tenant's time instead of the clock, so
+    /// history can be written to an empty server in time order, as with Prometheus.
+    pub(crate) fn update_lag(&mut self, now: Timestamp) {
+        let lag_ms = clamp_time(now).saturating_sub(clamp_time(self.newest));
+        self.lag_ms = Some(if lag_ms < LAG_MIN_MS { 0 } else { lag_ms });
     }
 
-    /// Whether the tenant was heard since the start.
-    pub(crate) fn was_heard(&self) -> bool {
-        self.behind.is_some()
+    /// Returns whether the lag has been measured since the start.
+    pub(crate) fn has_lag_estimate(&self) -> bool {
+        self.lag_ms.is_some()
     }
 
-    /// Whether nothing of the tenant is here or was cut here.
-    pub(crate) fn has_nothing(&self) -> bool {
+    /// Returns whether the tenant has never had a sample or a cut here.
+    pub(crate) fn has_no_data(&self) -> bool {
         self.newest == i64::MIN && self.cut_until.is_none()
     }
 
-    /// The time in which the tenant lives.
+    /// Returns the tenant's time: the clock minus its lag.
     pub(crate) fn time(&self, now: Timestamp) -> Timestamp {
-        believed(now) - self.behind.unwrap_or(0)
+        clamp_time(now) - self.lag_ms.unwrap_or(0)
     }
 
     /// Ends a commit that began by taking `oldest` and leaving `i64::MAX`, so that it now is the commit's oldest sample.
@@ -272,7 +274,7 @@ impl TenantState {
         self.oldest = self.oldest.min(oldest_before);
     }
 
-    /// Notes that a chunk begins at `at`.
+    /// Records that a chunk starts at `at`.
     pub(crate) fn note_chunk(&mut self, at: Timestamp) {
         self.windows.entry(block_start(at)).or_default().chunks += 1;
     }
@@ -289,21 +291,22 @@ impl TenantState {
         firsts.into_iter().flatten().min().copied()
     }
 
-    /// [`Self::acceptable`] for a caller that stores backfill or forgets series on the strength of it.
+    /// Like [`Self::acceptable`], for a caller that relies on the result to store backfill or drop series.
     ///
-    /// Replay skips an in-order sample that is not newer than every sample of its series in the WAL and in local blocks.
-    /// The head forgets series whose samples are all older than `min`, so `min` must never decrease afterwards.
+    /// Replay skips an in-order sample that is not newer than every sample of its series in the WAL and in local
+    /// blocks. The head drops series whose samples are all older than `min`, so `min` must never decrease afterwards.
     pub(crate) fn advance(&mut self, now: Timestamp, settings: &IngestSettings) -> Acceptable {
         let acceptable = self.acceptable(now, settings);
-        if !self.has_nothing() {
+        if !self.has_no_data() {
             self.backfill_before = self.backfill_before.max(acceptable.min);
         }
         acceptable
     }
 
-    /// What is taken at `now`. It depends on this tenant and on our own clock only: nobody's fast clock shuts out another.
+    /// Returns the bounds at `now`. They depend only on this tenant and the local clock, so one sender's fast clock
+    /// cannot affect another tenant.
     pub(crate) fn acceptable(&self, now: Timestamp, settings: &IngestSettings) -> Acceptable {
-        let (now, time) = (believed(now), self.time(now));
+        let (now, time) = (clamp_time(now), self.time(now));
         let max = now + millis(settings.future_max);
         let min = match settings.age_max {
             Some(age) => now - millis(age),
@@ -348,7 +351,7 @@ impl BlockRanges {
         let longest = now.saturating_sub(expired_before) / 2;
         let mut lengths = COMPACTION_RANGES_MS.into_iter();
         Self {
-            history_before: block_start(believed(now) - HISTORY_AGE_MS),
+            history_before: block_start(clamp_time(now) - HISTORY_AGE_MS),
             length: lengths.find(|length| *length <= longest).unwrap_or(BLOCK_RANGE_MS),
         }
     }
@@ -362,17 +365,17 @@ impl BlockRanges {
     }
 }
 
-/// A time within reason.
-fn believed(at: Timestamp) -> Timestamp {
+/// Clamps a timestamp to the range in which arithmetic cannot overflow.
+fn clamp_time(at: Timestamp) -> Timestamp {
     at.clamp(-TIME_MAX, TIME_MAX)
 }
 
-/// A duration in milliseconds, within reason.
+/// Converts a duration to milliseconds, clamped to avoid overflow.
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(TIME_MAX).min(TIME_MAX)
 }
 
-/// A new id for a block.
+/// Returns a new block id.
 pub(crate) fn new_ulid(core: &Core) -> Ulid {
     let random = u128::from(core.env.rng.next_u64()) << 64 | u128::from(core.env.rng.next_u64());
     Ulid::from_parts(core.env.clock.now().max(0) as u64, random)
@@ -385,18 +388,18 @@ impl Core {
             .filter(|_| !self.replay.is_catching_up.load(Ordering::Acquire))
     }
 
-    /// The ref that names a series to callers.
+    /// Returns the reference by which callers identify a series.
     pub(crate) fn series_ref(&self, slot: u32, number: u64) -> SeriesRef {
         SeriesRef(u64::from(number as u32 ^ self.salt) << 32 | u64::from(slot))
     }
 
-    /// Slot and expected low half of the series' number.
+    /// Decodes a reference into its slot and generation: the low 32 bits of the expected series number.
     #[inline]
-    pub(crate) fn open_ref(&self, series: SeriesRef) -> (u32, u32) {
+    pub(crate) fn decode_ref(&self, series: SeriesRef) -> (u32, u32) {
         (series.0 as u32, (series.0 >> 32) as u32 ^ self.salt)
     }
 
-    /// The external labels that blocks of a tenant get.
+    /// Returns the external labels of a tenant's blocks.
     pub(crate) fn external_labels(&self, tenant: &Tenant) -> BTreeMap<String, String> {
         let mut labels = self
             .tenant_labels
@@ -434,7 +437,7 @@ impl Core {
     pub(crate) fn expired_before(&self, tenant: &Tenant, now: Timestamp) -> Timestamp {
         let of_tenant = self.retention.lock().clone();
         let retention = of_tenant.and_then(|of_tenant| of_tenant(tenant));
-        retention.map_or(i64::MIN, |retention| believed(now) - millis(retention))
+        retention.map_or(i64::MIN, |retention| clamp_time(now) - millis(retention))
     }
 
     /// The part of `range` that queries may see. Like blocks in the bucket, windows expire as a whole.
@@ -445,7 +448,7 @@ impl Core {
         }
     }
 
-    /// The number of a tenant, who is added when new.
+    /// Returns a tenant's id, adding the tenant if it is new.
     pub(crate) fn ensure_tenant(&self, committer: &mut Committer, tenant: &Tenant, now: Timestamp) -> u32 {
         let known = self.head.index.read().tenant_id(tenant);
         let id = known.unwrap_or_else(|| self.head.index.write().ensure_tenant(tenant));
@@ -457,7 +460,7 @@ impl Core {
         id
     }
 
-    /// The slot of a series, which is added under this number when it is not there yet. `hash` is the index's.
+    /// Returns the slot of a series, creating it with `number` if it does not exist. `hash` comes from the index.
     pub(crate) fn find_or_create_series(
         &self,
         committer: &mut Committer,
@@ -468,15 +471,15 @@ impl Core {
     ) -> u32 {
         let (slot, is_new) = self.head.index.write().find_or_create(hash, tenant, number, labels);
         if is_new {
-            self.settle_series(committer, tenant, number, slot);
+            self.init_series(committer, tenant, number, slot);
         } else {
             committer.reserve_through(number);
         }
         slot
     }
 
-    /// Gives a new series its place in the shards.
-    pub(crate) fn settle_series(&self, committer: &mut Committer, tenant: u32, number: u64, slot: u32) {
+    /// Initialises a new series' row in its shard, and counts the series.
+    pub(crate) fn init_series(&self, committer: &mut Committer, tenant: u32, number: u64, slot: u32) {
         if shard_of(slot) >= committer.shards.len()
             && let Some(shards) = self.head.ensure_shard(slot)
         {
@@ -493,23 +496,23 @@ impl Core {
         }
     }
 
-    /// Whether the ingester is to end.
+    /// Returns whether the ingester is shutting down.
     pub(crate) fn is_closing(&self) -> bool {
         *self.closing.borrow()
     }
 
-    /// Completes when the ingester is to end.
+    /// Completes when the ingester starts shutting down.
     pub(crate) async fn closed(&self) {
-        // An error means that the ingester is gone.
+        // An error means that the ingester was dropped.
         let _ = self.closing.subscribe().wait_for(|closing| *closing).await;
     }
 
-    /// The WAL, once replay has finished.
+    /// Returns the WAL, once replay has finished.
     pub(crate) fn wal(&self) -> Option<&Arc<Wal>> {
         self.wal.get()
     }
 
-    /// Why nothing can be read or written yet, in words.
+    /// Returns a message that explains why reads and writes are not accepted yet.
     pub(crate) fn not_ready(&self) -> String {
         if let Some(failure) = &*self.replay.failure.lock() {
             return format!("the write-ahead log could not be replayed: {failure}");

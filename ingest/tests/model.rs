@@ -1,7 +1,7 @@
-//! Random lives of an ingester against a map: each verdict and each answer must be what the map says.
+//! Model-based test: random operations on an ingester must give the same verdicts and query results as a simple map.
 //!
-//! Samples of all kinds, in order and late, repeated and contradicting; deletions; cuts, restarts, power losses. One life for each
-//! seed: `NARTHEX_SEEDS` says how many, `NARTHEX_FIRST_SEED` with which to begin.
+//! The operations are writes of all sample kinds (in order, out of order, duplicate and conflicting), deletions, cuts,
+//! restarts and power losses. `NARTHEX_SEEDS` sets the number of runs and `NARTHEX_FIRST_SEED` the first seed.
 
 mod support;
 
@@ -26,14 +26,14 @@ use std::{
 };
 use support::{NOW, World};
 
-/// How far behind the newest of its series a sample may be, by default.
+/// The default out-of-order window in milliseconds.
 const WINDOW: i64 = 2 * 60 * 60 * 1000;
 
 const TENANTS: [&str; 3] = ["default-tenant", "blue", "green"];
 
-struct Luck(u64);
+struct Rng(u64);
 
-impl Luck {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -55,7 +55,8 @@ fn labels(number: usize) -> Labels {
     Labels::new(pairs).unwrap()
 }
 
-/// What a series has at a time; `wrong` is something else there. A third of the series changes between the kinds.
+/// A sample value. `Value::of` derives it from series and time, or a conflicting one with `wrong`. A third of the
+/// series alternate between sample kinds.
 #[derive(Clone)]
 enum Value {
     Float(f64),
@@ -96,7 +97,7 @@ impl Value {
         }))
     }
 
-    /// As text without what storing may add: knowledge about resets, empty buckets.
+    /// Formats the value without what storage may add: reset hints and empty buckets.
     fn plain(&self) -> String {
         match self {
             Self::Float(value) => format!("{:x}", value.to_bits()),
@@ -113,19 +114,19 @@ impl Value {
 
 type Series = (usize, usize);
 
-/// Samples by labels.
+/// Samples by series labels and timestamp.
 type Content = BTreeMap<String, BTreeMap<Timestamp, String>>;
 
-/// What should be stored.
+/// The reference model of the stored samples.
 #[derive(Default)]
-struct Map {
+struct Reference {
     samples: BTreeMap<Series, BTreeMap<Timestamp, String>>,
-    /// The newest sample that a series ever had, deleted or not.
+    /// The newest timestamp that each series ever had, even if deleted.
     newest: BTreeMap<Series, Timestamp>,
 }
 
-impl Map {
-    /// The verdict for a sample, which is stored when it is written.
+impl Reference {
+    /// Returns the expected verdict for a sample, and stores it if it is accepted.
     fn push(&mut self, series: Series, at: Timestamp, value: String, now: Timestamp) -> Verdict {
         let samples = self.samples.entry(series).or_default();
         match samples.get(&at) {
@@ -154,16 +155,16 @@ impl Map {
     }
 
     fn delete(&mut self, tenant: usize, matchers: &[Matcher], range: TimeRange) {
-        let meant = Self::matching(tenant, matchers);
-        for (_, samples) in self.samples.iter_mut().filter(|(series, _)| meant(series)) {
+        let is_match = Self::matching(tenant, matchers);
+        for (_, samples) in self.samples.iter_mut().filter(|(series, _)| is_match(series)) {
             samples.retain(|at, _| !range.contains(*at));
         }
     }
 
     fn select(&self, tenant: usize, matchers: &[Matcher], range: TimeRange) -> Content {
-        let meant = Self::matching(tenant, matchers);
+        let is_match = Self::matching(tenant, matchers);
         let mut content = Content::new();
-        for (series, samples) in self.samples.iter().filter(|(series, _)| meant(series)) {
+        for (series, samples) in self.samples.iter().filter(|(series, _)| is_match(series)) {
             let inside = samples.iter().filter(|(at, _)| range.contains(**at));
             let inside: BTreeMap<_, _> = inside.map(|(&at, value)| (at, value.clone())).collect();
             if !inside.is_empty() {
@@ -174,17 +175,17 @@ impl Map {
     }
 }
 
-struct Life {
+struct Scenario {
     fs: MemoryFs,
     world: World,
     ingester: Arc<Ingester>,
-    map: Map,
+    map: Reference,
     refs: BTreeMap<Series, SeriesRef>,
     now: Timestamp,
-    luck: Luck,
+    rng: Rng,
 }
 
-impl Life {
+impl Scenario {
     async fn begin(seed: u64) -> Self {
         let fs = MemoryFs::new();
         let mut world = World::in_memory(&fs);
@@ -198,19 +199,19 @@ impl Life {
             fs,
             world,
             ingester,
-            map: Map::default(),
+            map: Reference::default(),
             refs: BTreeMap::new(),
             now: NOW,
-            luck: Luck(seed),
+            rng: Rng(seed),
         }
     }
 
     async fn step(&mut self) {
-        match self.luck.below(40) {
+        match self.rng.below(40) {
             0 => self.restart().await,
             1 => drop(self.ingester.cut_now().await.unwrap()),
             2 => tokio::time::sleep(Duration::from_secs(40)).await,
-            3 => self.now += BLOCK_RANGE_MS * (1 + self.luck.below(4) as i64),
+            3 => self.now += BLOCK_RANGE_MS * (1 + self.rng.below(4) as i64),
             4 => self.delete().await,
             5..14 => self.query().await,
             _ => self.push().await,
@@ -218,10 +219,10 @@ impl Life {
     }
 
     async fn restart(&mut self) {
-        if self.luck.below(2) == 0 {
+        if self.rng.below(2) == 0 {
             self.ingester.shutdown().await;
         }
-        self.fs = if self.luck.below(2) == 0 {
+        self.fs = if self.rng.below(2) == 0 {
             self.fs.kill()
         } else {
             self.fs.power_loss(self.now as u64)
@@ -231,27 +232,27 @@ impl Life {
     }
 
     async fn push(&mut self) {
-        self.now += [1000, 15_000, 60_000, 900_000][self.luck.below(4) as usize];
+        self.now += [1000, 15_000, 60_000, 900_000][self.rng.below(4) as usize];
         self.world.clock.set(self.now);
-        let tenant = self.luck.below(3) as usize;
+        let tenant = self.rng.below(3) as usize;
         let mut batch = WriteBatch {
             tenant: Tenant::new(TENANTS[tenant]).unwrap(),
             ..WriteBatch::default()
         };
         let mut numbers = Vec::new();
-        for _ in 0..=self.luck.below(20) {
-            let number = self.luck.below(30) as usize;
-            for _ in 0..self.luck.below(4) {
-                let ahead = if self.luck.below(30) == 0 { 700_000 } else { 0 };
-                let back = match self.luck.below(8) {
-                    0 | 1 => self.luck.below(40) as i64 * 5000,
-                    // At most as far as the first sample of a series may lie back.
-                    2 => self.luck.below(2000) as i64 * 5000,
+        for _ in 0..=self.rng.below(20) {
+            let number = self.rng.below(30) as usize;
+            for _ in 0..self.rng.below(4) {
+                let ahead = if self.rng.below(30) == 0 { 700_000 } else { 0 };
+                let back = match self.rng.below(8) {
+                    0 | 1 => self.rng.below(40) as i64 * 5000,
+                    // No older than a series' first sample may be.
+                    2 => self.rng.below(2000) as i64 * 5000,
                     _ => 0,
                 };
-                // Times on a grid, so that repetitions meet what is there.
+                // Align timestamps to a grid, so that duplicates and conflicts occur.
                 let at = (self.now + ahead - back) / 5000 * 5000 + number as i64;
-                match Value::of(number, at, self.luck.below(15) == 0) {
+                match Value::of(number, at, self.rng.below(15) == 0) {
                     Value::Float(value) => batch.floats.push(FloatSample { at, value, start: 0 }),
                     Value::Histogram(histogram) => batch.histograms.push(HistogramSample {
                         at,
@@ -261,7 +262,7 @@ impl Life {
                 }
             }
             batch.finish_series(match self.refs.get(&(tenant, number)) {
-                Some(known) if self.luck.below(4) > 0 => SeriesId::Known(*known),
+                Some(known) if self.rng.below(4) > 0 => SeriesId::Known(*known),
                 _ => SeriesId::New(labels(number)),
             });
             numbers.push(number);
@@ -280,7 +281,7 @@ impl Life {
         for (position, series_ref) in &outcome.refs {
             self.refs.insert((tenant, numbers[*position as usize]), *series_ref);
         }
-        // Floats of the whole batch come first, then its histograms.
+        // A commit handles all floats of a batch before its histograms.
         for histograms in [false, true] {
             let mut from = 0;
             for (position, series) in (0u32..).zip(&batch.series) {
@@ -323,7 +324,7 @@ impl Life {
 
     fn matchers(&mut self) -> Vec<Matcher> {
         let regex = |op, name: &str, value: &str| Matcher::new(op, name, value).unwrap();
-        match self.luck.below(5) {
+        match self.rng.below(5) {
             0 => vec![Matcher::equal("__name__", "requests")],
             1 => vec![Matcher::equal("code", "404"), regex(MatchOp::Regex, "path", "/[0-4]")],
             2 => vec![Matcher::equal("zone", ""), Matcher::not_equal("code", "200")],
@@ -333,13 +334,13 @@ impl Life {
     }
 
     fn range(&mut self) -> TimeRange {
-        let begin = NOW + self.luck.below((self.now - NOW) as u64 + 1) as i64 - 100_000;
+        let begin = NOW + self.rng.below((self.now - NOW) as u64 + 1) as i64 - 100_000;
         let choices = [TimeRange::ALL, TimeRange::new(begin, begin + 1_000_000)];
-        choices[self.luck.below(2) as usize]
+        choices[self.rng.below(2) as usize]
     }
 
     async fn delete(&mut self) {
-        let tenant = self.luck.below(3) as usize;
+        let tenant = self.rng.below(3) as usize;
         let (matchers, range) = (self.matchers(), self.range());
         let owner = Tenant::new(TENANTS[tenant]).unwrap();
         let selectors = vec![matchers.clone(), vec![Matcher::equal("path", "/7")]];
@@ -347,13 +348,13 @@ impl Life {
             self.map.delete(tenant, selector, range);
         }
         self.ingester.delete_series(&owner, selectors, range).await.unwrap();
-        if self.luck.below(4) == 0 {
+        if self.rng.below(4) == 0 {
             self.ingester.clean_tombstones(&owner).await.unwrap();
         }
     }
 
     async fn query(&mut self) {
-        let tenant = self.luck.below(3) as usize;
+        let tenant = self.rng.below(3) as usize;
         let (matchers, range) = (self.matchers(), self.range());
         self.check(tenant, matchers, range).await;
     }
@@ -361,7 +362,7 @@ impl Life {
     async fn check(&mut self, tenant: usize, matchers: Vec<Matcher>, range: TimeRange) {
         let select = self.ingester.tenant(&Tenant::new(TENANTS[tenant]).unwrap());
         let mut request = SelectRequest::new(matchers.clone(), range);
-        request.sorted = self.luck.below(2) == 0;
+        request.sorted = self.rng.below(2) == 0;
         let expected = self.map.select(tenant, &matchers, range);
         let mut set = select.select(request.clone()).await.unwrap();
         let (mut found, mut newest) = (Content::new(), Vec::new());
@@ -369,7 +370,7 @@ impl Life {
             for series in batch.unwrap() {
                 let samples = read(&series, range);
                 newest.extend(newest_by_path(&series, &samples));
-                // A chunk may reach into the range although none of its samples does.
+                // A chunk may overlap the range although none of its samples is in it.
                 if !samples.is_empty() {
                     let before = found.insert(series.labels.to_string(), samples);
                     assert_eq!(before, None, "a series came twice");
@@ -378,7 +379,7 @@ impl Life {
         }
         assert_eq!(found, expected, "{matchers:?} {range:?}");
         assert_eq!(set.warnings(), [""; 0]);
-        // Who needs only the newest samples, and one label, gets the same of those.
+        // A query for only the newest samples and one label must agree with the full result.
         request.sorted = false;
         request.hints.newest_only = true;
         request.hints.labels = Some(["path".to_owned()].into());
@@ -404,7 +405,7 @@ impl Life {
     }
 }
 
-/// The samples of a series in `range`.
+/// Returns the samples of a series in `range`.
 fn read(series: &model::select::Series, range: TimeRange) -> BTreeMap<Timestamp, String> {
     let mut buffer = SampleBuffer::default();
     series.samples.read(range, &mut buffer).unwrap();
@@ -417,7 +418,7 @@ fn read(series: &model::select::Series, range: TimeRange) -> BTreeMap<Timestamp,
     samples
 }
 
-/// The label `path` of a series, and its newest sample in words.
+/// Returns a series' `path` label and its formatted newest sample.
 fn newest_by_path(series: &model::select::Series, samples: &BTreeMap<Timestamp, String>) -> Option<(String, String)> {
     let path = series.labels.get("path").unwrap_or("").to_owned();
     samples.last_key_value().map(|newest| (path, format!("{newest:?}")))
@@ -431,17 +432,17 @@ fn number_from(variable: &str, otherwise: u64) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_does_what_a_map_does() {
+async fn random_operations_match_the_reference_model() {
     let first = number_from("NARTHEX_FIRST_SEED", 0);
     for seed in first..first + number_from("NARTHEX_SEEDS", 60) {
         println!("seed {seed}");
-        let mut life = Life::begin(seed).await;
-        for _ in 0..20 + life.luck.below(120) {
-            life.step().await;
+        let mut scenario = Scenario::begin(seed).await;
+        for _ in 0..20 + scenario.rng.below(120) {
+            scenario.step().await;
         }
         for tenant in 0..TENANTS.len() {
-            life.check(tenant, Vec::new(), TimeRange::ALL).await;
+            scenario.check(tenant, Vec::new(), TimeRange::ALL).await;
         }
-        life.ingester.shutdown().await;
+        scenario.ingester.shutdown().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Replay, cut, and the memory that both take.
+//! Benchmarks of the time and memory of replay and cuts.
 
 use super::{BATCH, BEGIN, NOW, cpu, labels, open, register, resident, scrape, value};
 use crate::ingester::Ingester;
@@ -19,7 +19,7 @@ fn two_threads() -> Runtime {
     runtime.expect("a runtime")
 }
 
-/// Most memory that was resident since [`forget_peak`], in MiB.
+/// Returns the peak resident memory since [`reset_peak`], in MiB.
 fn peak() -> f64 {
     #[expect(clippy::disallowed_methods, reason = "asks the kernel")]
     let status = String::from_utf8(std::fs::read("/proc/self/status").expect("there is a /proc")).expect("it is text");
@@ -29,11 +29,11 @@ fn peak() -> f64 {
 }
 
 #[expect(clippy::disallowed_methods, reason = "tells the kernel")]
-fn forget_peak() {
+fn reset_peak() {
     std::fs::write("/proc/self/clear_refs", "5").expect("the kernel takes it");
 }
 
-/// Wall and CPU time of something.
+/// Runs `work` and returns its result with its formatted wall and CPU time.
 #[expect(clippy::disallowed_methods, reason = "measures real time")]
 async fn timed<T>(work: impl Future<Output = T>) -> (T, String) {
     let (wall, spent) = (Instant::now(), cpu());
@@ -42,13 +42,13 @@ async fn timed<T>(work: impl Future<Output = T>) -> (T, String) {
     (result, format!("{wall:.2} s, {spent:.2} s CPU"))
 }
 
-/// Memory of a head that is filled, through a cut while it has all of that, and then of a process that replays the same and cuts it.
+/// Prints the memory of a filled head, then the time and peak memory of replaying and cutting it after a restart.
 async fn memory_through_a_cut(dir: &Path, count: usize, steps: u64) {
     let shape = format!("{count} series x {steps}");
     let per_series = |mib: f64| format!("{mib:.0} MiB, {:.2} kB a series", mib * 1048.576 / count as f64);
     NOW.store(BEGIN, Ordering::Relaxed);
     let before = resident();
-    forget_peak();
+    reset_peak();
     let ingester = open(dir).await;
     let refs = register(&ingester, count).await;
     let order: Vec<u32> = (0..count as u32).collect();
@@ -58,7 +58,7 @@ async fn memory_through_a_cut(dir: &Path, count: usize, steps: u64) {
         }
     }
     drop((refs, order));
-    // What maintenance does every quarter of a minute.
+    // Maintenance does this every 15 seconds.
     crate::state::spill::spill(ingester.core());
     eprintln!(
         "{shape}: filled, resident {}, peak {}",
@@ -68,10 +68,10 @@ async fn memory_through_a_cut(dir: &Path, count: usize, steps: u64) {
     eprintln!("{shape}: {:?}", ingester.core().head.memory());
     ingester.shutdown().await;
     drop(ingester);
-    forget_peak();
+    reset_peak();
     let (ingester, replay) = timed(open(dir)).await;
     eprintln!("{shape}: replay {replay}, peak {}", per_series(peak() - before));
-    forget_peak();
+    reset_peak();
     NOW.store(BEGIN + 2 * BLOCK_RANGE_MS, Ordering::Relaxed);
     let (blocks, cut) = timed(ingester.cut_now()).await;
     let samples: u64 = blocks.expect("it is cut").iter().map(|block| block.samples).sum();
@@ -107,11 +107,12 @@ fn a_whole_window() {
     measured(100_000, 480);
 }
 
-/// Restart and cut of the same data again and again, for profiles: `NARTHEX_BENCH_DATA` names a folder that is filled once and copied
-/// for each run, `NARTHEX_BENCH_SHAPE` a shape such as `100000x200`, or with a third number `50x21x2000`: so many tenants.
+/// Restarts and cuts a saved data set, for repeatable profiles. `NARTHEX_BENCH_DATA` names a directory that is filled
+/// once and copied for each run. `NARTHEX_BENCH_SHAPE` is series x scrapes (`100000x200`), optionally x tenants
+/// (`50x21x2000`).
 #[test]
 #[ignore = "measures time; make speed"]
-fn again() {
+fn replay_and_cut_of_saved_data() {
     let Ok(kept) = std::env::var("NARTHEX_BENCH_DATA") else {
         return eprintln!("NARTHEX_BENCH_DATA names no folder: nothing is measured");
     };
@@ -138,7 +139,7 @@ fn again() {
             return ingester.shutdown().await;
         }
         NOW.store(BEGIN + 2 * BLOCK_RANGE_MS, Ordering::Relaxed);
-        forget_peak();
+        reset_peak();
         let (blocks, cut) = timed(ingester.cut_now()).await;
         let blocks = blocks.expect("it is cut").len();
         eprintln!("{shape}: cut of {blocks} blocks {cut}; peak {:.0}", peak());

@@ -1,4 +1,4 @@
-//! What `make gate` counts: the functions `counted_…`, on fixed data.
+//! Benchmarks for `make gate`, which counts the instructions of the `counted_…` functions on fixed data.
 
 use super::{BATCH, BEGIN, labels, open, register, scrape, value};
 use crate::{
@@ -18,7 +18,7 @@ use std::sync::Arc;
 const GATE_SERIES: usize = 10_000;
 const GATE_STEPS: u64 = 10;
 
-/// Values of some scrapes, series by series in each.
+/// Returns `(series number, timestamp, value bits)` for several scrapes, ordered by scrape and then by series.
 fn gate_values() -> Vec<(u64, Timestamp, u64)> {
     let scrape = |step: u64| {
         let at = BEGIN + step as i64 * 15_000;
@@ -27,7 +27,7 @@ fn gate_values() -> Vec<(u64, Timestamp, u64)> {
     (0..GATE_STEPS).flat_map(scrape).collect()
 }
 
-fn tell_samples() {
+fn print_sample_count() {
     eprintln!("samples {}", GATE_SERIES as u64 * GATE_STEPS);
 }
 
@@ -45,7 +45,7 @@ fn counted_append(series: &mut [Hot], blocks: &mut Blocks, samples: &[(u64, Time
 fn append() {
     let mut series: Vec<Hot> = (1..=GATE_SERIES as u64).map(|number| Hot::new(number, 0)).collect();
     counted_append(&mut series, &mut Blocks::new(), &gate_values());
-    tell_samples();
+    print_sample_count();
 }
 
 #[inline(never)]
@@ -66,7 +66,7 @@ fn log() {
     let (samples, mut out) = (gate_values(), Vec::with_capacity(4 << 20));
     counted_log(&samples, &mut [0; GATE_SERIES], &mut out, &mut FloatsScratch::default());
     assert!(out.len() < samples.len() * 5, "{} bytes", out.len());
-    tell_samples();
+    print_sample_count();
 }
 
 #[inline(never)]
@@ -79,8 +79,8 @@ fn counted_commit(core: &Core, batches: &[WriteBatch]) -> u64 {
     batches.iter().map(one).sum()
 }
 
-/// An ingester with series, and scrapes of them.
-fn gate_world() -> (tempfile::TempDir, Arc<Ingester>, Vec<WriteBatch>) {
+/// Returns an ingester with registered series, and batches of later scrapes of them.
+fn gate_setup() -> (tempfile::TempDir, Arc<Ingester>, Vec<WriteBatch>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let dir = tempfile::tempdir().expect("a folder");
     let (ingester, refs) = runtime.expect("a runtime").block_on(async {
@@ -96,16 +96,16 @@ fn gate_world() -> (tempfile::TempDir, Arc<Ingester>, Vec<WriteBatch>) {
 #[test]
 #[ignore = "counted by `make gate`"]
 fn commit() {
-    let (_dir, ingester, batches) = gate_world();
+    let (_dir, ingester, batches) = gate_setup();
     let written = counted_commit(ingester.core(), &batches);
     assert_eq!(written, GATE_SERIES as u64 * GATE_STEPS);
-    tell_samples();
+    print_sample_count();
 }
 
 #[test]
 #[ignore = "counted by `make gate`"]
 fn new_series() {
-    let (_dir, ingester, _) = gate_world();
+    let (_dir, ingester, _) = gate_setup();
     let batch = |numbers: Vec<usize>| {
         let mut batch = WriteBatch::default();
         for number in numbers {

@@ -1,4 +1,4 @@
-//! What finding series costs before a cut, and when head and a block both have all of them.
+//! Measures a select before a cut, and after it, when both the head and a block have every series.
 
 use super::{BEGIN, NOW, open, register, scrape};
 use crate::ingester::Ingester;
@@ -13,13 +13,13 @@ use std::sync::atomic::Ordering;
 const GATE_SERIES: usize = 10_000;
 const GATE_STEPS: u64 = 10;
 
-// What runs inside must not be called so as well: to enter it would end the counting.
+// Functions called from here must not be named `counted_…`: entering one would toggle counting off.
 #[inline(never)]
 fn counted_select(runtime: &tokio::runtime::Runtime, ingester: &Ingester, range: TimeRange) -> usize {
     runtime.block_on(take_series(ingester, range))
 }
 
-/// Takes every series of an answer, and reads none.
+/// Counts the series of a select without reading their samples.
 async fn take_series(ingester: &Ingester, range: TimeRange) -> usize {
     let mut request = SelectRequest::new(Vec::new(), range);
     (request.sorted, request.hints.labels) = (false, Some(["mode".to_owned()].into()));
@@ -32,7 +32,7 @@ async fn take_series(ingester: &Ingester, range: TimeRange) -> usize {
     series
 }
 
-/// The same series in the window that was cut, if `cut`, and in the one after it.
+/// Selects series that have samples in two windows, the first of which was cut if `cut` is set.
 fn select(cut: bool) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let (runtime, dir) = (runtime.expect("a runtime"), tempfile::tempdir().expect("a folder"));
@@ -43,7 +43,7 @@ fn select(cut: bool) {
         let window = BLOCK_RANGE_MS as u64 / 15_000;
         for step in (1..GATE_STEPS).chain(window..window + GATE_STEPS) {
             if cut && step == window {
-                // Before the time has passed, or the series would have ended.
+                // Cut before advancing the clock, or the series would be dropped as ended.
                 assert_eq!(ingester.cut_now().await.expect("it is cut").len(), 1);
                 NOW.store(BEGIN + BLOCK_RANGE_MS, Ordering::Relaxed);
             }

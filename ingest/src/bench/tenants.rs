@@ -1,4 +1,4 @@
-//! Many tenants with few series each beside one tenant with all of them: what a new series, a sample, a series in memory and a cut cost.
+//! Compares many small tenants with one large tenant: the cost of a new series, a sample, a series in memory and a cut.
 
 use super::{BATCH, BEGIN, NOW, cpu, labels, open, resident, thread_cpu, value};
 use crate::commit::commit;
@@ -12,7 +12,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 const SCRAPES: u64 = 20;
 
-/// Tenants, series of each, and how many of them come in one push.
+/// The number of tenants, of series per tenant and of series per push.
 #[derive(Clone, Copy)]
 struct Shape {
     tenants: usize,
@@ -20,7 +20,7 @@ struct Shape {
     push: usize,
 }
 
-/// What a shape costs.
+/// The measured costs of one shape.
 #[derive(Clone, Copy)]
 struct Costs {
     new_series_us: f64,
@@ -34,7 +34,7 @@ impl Shape {
         self.tenants * self.each
     }
 
-    /// Pushes of one scrape; `refs` are empty in the first one.
+    /// Returns the batches of one scrape. `refs` is empty for the first.
     fn batches(self, step: u64, refs: &[SeriesRef]) -> Vec<WriteBatch> {
         let numbers: Vec<usize> = (0..self.series()).collect();
         let fill = |part: &[usize]| {
@@ -80,7 +80,7 @@ impl Shape {
         let mut spent = Duration::ZERO;
         for step in 1..=SCRAPES {
             spent += commit_all(&self.batches(step, &refs)).0;
-            // The log catches up.
+            // Let the WAL writer catch up.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
         let (series, memory) = (self.series() as f64, core.head.memory());
@@ -102,7 +102,7 @@ impl Shape {
 
 #[test]
 #[ignore = "measures time; make speed"]
-fn many_beside_one() {
+fn many_small_tenants_versus_one_large() {
     let shape = |tenants, each, push| Shape { tenants, each, push };
     let mut one: Option<Costs> = None;
     for shape in [shape(1, 100_000, BATCH), shape(1, 100_000, 50), shape(2_000, 50, 50)] {
@@ -113,13 +113,13 @@ fn many_beside_one() {
             .build();
         let costs = runtime.expect("one").block_on(shape.measure());
         let base = *one.get_or_insert(costs);
-        let told = |cost: fn(&Costs) -> f64| format!("{:.2} ({:.1} x)", cost(&costs), cost(&costs) / cost(&base));
+        let formatted = |cost: fn(&Costs) -> f64| format!("{:.2} ({:.1} x)", cost(&costs), cost(&costs) / cost(&base));
         eprintln!(
             "{tenants} tenants of {each} series, {push} to a push: {} us a new series, {} ns a sample, {} bytes a series, cut {} s CPU",
-            told(|costs| costs.new_series_us),
-            told(|costs| costs.sample_ns),
-            told(|costs| costs.series_bytes),
-            told(|costs| costs.cut_seconds),
+            formatted(|costs| costs.new_series_us),
+            formatted(|costs| costs.sample_ns),
+            formatted(|costs| costs.series_bytes),
+            formatted(|costs| costs.cut_seconds),
         );
     }
 }

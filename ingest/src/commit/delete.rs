@@ -16,33 +16,34 @@ use storage::{
     index::Scan,
 };
 
-/// Series looked at in one go.
+/// Series scanned per batch.
 const BATCH_SERIES: usize = 1024;
 
-/// What a deletion met in the local blocks.
+/// The result of applying a deletion to local blocks.
 #[derive(Debug, Default)]
 pub(crate) struct InBlocks {
     pub(crate) series: u64,
-    /// Copies that could not be reached, in words.
+    /// Descriptions of the copies that the deletion could not reach.
     pub(crate) unreached: Vec<String>,
 }
 
-/// Takes samples out of the head; gives the number of series that had some. No series may come or go meanwhile.
+/// Deletes samples from the head and returns the number of series affected. No series may be created or dropped
+/// concurrently.
 pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion) -> u64 {
     let tenant = core.head.index.read().tenant_id(&deletion.tenant);
     let Some(tenant) = tenant else { return 0 };
-    committer.tenants[tenant as usize].ends.doubt(deletion.range);
+    committer.tenants[tenant as usize].ends.forget_values(deletion.range);
     let mut slots = RoaringBitmap::new();
     for selector in &deletion.selectors {
         slots |= core.head.find(&deletion.tenant, selector).exact(&core.head).0;
     }
-    let had_some = |slot: &u32| {
+    let was_affected = |slot: &u32| {
         let deleted = core
             .head
             .with(*slot, |shard, place| shard.delete(place, deletion.range));
         deleted.unwrap_or(false)
     };
-    let series = slots.iter().filter(had_some).count() as u64;
+    let series = slots.iter().filter(was_affected).count() as u64;
     let is_deleted =
         |stored: &StoredExemplar| slots.contains(stored.slot) && deletion.range.contains(stored.exemplar.at);
     core.extras.lock().delete_exemplars(tenant, is_deleted);
@@ -50,8 +51,9 @@ pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion)
     series
 }
 
-/// Takes samples out of the head and writes that down. Gives the number of series that had some, and the record that must be durable
-/// before anybody is told; `None` before replay is over. Pushes wait meanwhile, so that log and head agree on what came before.
+/// Deletes samples from the head and logs the deletion. Returns the number of series affected and the WAL sequence
+/// number that must be durable before responding, or `None` during replay. Blocks pushes, so that the WAL and the head
+/// agree on the order.
 pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
     let wal = core.wal()?;
     let durable = wal.durable();
@@ -64,11 +66,11 @@ pub(crate) fn in_head(core: &Core, deletion: &Deletion) -> Option<(u64, u64)> {
     Some((series, log.sequence()))
 }
 
-/// Gives the local blocks tombstones. What was done stays done when one of them fails; asking again does the rest.
+/// Adds tombstones to the local blocks. A failure keeps the tombstones written so far, and a retry adds the rest.
 pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, String> {
     let mut found = InBlocks::default();
     for local in core.blocks.of(&deletion.tenant, holding_exemplars(deletion.range)) {
-        let series = bury(&local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
+        let series = add_tombstones(&local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
         found.series += series;
         if series > 0 && local.state().shipped.is_some() {
             let TimeRange { min, max } = local.range();
@@ -82,8 +84,8 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
     Ok(found)
 }
 
-/// Adds tombstones to one block; gives the number of series that get one.
-fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
+/// Adds tombstones to one block and returns the number of series that got one.
+fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
     let block = local.block.open().map_err(|error| error.to_string())?;
     let (index, span) = (block.index(), local.range());
     let range = deletion.range.intersect(content_span(block.meta()));
@@ -95,11 +97,11 @@ fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
         }
     }
     let mut tombstones = (*block.tombstones()).clone();
-    let mut buried = HashSet::new();
+    let mut tombstoned = HashSet::new();
     for selector in &deletion.selectors {
         // A series can have exemplars where it has no chunk.
-        let reach = if block.has_exemplars() { span } else { range };
-        let mut scan = Scan::new(index, selector, reach, true).map_err(|error| error.to_string())?;
+        let scan_range = if block.has_exemplars() { span } else { range };
+        let mut scan = Scan::new(index, selector, scan_range, true).map_err(|error| error.to_string())?;
         loop {
             let batch = scan
                 .next_batch(index, BATCH_SERIES)
@@ -111,20 +113,20 @@ fn bury(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
                 let covers = |held: &TimeRange| held.min <= range.min && range.max <= held.max;
                 if !tombstones.of(series.id).iter().any(covers) {
                     tombstones.add(series.id, range);
-                    buried.insert(series.id);
+                    tombstoned.insert(series.id);
                 }
             }
         }
     }
-    if buried.is_empty() {
+    if tombstoned.is_empty() {
         return Ok(0);
     }
     let written = local.block.set_tombstones(tombstones);
     written.map_err(|error| format!("write tombstones: {error}"))?;
-    Ok(buried.len() as u64)
+    Ok(tombstoned.len() as u64)
 }
 
-/// Says so when the range reaches back to blocks that were uploaded and are not kept here any more.
+/// Returns a warning if the range includes uploaded blocks that are no longer kept locally.
 fn earlier_blocks(core: &Core, deletion: &Deletion) -> Option<String> {
     let committer = core.committer.lock();
     let tenant = committer.tenants.iter().find(|state| state.tenant == deletion.tenant)?;

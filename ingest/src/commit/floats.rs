@@ -1,8 +1,9 @@
-//! The floats of a batch: the loop that every sample passes under the commit lock.
+//! Commits the floats of a batch: the hot loop under the commit lock.
 
 use super::{
-    Committed, ShardWalk, Step, is_series, note, open,
+    Committed, ShardWalk, Step, is_series, open,
     out_of_order::{Judged, LateStep},
+    record_exception,
 };
 use crate::{
     head::{
@@ -22,7 +23,7 @@ use model::{
 use std::ops::Range;
 
 impl Step<'_> {
-    /// Judges and stores the floats.
+    /// Checks and stores the batch's floats.
     pub(super) fn floats(
         &self,
         committer: &mut Committer,
@@ -75,34 +76,34 @@ impl Step<'_> {
         let (mut next, mut starts) = (0, StartsEncoder::default());
         while next < self.batch.series.len() {
             if !STARTS && order.is_none() {
-                let gone_on = self.go_on(next, &mut walk, epoch, &mut encoder, (&mut oldest, &mut newest));
-                next += gone_on;
+                let appended = self.append_run(next, &mut walk, epoch, &mut encoder, (&mut oldest, &mut newest));
+                next += appended;
                 if next == self.batch.series.len() {
                     break;
                 }
             }
-            let turn = next;
+            let nth = next;
             next += 1;
             let position = match &order {
-                None => turn,
-                Some(order) => order.position(turn, self, &mut walk, resolved),
+                None => nth,
+                Some(order) => order.position(nth, self, &mut walk, resolved),
             };
             let series = &self.batch.series[position];
             let range = self.floats_of(position);
             let (slot, generation) = match series.id {
                 SeriesId::Known(known) => {
-                    let (slot, generation) = self.core.open_ref(known);
+                    let (slot, generation) = self.core.decode_ref(known);
                     (slot, Some(generation))
                 }
                 SeriesId::New(_) => (resolved[position], None),
             };
             let Some(shard) = walk.shard(slot) else {
-                self.not_there(position, slot, generation.is_some(), range, committed);
+                self.reject_missing_series(position, slot, generation.is_some(), range, committed);
                 continue;
             };
             let place = place(slot);
             if order.is_none() {
-                shard.prefetch_behind(place);
+                shard.prefetch_ahead(place);
             }
             if !is_series(shard, place, generation, self.tenant) {
                 committed.outcome.unknown.push(position as u32);
@@ -113,7 +114,7 @@ impl Step<'_> {
                 && sample.at <= self.acceptable.max
                 && let known = (self.tenant, generation)
                 && let value = (sample.at, sample.value.to_bits())
-                && let Some((number, base)) = shard.go_on(place, known, value, epoch)
+                && let Some((number, base)) = shard.try_append_fast(place, known, value, epoch)
             {
                 encoder.push(number, sample.at, value.1, base);
                 (newest, oldest) = (newest.max(sample.at), oldest.min(sample.at));
@@ -144,7 +145,7 @@ impl Step<'_> {
                     oldest = oldest.min(sample.at);
                     continue;
                 }
-                note(committed, position, range.start + offset, SampleKind::Float, judged);
+                record_exception(committed, position, range.start + offset, SampleKind::Float, judged);
             }
         }
         (tenant.newest, tenant.oldest) = (newest, oldest);
@@ -162,10 +163,11 @@ impl Step<'_> {
         }
     }
 
-    /// Stores floats as long as each is the only one of a known series and goes on in its chunk, in the shard of the first one. Nearly all
-    /// do, and are worth a loop that is small enough for the processor's registers. Gives how many series that were.
+    /// Fast path: stores floats while each is the only sample of a known series, continues its open chunk, and is in
+    /// the same shard as the first. Nearly all are, so this loop is kept small enough to run in registers. Returns the
+    /// number of series handled.
     #[inline(never)]
-    fn go_on(
+    fn append_run(
         &self,
         first: usize,
         walk: &mut ShardWalk<'_>,
@@ -178,7 +180,7 @@ impl Step<'_> {
         let Some(SeriesId::Known(known)) = series.first().map(|series| &series.id) else {
             return 0;
         };
-        let number = shard_of(self.core.open_ref(*known).0);
+        let number = shard_of(self.core.decode_ref(*known).0);
         let Some(shard) = walk.shard((number * SHARD_SLOTS) as u32) else {
             return 0;
         };
@@ -188,13 +190,15 @@ impl Step<'_> {
         for (series, sample) in series.iter().zip(floats) {
             ends.next();
             let SeriesId::Known(known) = series.id else { break };
-            let (slot, generation) = self.core.open_ref(known);
+            let (slot, generation) = self.core.decode_ref(known);
             if series.floats_end != ends.start || shard_of(slot) != number || sample.at > self.acceptable.max {
                 break;
             }
             let (place, bits) = (place(slot), sample.value.to_bits());
-            shard.prefetch_behind(place);
-            let Some((number, base)) = shard.go_on(place, (self.tenant, generation), (sample.at, bits), epoch) else {
+            shard.prefetch_ahead(place);
+            let Some((number, base)) =
+                shard.try_append_fast(place, (self.tenant, generation), (sample.at, bits), epoch)
+            else {
                 break;
             };
             encoder.push(number, sample.at, bits, base);
@@ -207,7 +211,7 @@ impl Step<'_> {
         count
     }
 
-    /// Where the floats of a series lie in their column.
+    /// Returns the index range of a series' floats in the batch.
     #[inline(always)]
     fn floats_of(&self, position: usize) -> Range<usize> {
         let series = &self.batch.series;
@@ -218,7 +222,7 @@ impl Step<'_> {
         begin.min(end)..end
     }
 
-    /// Judges a float and, when it is new, stores it.
+    /// Checks a float, and stores it if it is new and acceptable.
     #[inline(always)]
     #[expect(
         clippy::too_many_arguments,
@@ -247,7 +251,7 @@ impl Step<'_> {
             if self.acceptable.is_backfill(at) {
                 return old_float(shard, place, at, (bits, start), late);
             }
-            // Only the first sample of a series can be too old: each later one is newer than one that was taken.
+            // Only a series' first sample can be too old: any later one is newer than an accepted sample.
             if hot.last_at == NEVER {
                 return open(Verdict::Rejected(Reason::TooOld));
             }
@@ -268,20 +272,27 @@ impl Step<'_> {
         Judged::Verdict(Verdict::Written)
     }
 
-    /// Verdicts for the floats of a series that is in no slot.
-    fn not_there(&self, position: usize, slot: u32, by_ref: bool, floats: Range<usize>, committed: &mut Committed) {
+    /// Records the verdicts for the floats of a series that is not in the head.
+    fn reject_missing_series(
+        &self,
+        position: usize,
+        slot: u32,
+        by_ref: bool,
+        floats: Range<usize>,
+        committed: &mut Committed,
+    ) {
         if by_ref {
             committed.outcome.unknown.push(position as u32);
             return;
         }
         for index in floats {
-            let reason = self.reason_not_taken(slot, self.batch.floats[index].at);
+            let reason = self.reason_not_created(slot, self.batch.floats[index].at);
             let judged = open(Verdict::Rejected(reason));
-            note(committed, position, index, SampleKind::Float, judged);
+            record_exception(committed, position, index, SampleKind::Float, judged);
         }
     }
 
-    /// Finds series by ref that are gone, for a batch without floats.
+    /// Finds the stale series references in a batch without floats.
     fn find_unknown(&self, committer: &Committer, committed: &mut Committed) {
         let mut walk = ShardWalk {
             shards: &committer.shards,
@@ -289,7 +300,7 @@ impl Step<'_> {
         };
         for (position, series) in self.batch.series.iter().enumerate() {
             let SeriesId::Known(known) = series.id else { continue };
-            let (slot, generation) = self.core.open_ref(known);
+            let (slot, generation) = self.core.decode_ref(known);
             let shard = walk.shard(slot);
             if !shard.is_some_and(|shard| is_series(shard, place(slot), Some(generation), self.tenant)) {
                 committed.outcome.unknown.push(position as u32);

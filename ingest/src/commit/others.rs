@@ -1,8 +1,9 @@
-//! Histograms, exemplars and metadata of a batch, which are few beside its floats.
+//! Commits the histograms, exemplars and metadata of a batch, which are rare compared to floats.
 
 use super::{
-    Committed, NOT_TAKEN, ShardWalk, Step, note, open,
+    Committed, NOT_CREATED, ShardWalk, Step, open,
     out_of_order::{Judged, LateStep},
+    record_exception,
 };
 use crate::{
     head::{
@@ -30,7 +31,7 @@ use model::{
 use std::sync::Arc;
 
 impl Step<'_> {
-    /// Histograms, which are few; each goes the same way as a float, with less hurry.
+    /// Commits the batch's histograms. They follow the same rules as floats, on a less optimised path.
     pub(super) fn histograms(
         &self,
         committer: &mut Committer,
@@ -53,7 +54,7 @@ impl Step<'_> {
         let mut payloads = (Vec::new(), LateEncoder::default());
         for (position, series) in self.batch.series.iter().enumerate() {
             let slot = match series.id {
-                SeriesId::Known(known) => self.core.open_ref(known).0,
+                SeriesId::Known(known) => self.core.decode_ref(known).0,
                 SeriesId::New(_) => resolved[position],
             };
             if committed.outcome.unknown.binary_search(&(position as u32)).is_ok() {
@@ -62,7 +63,7 @@ impl Step<'_> {
             for index in self.columns(position).histograms {
                 let sample @ HistogramSample { at, histogram, start } = &self.batch.histograms[index];
                 let judged = match walk.shard(slot) {
-                    None => open(Verdict::Rejected(self.reason_not_taken(slot, *at))),
+                    None => open(Verdict::Rejected(self.reason_not_created(slot, *at))),
                     Some(_) if histogram.validate().is_err() => {
                         Judged::Verdict(Verdict::Rejected(Reason::InvalidHistogram))
                     }
@@ -88,7 +89,7 @@ impl Step<'_> {
                     }
                 };
                 if judged != Judged::Verdict(Verdict::Written) {
-                    note(committed, position, index, SampleKind::Histogram, judged);
+                    record_exception(committed, position, index, SampleKind::Histogram, judged);
                 }
             }
         }
@@ -106,7 +107,7 @@ impl Step<'_> {
         }
     }
 
-    /// Judges a histogram that is newer than the newest sample of its series and stores it.
+    /// Checks a histogram that is newer than the newest sample of its series, and appends it if it is acceptable.
     fn histogram(
         &self,
         shard: &mut Shard,
@@ -138,7 +139,7 @@ impl Step<'_> {
         Verdict::Written
     }
 
-    /// Exemplars of series that are there.
+    /// Commits the batch's exemplars. Exemplars of series that are not in the head are rejected.
     pub(super) fn exemplars(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
         if self.batch.exemplars.is_empty() {
             return;
@@ -151,11 +152,11 @@ impl Step<'_> {
         let mut payload = Vec::new();
         for (position, series) in self.batch.series.iter().enumerate() {
             let slot = match series.id {
-                SeriesId::Known(known) => self.core.open_ref(known).0,
+                SeriesId::Known(known) => self.core.decode_ref(known).0,
                 // A later entry of the batch may have created the series.
-                SeriesId::New(ref labels) if committer.resolved[position] == NOT_TAKEN => {
+                SeriesId::New(ref labels) if committer.resolved[position] == NOT_CREATED => {
                     let found = self.core.head.index.read().find(self.tenant, labels);
-                    found.unwrap_or(NOT_TAKEN)
+                    found.unwrap_or(NOT_CREATED)
                 }
                 SeriesId::New(_) => committer.resolved[position],
             };
@@ -170,7 +171,7 @@ impl Step<'_> {
                     _ => extras.judge(self.tenant, number, exemplar),
                 };
                 if verdict != Verdict::Written {
-                    note(
+                    record_exception(
                         committed,
                         position,
                         index,
@@ -198,7 +199,7 @@ impl Step<'_> {
         }
     }
 
-    /// Metadata that is news.
+    /// Stores and logs the batch's metadata that is new or changed.
     pub(super) fn metadata(&self, log: &mut Log) {
         if self.batch.metadata.is_empty() {
             return;

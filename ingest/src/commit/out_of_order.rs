@@ -35,21 +35,23 @@ use std::{
 /// Backfill waits while it would take a tenant beyond this many uncut windows and local blocks.
 const BACKFILL_WINDOWS_MAX: usize = 8760;
 
-/// What became of a sample that is not newer than the newest of its series.
+/// The result of checking a sample that is not newer than the newest of its series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Judged {
-    /// Settled.
+    /// The verdict is final.
     Verdict(Verdict),
-    /// The head does not know it, local blocks may. With `storable` it is to be stored if they do not.
+    /// The sample is not in the head but may be in a local block. If no block has it, it is stored when `storable` is
+    /// set and gets `verdict` otherwise.
     Open { verdict: Verdict, storable: bool },
 }
 
-/// The late samples of one commit.
+/// The state for committing the out-of-order samples of one batch.
 pub(crate) struct LateStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
-    /// In the second round: blocks that were added up to this one were read and do not have what is judged, which lies inside the bounds.
+    /// Set in the second pass: blocks added up to this sequence number were read and lack the remaining samples, which
+    /// have already passed the age check.
     read_until: Option<u32>,
     /// The tenant's blocks that were not read, looked up when the first sample needs them: the start of each, ascending,
     /// and the latest end so far.
@@ -59,17 +61,17 @@ pub(crate) struct LateStep<'a> {
     /// Where the tenant's retention begins; looked up when the first sample needs it.
     expired_before: Option<Timestamp>,
     pub(crate) encoder: LateEncoder,
-    /// When the samples are that were taken; their windows want a cut.
+    /// Timestamps of the stored samples, whose windows need a cut.
     pub(crate) taken: Vec<Timestamp>,
-    /// Whether some could not be taken since memory for them is used up.
+    /// Whether any sample was refused because the out-of-order memory or block limit was reached.
     pub(crate) refused: bool,
     /// Looked up when the first sample is to be stored.
     room: Option<Box<Room>>,
 }
 
-/// What the tenant holds during a commit.
+/// The tenant's use of its out-of-order limits during a commit.
 struct Room {
-    /// The bytes of its late samples.
+    /// The bytes of its out-of-order samples.
     bytes: usize,
     /// Its local blocks and uncut windows before the commit.
     blocks: usize,
@@ -115,13 +117,13 @@ impl<'a> LateStep<'a> {
         }
     }
 
-    /// A step that stores nothing, because it takes every sample for one of the future.
+    /// Returns a step that stores nothing, because it treats every sample as too far in the future.
     pub(crate) fn refusing(core: &'a Core, tenant: &'a Tenant, mut acceptable: Acceptable) -> Self {
         acceptable.max = Timestamp::MIN;
         Self::new(core, tenant, acceptable, None, 0)
     }
 
-    /// Judges a sample that is not newer than the newest of its series and, when it is new, stores it.
+    /// Checks a sample that is not newer than the newest of its series, and stores it if it is new and acceptable.
     pub(crate) fn sample(&mut self, shard: &mut Shard, place: usize, at: Timestamp, value: LateValue) -> Judged {
         match known(shard, place, at, &value) {
             Some(verdict) => Judged::Verdict(verdict),
@@ -132,8 +134,8 @@ impl<'a> LateStep<'a> {
     fn absent(&mut self, shard: &mut Shard, place: usize, at: Timestamp, value: LateValue) -> Judged {
         let Acceptable { min, max, late_ms, .. } = self.acceptable;
         let newest = shard.hot[place].last_at;
-        // The bound hangs on the series alone: a fast clock elsewhere shuts out nobody. In the second round newer samples of the same
-        // batch are stored already, and must not shut out what came in front of them.
+        // The bound depends only on this series, so a fast clock elsewhere rejects nothing. The second pass skips the
+        // check: newer samples of the same batch are already stored and must not exclude those that preceded them.
         let is_outside_window = at > newest || at < self.acceptable.oldest_late(newest);
         if self.read_until.is_none() && is_outside_window && at < self.oldest_backfill() {
             let reason = match late_ms {
@@ -222,8 +224,8 @@ impl<'a> LateStep<'a> {
         false
     }
 
-    /// Whether a block of that time was not read. Under the commit lock no block can come and have its samples forgotten, so what
-    /// is neither in the head nor in a block of this list was never stored here.
+    /// Returns whether an unread local block covers `at`. Under the commit lock, samples cannot move from the head to a
+    /// new block, so a sample that is in neither the head nor these blocks was never stored here.
     fn may_be_in_a_block(&mut self, at: Timestamp) -> bool {
         let unread = self.unread.get_or_insert_with(|| {
             let all = self.core.blocks.of(self.tenant, TimeRange::ALL).into_iter();
@@ -240,7 +242,7 @@ impl<'a> LateStep<'a> {
     }
 }
 
-/// The verdict for a sample at a time at which the head knows one.
+/// Returns the verdict (duplicate or conflict) if the head already has a sample at `at`.
 pub(crate) fn known(shard: &Shard, place: usize, at: Timestamp, value: &LateValue) -> Option<Verdict> {
     let same = match (shard.lookup(place, at), value.plain()) {
         (Lookup::Absent, _) => return None,
@@ -254,7 +256,7 @@ pub(crate) fn known(shard: &Shard, place: usize, at: Timestamp, value: &LateValu
     })
 }
 
-/// Puts a late sample of the log back into its series, unless it is there; tells whether it did.
+/// Inserts an out-of-order sample from the WAL into its series unless it is present. Returns whether it was inserted.
 pub(crate) fn restore(
     shard: &mut Shard,
     place: usize,
@@ -272,8 +274,8 @@ pub(crate) fn restore(
     true
 }
 
-/// After a replay: lets go of late samples that are in local blocks. The log does not tell which of them were cut, but the blocks do.
-/// Only the blocks that were added up to `added` can have them.
+/// After replay, drops out-of-order samples that are already in local blocks. The WAL does not record which were cut,
+/// so the blocks are read. Only blocks added up to sequence number `added` can contain them.
 pub(crate) fn forget_cut(core: &Core, added: u32) {
     let mut open = BTreeMap::<Tenant, Vec<_>>::new();
     for local in core.blocks.all() {
@@ -291,11 +293,12 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
             let (Some(labels), Some(tenant)) = (labels, tenant) else {
                 continue;
             };
-            let Some(reach) = shard.lock().late_span(place) else {
+            let Some(ooo_range) = shard.lock().late_span(place) else {
                 continue;
             };
             let blocks = open.get(&tenant).map_or(&[][..], Vec::as_slice);
-            if !blocks.iter().any(|local| local.range().overlaps(reach)) && reach.max < shard.lock().hot[place].last_at
+            if !blocks.iter().any(|local| local.range().overlaps(ooo_range))
+                && ooo_range.max < shard.lock().hot[place].last_at
             {
                 continue;
             }
@@ -321,14 +324,14 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
     }
 }
 
-/// From the first to the last sample.
+/// Returns the range from the first to the last sample.
 fn span(samples: &SampleBuffer) -> Option<TimeRange> {
     let histograms = || samples.histograms.iter().map(|sample| sample.at);
     let times = || samples.timestamps.iter().copied().chain(histograms());
     Some(TimeRange::new(times().min()?, times().max()?))
 }
 
-/// What of `samples` has a timestamp that `known` has not.
+/// Returns the samples whose timestamps are not in `known`.
 fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
     let is_known = |at: Timestamp| {
         known.timestamps.binary_search(&at).is_ok()
@@ -345,7 +348,8 @@ fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
     left
 }
 
-/// A late sample is older than the newest of its series, also when damage took the samples that were newer.
+/// Restores the invariant that no out-of-order sample is newer than the series' newest, which breaks if corruption
+/// destroyed the newer in-order samples.
 fn keep_newest(shard: &mut Shard, place: usize, late: &SampleBuffer) {
     let Some(newest) = span(late).map(|span| span.max) else {
         return;

@@ -1,6 +1,7 @@
-//! The series of a batch that came by labels: found, or taken in when they are new and have a sample that can be stored.
+//! Resolves the series of a batch that are given by labels: looks them up, and creates new ones that have an acceptable
+//! sample.
 
-use super::{Columns, Committed, NOT_TAKEN, Step, TOO_MANY};
+use super::{Columns, Committed, NOT_CREATED, Step, TOO_MANY};
 use crate::{
     head::{
         postings::NewSeries,
@@ -19,26 +20,28 @@ use model::{
     time::Timestamp,
 };
 
-/// So many series are looked up, and taken in when they are new, before the next ones: what is read for the one is still near for the
-/// other. Queries wait some 0.3 ms for the lock of the index meanwhile. The more, the less often is a label that they share looked up.
-const AT_ONCE: usize = 256;
+/// Number of series that are looked up and created as one group, so that the data read by the lookup is still cached
+/// for the creation. Queries wait about 0.3 ms for the index lock per group. Larger groups look up shared labels less
+/// often.
+const GROUP_SERIES: usize = 256;
 
 /// Posting lists are charged when they are made, so no more labels than this wait for theirs.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
-/// A series that came by labels: its position in the batch and its hash.
+/// A series given by labels: its position in the batch, its hash and its labels.
 type Missing<'a> = (usize, u64, &'a Labels);
 
 /// The series of a part that are still to be admitted.
 struct Pending<'a> {
     series: &'a [Missing<'a>],
-    back: &'a [(usize, End)],
+    returning: &'a [(usize, End)],
     /// An estimate of the new series in later parts.
     later: usize,
 }
 
 impl Step<'_> {
-    /// Finds the slots of the series that came by labels, taking in those that are new and have a sample that can be stored.
+    /// Fills `committer.resolved` with the slots of the series given by labels, creating new series that have an
+    /// acceptable sample.
     pub(super) fn resolve(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
         let mut resolved = std::mem::take(&mut committer.resolved);
         resolved.clear();
@@ -48,32 +51,32 @@ impl Step<'_> {
         };
         let new: Vec<usize> = self.batch.series.iter().enumerate().filter_map(by_labels).collect();
         if !new.is_empty() {
-            resolved.resize(self.batch.series.len(), NOT_TAKEN);
+            resolved.resize(self.batch.series.len(), NOT_CREATED);
             committed.outcome.refs.reserve(new.len());
             let mut created = NewSeries::default();
-            let ends = self.ends_in_reach(committer);
+            let ends = self.relevant_ends(committer);
             let (mut gate, mut later) = (None, new.len());
-            for part in new.chunks(AT_ONCE) {
+            for part in new.chunks(GROUP_SERIES) {
                 let missing = self.find(part, &mut resolved, committed);
                 later -= part.len();
                 if missing.is_empty() {
                     continue;
                 }
                 let gate = gate.get_or_insert_with(|| self.open_gate(committer, missing.len() + later));
-                let back = ends
+                let returning = ends
                     .as_ref()
-                    .map_or_else(Vec::new, |ends| self.coming_back(&missing, ends));
+                    .map_or_else(Vec::new, |ends| self.returning_series(&missing, ends));
                 let mut pending = Pending {
                     series: &missing,
-                    back: &back,
+                    returning: &returning,
                     later: later * missing.len() / part.len(),
                 };
                 while !pending.series.is_empty() {
                     self.create(&mut pending, gate, &mut resolved, committer, committed, &mut created);
-                    self.settle(&created, committer, log);
+                    self.register_created(&created, committer, log);
                     created.clear();
                 }
-                for (position, end) in back {
+                for (position, end) in returning {
                     let slot = resolved[position];
                     if slot != TOO_MANY {
                         let mut shard = committer.shards[shard_of(slot)].lock();
@@ -85,7 +88,7 @@ impl Step<'_> {
         committer.resolved = resolved;
     }
 
-    /// Finds the slots of those series that are there; gives the others.
+    /// Resolves the series that are already in the index and returns the others.
     fn find(&self, positions: &[usize], resolved: &mut [u32], committed: &mut Committed) -> Vec<Missing<'_>> {
         let index = self.core.head.index.read();
         let by_labels = positions
@@ -94,8 +97,8 @@ impl Step<'_> {
                 SeriesId::New(labels) => Some((position, index.hash(self.tenant, labels), labels)),
                 SeriesId::Known(_) => None,
             });
-        // The place of each is on its way while the next ones are hashed.
-        let mut missing: Vec<Missing<'_>> = by_labels.inspect(|(_, hash, _)| index.fetch(*hash)).collect();
+        // Prefetch each hash bucket while the following series are hashed.
+        let mut missing: Vec<Missing<'_>> = by_labels.inspect(|(_, hash, _)| index.prefetch_hash(*hash)).collect();
         for &(position, hash, labels) in &missing {
             if let Some(slot) = index.find_hashed(hash, self.tenant, labels) {
                 resolved[position] = slot;
@@ -103,23 +106,25 @@ impl Step<'_> {
                 committed.outcome.refs.push((position as u32, series_ref));
             }
         }
-        missing.retain(|(position, ..)| resolved[*position] == NOT_TAKEN);
+        missing.retain(|(position, ..)| resolved[*position] == NOT_CREATED);
         missing
     }
 
-    /// The ends of the tenant's series, unless the batch has only floats that are newer, as nearly always. A histogram may turn out to be
-    /// invalid, and leave its series without a sample; an exemplar may come by itself.
-    fn ends_in_reach(&self, committer: &Committer) -> Option<Ends> {
+    /// Returns the tenant's ended series, or `None` in the common case that the batch has only floats newer than all of
+    /// them. Histograms and exemplars always need the lookup: an invalid histogram or a lone exemplar leaves its series
+    /// without a sample.
+    fn relevant_ends(&self, committer: &Committer) -> Option<Ends> {
         let ends = &committer.tenants[self.tenant as usize].ends;
         let newest = ends.newest()?;
-        let reaches = self.batch.floats.iter().any(|sample| sample.at <= newest)
+        let is_relevant = self.batch.floats.iter().any(|sample| sample.at <= newest)
             || !self.batch.histograms.is_empty()
             || !self.batch.exemplars.is_empty();
-        reaches.then(|| ends.clone())
+        is_relevant.then(|| ends.clone())
     }
 
-    /// Those of the series that were here before and ended: their positions, in order, and where they go on.
-    fn coming_back(&self, missing: &[Missing<'_>], ends: &Ends) -> Vec<(usize, End)> {
+    /// Returns the ascending batch positions of the series that ended earlier and are returning, each with its last
+    /// sample.
+    fn returning_series(&self, missing: &[Missing<'_>], ends: &Ends) -> Vec<(usize, End)> {
         let with_end = |&(position, _, labels): &Missing<'_>| {
             let end = ends.find(identity(&self.batch.tenant, labels))?;
             (end.at >= self.acceptable.min).then_some((position, end))
@@ -168,15 +173,19 @@ impl Step<'_> {
             pending.series.len() as u64,
             pending.series.iter().map(bytes).sum(),
         );
-        // How old their samples may be hangs on their end.
-        let back = pending.back;
-        let is_back = |position| back.binary_search_by_key(&position, |(position, _)| *position).is_ok();
+        // For returning series, the oldest acceptable timestamp depends on where they ended.
+        let returning = pending.returning;
+        let is_returning = |position| {
+            returning
+                .binary_search_by_key(&position, |(position, _)| *position)
+                .is_ok()
+        };
         while let Some((missing @ &(position, hash, labels), rest)) = pending.series.split_first() {
-            // The batch may name a new series twice.
+            // The batch may contain the same new series twice.
             let mut found = index
                 .find_hashed(hash, self.tenant, labels)
                 .map(|slot| (slot, index.number(slot)));
-            if found.is_none() && (self.has_acceptable(position) || is_back(position)) {
+            if found.is_none() && (self.has_acceptable(position) || is_returning(position)) {
                 let candidate = || Candidate {
                     labels,
                     hash,
@@ -218,17 +227,17 @@ impl Step<'_> {
         gate.record(&index, if in_bulk { created.len() as u64 } else { 0 });
     }
 
-    /// Gives series that were taken in their places in the shards, and writes them down.
-    fn settle(&self, created: &NewSeries, committer: &mut Committer, log: &mut Log) {
+    /// Initialises the shard state of newly created series and logs them to the WAL.
+    fn register_created(&self, created: &NewSeries, committer: &mut Committer, log: &mut Log) {
         if created.len() == 0 {
             return;
         }
-        for (slot, number) in created.placed() {
-            self.core.settle_series(committer, self.tenant, number, slot);
+        for (slot, number) in created.slots_and_numbers() {
+            self.core.init_series(committer, self.tenant, number, slot);
         }
         let index = self.core.head.index.read();
         log.record(RecordKind::Series, self.durable, |out| {
-            // From symbols: a text that stays the same from series to series is not even looked at.
+            // Encode from symbols, so that strings repeated from the previous series are never read.
             let mut encoder = SymbolsEncoder::new(out, &self.batch.tenant);
             for (number, pairs) in created.iter() {
                 encoder.push(out, number, pairs, |symbol| index.text(symbol));
@@ -241,7 +250,7 @@ impl Step<'_> {
         self.acceptable.is_backfill(at) && at >= self.core.expired_before(&self.batch.tenant, self.acceptable.now)
     }
 
-    /// Whether a series of the batch has a sample that a new series can begin with.
+    /// Returns whether the batch series at `position` has a sample that may start a new series.
     fn has_acceptable(&self, position: usize) -> bool {
         let fits = |at: Timestamp| at <= self.acceptable.max && (at >= self.acceptable.min || self.may_backfill(at));
         let Columns { floats, histograms, .. } = self.columns(position);

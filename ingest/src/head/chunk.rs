@@ -1,9 +1,9 @@
-//! The open chunk of a series: its state in one cache line, its bits in small blocks.
+//! The open float chunk of a series: its state in one cache line, its bits in small blocks.
 //!
-//! The line [`Hot`] holds all that a commit needs to judge a sample and to append it; the newest bits wait in a register of the
-//! line, so that most samples touch no other memory. Whole words go to 64-byte [`Blocks`], chained, which waste half a block
-//! on average whatever the length of the chunk. The bytes that come out equal those of `storage::chunk::XorAppender`, whose
-//! state is as large but needs the chunk in one piece.
+//! [`Hot`] holds everything a commit needs to check and append a sample. The newest bits are buffered in a register
+//! inside it, so most samples touch no other memory. Full words go to chained 64-byte [`Blocks`], which waste half a
+//! block per chunk on average. The output is byte-identical to that of `storage::chunk::XorAppender`, whose state is
+//! the same size but needs a contiguous chunk.
 
 mod blocks;
 
@@ -13,70 +13,70 @@ use storage::chunk::{CHUNK_SAMPLES, ENCODING_XOR, digest::Outline};
 
 pub(crate) use blocks::Blocks;
 
-/// No timestamp: the series has no sample yet.
+/// Sentinel timestamp of a series that has no sample yet.
 pub(crate) const NEVER: Timestamp = i64::MIN;
 
-/// Marks that no window of meaningful bits was written yet.
+/// Value of `leading` while no XOR window of meaningful bits has been written.
 const NO_WINDOW: u8 = 0xff;
 
-/// At so many samples the end of the chunk is predicted from the pace so far.
+/// Sample count at which the end of the chunk is predicted from the sample rate so far.
 const PREDICT_AT: u16 = (CHUNK_SAMPLES / 4) as u16;
 
-/// Into so many groups the series fall whose chunks end at different times.
-const SPREAD: u64 = 32;
+/// Number of groups across which the chunk ends of different series are staggered.
+const STAGGER_GROUPS: u64 = 32;
 
-/// So many series that came one after the other are in the same group: they lie together in requests and in memory.
-const NEIGHBOURS: u64 = 64;
+/// Number of consecutively created series that share a stagger group. They are adjacent in requests and in memory.
+const STAGGER_GROUP_SERIES: u64 = 64;
 
-/// A chunk that got so many samples was predicted wrongly and ends.
+/// Sample count at which a chunk ends regardless of the predicted end.
 const SAMPLES_MAX: u16 = (CHUNK_SAMPLES * 2) as u16;
 
-/// A chunk of more bytes ends; Prometheus keeps chunks within 1 KiB by it.
+/// A chunk ends once it exceeds this size. Prometheus uses the same bound to keep chunks within 1 KiB.
 const BYTES_MAX: usize = 1024 - 19;
 
-/// With fewer words a chunk is sure not to reach that bound with the next sample, and is not counted to the byte.
-const WORDS_QUIET: usize = BYTES_MAX / 8 - 1;
+/// Below this many words, the next sample cannot exceed `BYTES_MAX`, so the exact size is not computed.
+const WORDS_UNCHECKED: usize = BYTES_MAX / 8 - 1;
 
 /// The slot is free.
 pub(crate) const FLAG_FREE: u8 = 1;
-/// The newest sample of the series is not the float that the hot state remembers: it is a histogram, or was deleted.
+/// The series' newest sample is not the float in `last_bits`: it is a histogram or was deleted.
 pub(crate) const FLAG_HISTOGRAM: u8 = 2;
-/// The open chunk of the series holds histograms and lies beside, in its shard.
+/// The series' open chunk holds histograms and is stored separately in its shard.
 pub(crate) const FLAG_OPEN_HISTOGRAMS: u8 = 4;
-/// The open chunk has start timestamps, which lie in its shard.
+/// The open chunk has start timestamps, which are stored in its shard.
 pub(crate) const FLAG_STARTS: u8 = 8;
 
-/// Everything about a series that a commit touches for each sample.
+/// The per-series state that a commit touches for every sample.
 #[derive(Debug, Clone)]
 #[repr(align(64))]
 pub(crate) struct Hot {
     /// Timestamp of the newest sample, or [`NEVER`].
     pub(crate) last_at: Timestamp,
-    /// Bits of the newest float.
+    /// Bit pattern of the newest float value.
     pub(crate) last_bits: u64,
-    /// Number of the series in the WAL; never used twice.
+    /// The series number used in the WAL; never reused.
     pub(crate) number: u64,
-    /// Newest bits of the open chunk, left-aligned.
+    /// The newest bits of the open chunk, left-aligned, until they fill a word.
     register: u64,
-    /// WAL epoch in which the series' value was written last.
+    /// The WAL epoch in which the series' value was last written.
     pub(crate) epoch: u32,
-    /// Tenant of the series.
+    /// The tenant's id in the index.
     pub(crate) tenant: u32,
-    /// The block that the next word goes to, or the last one of all.
+    /// The last block of the open chunk, which receives the next word unless it is full.
     block: u32,
-    /// Difference of the last two timestamps of the chunk; a chunk spans at most two hours.
+    /// Milliseconds between the chunk's last two samples. Fits because a chunk spans at most two hours.
     delta: u32,
-    /// From the first to the last sample of the chunk.
+    /// Milliseconds from the chunk's first sample to its last.
     span: u32,
-    /// From the first sample of the chunk to where it must end.
+    /// Milliseconds from the chunk's first sample to where the chunk must end.
     end: u32,
-    /// Samples in the open chunk; 0 when there is none.
+    /// Number of samples in the open chunk; 0 if there is none.
     count: u16,
-    /// Words in blocks; the byte bound keeps it below 130.
+    /// Number of full words in blocks. The size limit keeps it below 130.
     words: u8,
-    /// Bits in the register.
+    /// Number of bits in `register`.
     register_bits: u8,
-    /// Window of meaningful bits of the last value that had one of its own.
+    /// Leading and trailing zero counts of the current XOR window.
     leading: u8,
     trailing: u8,
     pub(crate) flags: u8,
@@ -86,16 +86,16 @@ pub(crate) struct Hot {
 
 const _: () = assert!(size_of::<Hot>() == 64, "the hot state of a series is one cache line");
 
-/// How an open chunk ends: what its bytes alone tell only to who reads them all.
+/// The encoder state at the end of an open chunk, saved so that appending can resume without decoding the chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Paused {
-    /// Difference of its last two timestamps.
+    /// Milliseconds between the last two samples.
     pub(crate) delta: u32,
-    /// From its first sample to where it must end.
+    /// Milliseconds from the first sample to where the chunk must end.
     pub(crate) end: u32,
-    /// Bits behind its last whole word.
+    /// Number of bits after the last full word.
     pub(crate) bits: u8,
-    /// Window of meaningful bits of the last value that had one of its own.
+    /// Leading and trailing zero counts of the current XOR window.
     pub(crate) leading: u8,
     pub(crate) trailing: u8,
 }
@@ -111,7 +111,7 @@ pub(crate) struct Hashed {
 }
 
 impl Hot {
-    /// A series without samples.
+    /// Returns the state of a series without samples.
     pub(crate) fn new(number: u64, tenant: u32) -> Self {
         Self {
             last_at: NEVER,
@@ -134,7 +134,7 @@ impl Hot {
         }
     }
 
-    /// A slot without series.
+    /// Returns the state of a free slot.
     pub(crate) fn free() -> Self {
         Self {
             flags: FLAG_FREE,
@@ -142,17 +142,17 @@ impl Hot {
         }
     }
 
-    /// Samples in the open float chunk.
+    /// Returns the number of samples in the open float chunk.
     pub(crate) fn open_count(&self) -> u16 {
         self.count
     }
 
-    /// Timestamp of the first sample of the open chunk, which must not be empty.
+    /// Returns the first timestamp of the open chunk, which must not be empty.
     pub(crate) fn open_begin(&self) -> Timestamp {
         self.last_at.wrapping_sub(i64::from(self.span))
     }
 
-    /// Bytes of the open chunk with its header.
+    /// Returns the size of the open chunk in bytes, including its header.
     fn open_bytes(&self) -> usize {
         2 + usize::from(self.words) * 8 + usize::from(self.register_bits.div_ceil(8))
     }
@@ -168,13 +168,14 @@ impl Hot {
         at.saturating_sub(self.open_begin()) >= i64::from(self.end)
     }
 
-    /// Whether the open chunk must end before a sample at `at`. Chunks are about as long as Prometheus's, so that blocks look like its own.
+    /// Returns whether the open chunk must end before a sample at `at`. Chunk lengths follow Prometheus's, so that
+    /// blocks resemble its own.
     #[inline(always)]
     pub(crate) fn must_cut(&mut self, at: Timestamp) -> bool {
         if self.count == 0 {
             return false;
         }
-        if usize::from(self.words) >= WORDS_QUIET && self.open_bytes() > BYTES_MAX {
+        if usize::from(self.words) >= WORDS_UNCHECKED && self.open_bytes() > BYTES_MAX {
             return true;
         }
         if self.count == PREDICT_AT {
@@ -183,37 +184,38 @@ impl Hot {
         at.saturating_sub(self.open_begin()) >= i64::from(self.end) || self.count >= SAMPLES_MAX
     }
 
-    /// Appends a sample if it simply goes on in the open chunk, as nearly all do; else tells so, and nothing has changed.
+    /// Fast path: appends a sample that simply continues the open chunk. Returns false, changing nothing, for any
+    /// other.
     #[inline(always)]
-    pub(crate) fn go_on(&mut self, blocks: &mut Blocks, at: Timestamp, bits: u64) -> bool {
+    pub(crate) fn try_append_fast(&mut self, blocks: &mut Blocks, at: Timestamp, bits: u64) -> bool {
         let (distance, left) = (at.wrapping_sub(self.last_at) as u64, self.end.saturating_sub(self.span));
-        // The first two samples of a chunk are written in other ways, and at some the end of it is looked at.
-        let is_quiet = self.count >= 2 && self.count < SAMPLES_MAX && self.count != PREDICT_AT;
-        if at <= self.last_at || distance >= left.into() || !is_quiet || usize::from(self.words) >= WORDS_QUIET {
+        // The first two samples are encoded differently, and at certain counts the chunk's end must be checked.
+        let is_ordinary = self.count >= 2 && self.count < SAMPLES_MAX && self.count != PREDICT_AT;
+        if at <= self.last_at || distance >= left.into() || !is_ordinary || usize::from(self.words) >= WORDS_UNCHECKED {
             return false;
         }
         let delta = distance as u32;
         self.span += delta;
         if delta == self.delta {
-            self.put_value_at_pace(blocks, bits ^ self.last_bits);
+            self.put_with_same_delta(blocks, bits ^ self.last_bits);
         } else {
-            self.change_pace(blocks, delta, bits ^ self.last_bits);
+            self.put_with_new_delta(blocks, delta, bits ^ self.last_bits);
         }
         self.count += 1;
         (self.last_at, self.last_bits) = (at, bits);
         true
     }
 
-    /// A value behind a timestamp that does not keep the pace.
+    /// Encodes a sample whose timestamp delta differs from the previous one.
     #[inline(never)]
-    fn change_pace(&mut self, blocks: &mut Blocks, delta: u32, xor: u64) {
+    fn put_with_new_delta(&mut self, blocks: &mut Blocks, delta: u32, xor: u64) {
         self.put_delta_of_delta(blocks, i64::from(delta) - i64::from(self.delta));
         self.delta = delta;
         self.put_value(blocks, xor);
     }
 
-    /// Appends a sample that is newer than the newest, after [`Self::must_cut`] said no. Tells whether a chunk begins with it,
-    /// whose first block the caller notes.
+    /// Appends a sample newer than the newest; [`Self::must_cut`] must have returned false. Returns whether it starts a
+    /// chunk, in which case the caller records the first block.
     #[inline(always)]
     pub(crate) fn append(&mut self, blocks: &mut Blocks, at: Timestamp, bits: u64) -> bool {
         let begins = self.count == 0;
@@ -229,9 +231,9 @@ impl Hot {
                 let delta = (at - self.last_at) as u32;
                 self.span += delta;
                 if delta == self.delta {
-                    self.put_value_at_pace(blocks, bits ^ self.last_bits);
+                    self.put_with_same_delta(blocks, bits ^ self.last_bits);
                 } else {
-                    self.change_pace(blocks, delta, bits ^ self.last_bits);
+                    self.put_with_new_delta(blocks, delta, bits ^ self.last_bits);
                 }
             }
         }
@@ -241,7 +243,7 @@ impl Hot {
         begins
     }
 
-    /// The first block of the chunk that an [`Self::append`] just began.
+    /// Returns the first block of the chunk that [`Self::append`] has just started.
     pub(crate) fn first_block(&self, blocks: &Blocks) -> u32 {
         // The first sample takes 10 to 18 bytes, so the chunk is still in its first block.
         debug_assert!(usize::from(self.words) <= WORDS_PER_BLOCK && (self.block as usize) < blocks.next.len());
@@ -258,11 +260,10 @@ impl Hot {
         self.put(blocks, bits, 64);
     }
 
-    /// A value behind a timestamp that keeps the pace, whose code is one zero bit: what nearly all samples are. That bit, the codes of
-    /// the window and, if they fit, the meaningful bits go into the register in one piece, since putting costs the same whatever the
-    /// number of bits.
+    /// Encodes a sample with an unchanged timestamp delta (one zero bit), the common case. That bit, the window codes
+    /// and, if they fit, the meaningful bits are written in one `put`, whose cost does not depend on the bit count.
     #[inline(always)]
-    fn put_value_at_pace(&mut self, blocks: &mut Blocks, xor: u64) {
+    fn put_with_same_delta(&mut self, blocks: &mut Blocks, xor: u64) {
         if xor == 0 {
             return self.put(blocks, 0, 2);
         }
@@ -285,11 +286,11 @@ impl Hot {
         self.put(blocks, meaningful, significant);
     }
 
-    /// A difference of the last two timestamps that is not the one before it.
+    /// Encodes a non-zero delta of timestamp deltas.
     #[inline]
     fn put_delta_of_delta(&mut self, blocks: &mut Blocks, dod: i64) {
         let low = |width: u32| dod as u64 & ((1 << width) - 1);
-        // Ranges are not symmetric: one more above than below.
+        // The ranges are asymmetric: they include one more positive value than negative ones.
         let fits = |width: u32| -(1i64 << (width - 1)) < dod && dod <= 1i64 << (width - 1);
         if fits(14) {
             self.put(blocks, 0b10 << 14 | low(14), 16);
@@ -334,7 +335,7 @@ impl Hot {
         self.put(blocks, number, 8);
     }
 
-    /// Adds the low `count` (1 to 64) bits of `value`; higher bits of it are zero.
+    /// Appends the low `count` (1 to 64) bits of `value`, whose higher bits must be zero.
     #[inline(always)]
     fn put(&mut self, blocks: &mut Blocks, value: u64, count: u32) {
         let room = 64 - u32::from(self.register_bits);
@@ -360,13 +361,13 @@ impl Hot {
         self.words += 1;
     }
 
-    /// Has the block fetched that the next bits go to.
+    /// Prefetches the block that receives the next word.
     #[inline(always)]
     pub(crate) fn prefetch_end(&self, blocks: &Blocks) {
         blocks.prefetch(self.block);
     }
 
-    /// Has the open chunk fetched, whose first block is `first`.
+    /// Prefetches the open chunk, whose first block is `first`.
     pub(crate) fn prefetch_open(&self, blocks: &Blocks, first: u32) {
         if self.count == 0 {
             return;
@@ -378,7 +379,8 @@ impl Hot {
         }
     }
 
-    /// Appends the bytes of the open chunk, whose first block is `first`, as blocks and StoreAPI carry them.
+    /// Appends the open chunk, whose first block is `first`, to `out` in the format used by TSDB blocks and the
+    /// StoreAPI.
     pub(crate) fn copy_open(&self, blocks: &Blocks, first: u32, out: &mut Vec<u8>) {
         out.reserve(self.open_bytes());
         out.extend_from_slice(&self.count.to_be_bytes());
@@ -433,7 +435,7 @@ impl Hot {
         }
     }
 
-    /// What [`Self::resume`] needs besides the bytes of the open chunk.
+    /// Returns the state that [`Self::resume`] needs in addition to the chunk's bytes.
     pub(crate) fn pause(&self) -> Paused {
         Paused {
             delta: self.delta,
@@ -444,9 +446,9 @@ impl Hot {
         }
     }
 
-    /// Goes on with a chunk whose bytes [`Self::copy_open`] gave, where there is none, as if it had never been left; gives its first
-    /// block. `span` is from its first sample to the last one, which is given as well. `None`, and nothing has changed, when that cannot
-    /// be.
+    /// Reopens a chunk from the output of [`Self::copy_open`] and returns its first block. The series must have no open
+    /// chunk. `span` is the time from the first sample to the last, which is `(at, bits)`. Returns `None`, changing
+    /// nothing, if the arguments are inconsistent.
     pub(crate) fn resume(
         &mut self,
         blocks: &mut Blocks,
@@ -475,7 +477,7 @@ impl Hot {
         Some(self.put_words(blocks, body, words * 8 + usize::from(paused.bits)))
     }
 
-    /// Fills a chunk with bits that are there already; gives its first block.
+    /// Copies `bits` already encoded bits into a new chunk and returns its first block.
     fn put_words(&mut self, blocks: &mut Blocks, body: &[u8], bits: usize) -> u32 {
         let first = blocks.take();
         (self.block, self.words) = (first, 0);
@@ -487,37 +489,38 @@ impl Hot {
         let rest = words.get(bits / 64).map_or(rest, |word| &word[..]);
         tail[..rest.len()].copy_from_slice(rest);
         self.register_bits = (bits % 64) as u8;
-        // What is behind the last bit is none of the chunk.
+        // Clear the padding after the last bit.
         self.register = u64::from_be_bytes(tail) & !(u64::MAX >> self.register_bits);
         first
     }
 
-    /// Forgets the open chunk, whose first block is `first`; the newest sample stays known.
+    /// Frees the open chunk, whose first block is `first`. The newest timestamp and value are kept.
     pub(crate) fn close(&mut self, blocks: &mut Blocks, first: u32) {
         if self.count > 0 {
-            blocks.give_back(first, self.block);
+            blocks.free_chain(first, self.block);
         }
         self.count = 0;
         self.block = NO_BLOCK;
     }
 }
 
-/// From the first sample of a chunk to the end of its two-hour window.
+/// Returns the milliseconds from `begin` to the end of its two-hour window.
 fn window_end(begin: Timestamp) -> u32 {
     (block_start(begin).wrapping_add(BLOCK_RANGE_MS)).wrapping_sub(begin) as u32
 }
 
-/// Where the chunk of a series should end so that the two-hour window divides into chunks of about the wanted number of samples, given that
-/// a quarter of them took `span`. `end` and the result count from the first sample.
+/// Returns where a chunk should end so that the two-hour window divides into chunks of about the target sample count,
+/// given that a quarter of those samples took `span`. `end` and the result are relative to the first sample.
 ///
-/// Series that begin together, as all do after two hours, would also end their chunks together, and the senders of that moment wait.
-/// So chunks are up to a sixth shorter, by the number of the series. There are seldom more of them for it: the ones behind become longer.
+/// Series that start a chunk together, as all do in a new window, would also end it together and cause a latency spike.
+/// Chunks are therefore shortened by up to a sixth, depending on the series number. This rarely adds chunks, because
+/// the following ones become longer.
 fn predict_end(span: u32, end: u32, number: u64) -> u32 {
     let parts = f64::from(end) / ((f64::from(span) + 1.0) * 4.0);
     if parts < 2.0 {
         return end;
     }
-    let shorter = (number / NEIGHBOURS % SPREAD) as f64 / (6 * SPREAD) as f64;
+    let shorter = (number / STAGGER_GROUP_SERIES % STAGGER_GROUPS) as f64 / (6 * STAGGER_GROUPS) as f64;
     (f64::from(end) / parts.floor() * (1.0 - shorter)) as u32
 }
 
@@ -546,7 +549,7 @@ mod tests {
     use proptest::prelude::*;
     use storage::chunk::XorAppender;
 
-    /// Samples of one window with steps and values of every form.
+    /// Generates samples with varied intervals and values, beginning at a window boundary.
     fn any_samples() -> impl Strategy<Value = Vec<(i64, u64)>> {
         let step = prop_oneof![Just(15_000i64), 1..20_000i64, 1..100i64, 1..600_000i64];
         let value = prop_oneof![
@@ -569,7 +572,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_equal_those_of_storage(samples in any_samples()) {
+        fn chunks_are_byte_identical_to_xor_appender(samples in any_samples()) {
             let (mut blocks, mut hot, mut first) = (Blocks::new(), Hot::new(1, 0), 0);
             let (mut appender, mut expected) = (XorAppender::new(), Vec::new());
             for (at, bits) in samples {
@@ -592,7 +595,7 @@ mod tests {
         }
 
         #[test]
-        fn a_chunk_goes_on_wherever_it_was_interrupted(samples in any_samples(), interrupted in any::<prop::sample::Index>()) {
+        fn chunk_resumes_after_a_pause_at_any_sample(samples in any_samples(), interrupted in any::<prop::sample::Index>()) {
             let interrupted = interrupted.index(samples.len());
             let (mut blocks, mut hot, mut first) = (Blocks::new(), Hot::new(1, 0), 0);
             for (index, (at, bits)) in samples.into_iter().enumerate() {
@@ -621,7 +624,7 @@ mod tests {
         }
 
         #[test]
-        fn wrong_bytes_are_no_chunk_to_go_on_with(samples in any_samples(), place in any::<prop::sample::Index>(), error in 1..=255u8) {
+        fn resuming_from_corrupt_bytes_never_panics(samples in any_samples(), place in any::<prop::sample::Index>(), error in 1..=255u8) {
             let (mut blocks, mut hot) = (Blocks::new(), Hot::new(1, 0));
             let first = samples.iter().take(60).fold(0, |first, &(at, bits)| match hot.append(&mut blocks, at, bits) {
                 true => hot.first_block(&blocks),
@@ -636,7 +639,7 @@ mod tests {
                 for end in 0..=bytes.len() {
                     let (mut resumed, newest) = (Hot::new(1, 0), (hot.last_at, hot.last_bits));
                     if let Some(first) = resumed.resume(&mut blocks, &bytes[..end], paused, hot.span, newest) {
-                        // Whatever it holds, it can be read and gone on with.
+                        // An accepted chunk can be read and appended to, whatever it contains.
                         resumed.copy_open(&blocks, first, &mut Vec::new());
                         (1..500).for_each(|step| {
                             if !resumed.must_cut(hot.last_at + step) {
@@ -650,7 +653,7 @@ mod tests {
         }
     }
 
-    /// When a series with this number ends its chunks of a window, counted in scrapes, and how many samples they have.
+    /// Returns the end (in scrapes) and sample count of each chunk in one window, for the series with this number.
     fn ends(number: u64) -> Vec<(i64, u16)> {
         ends_of(Hot::new(number, 0))
     }
@@ -662,8 +665,8 @@ mod tests {
             hot.is_replicated = true;
             ends_of(hot)
         };
-        assert_ne!(ends(1), ends(20 * NEIGHBOURS));
-        assert_eq!(replica(1), replica(20 * NEIGHBOURS));
+        assert_ne!(ends(1), ends(20 * STAGGER_GROUP_SERIES));
+        assert_eq!(replica(1), replica(20 * STAGGER_GROUP_SERIES));
     }
 
     #[test]
@@ -710,15 +713,17 @@ mod tests {
     }
 
     #[test]
-    fn a_window_divides_evenly_and_not_for_all_series_at_once() {
+    fn window_divides_into_even_chunks_with_staggered_ends() {
         assert_eq!(ends(1), [(120, 120), (240, 120), (360, 120), (480, 120)]);
-        let all: Vec<_> = (0..SPREAD).map(|group| ends(group * NEIGHBOURS)).collect();
+        let all: Vec<_> = (0..STAGGER_GROUPS)
+            .map(|group| ends(group * STAGGER_GROUP_SERIES))
+            .collect();
         assert!(
             all.iter().all(|ends| ends.len() == 4),
             "there are not more chunks for it"
         );
         assert!(all.iter().flatten().all(|(_, samples)| (90..=170).contains(samples)));
         let together = |at| all.iter().flatten().filter(|end| end.0 == at).count() as u64;
-        assert!((0..480).all(|at| together(at) <= SPREAD / 8));
+        assert!((0..480).all(|at| together(at) <= STAGGER_GROUPS / 8));
     }
 }

@@ -1,33 +1,35 @@
-//! Taking samples out of complete chunks. Those that lose some are packed anew, so readers, cut and image need not know of deletions.
+//! Deletes samples from sealed chunks. Affected chunks are re-encoded, so reads, cuts and checkpoints need not know
+//! about deletions.
 
 use super::sealed::{ChunkInfo, Sealed, SealedChunks};
 use model::{sample::SampleBuffer, time::TimeRange};
 use storage::chunk;
 
-/// Removes the samples in `range` from a list of chunks, whose order stays; each part of a chunk stays in the block that the chunk is in.
+/// Removes the samples in `range` from `list`, keeping its order. Re-encoded chunks stay assigned to the original's
+/// block. Returns whether any chunk was affected.
 pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut SealedChunks) -> bool {
     let mut any = false;
-    let reaches = |sealed: &Sealed| range.overlaps(TimeRange::new(sealed.min_time, sealed.max_time()));
-    if !list.iter().any(reaches) {
+    let overlaps = |sealed: &Sealed| range.overlaps(TimeRange::new(sealed.min_time, sealed.max_time()));
+    if !list.iter().any(overlaps) {
         return false;
     }
-    let mut left = Vec::with_capacity(list.len());
+    let mut remaining = Vec::with_capacity(list.len());
     for sealed in std::mem::take(list) {
         let mut samples = SampleBuffer::default();
-        if !reaches(&sealed) {
-            left.push(sealed);
+        if !overlaps(&sealed) {
+            remaining.push(sealed);
             continue;
         }
         if let Err(error) = chunk::decode(sealed.encoding, chunks.view(&sealed), TimeRange::ALL, &mut samples) {
-            // Nobody can read it; the next start has it from the log, and takes the samples out then.
+            // The next start rebuilds the chunk from the WAL and applies the deletion then.
             tracing::error!(%error, from = sealed.min_time, "cannot read a chunk to delete samples from it; leaving it unchanged");
-            left.push(sealed);
+            remaining.push(sealed);
             any = true;
             continue;
         }
         let kept = outside(&samples, range);
         if kept.len() == samples.len() && !samples.is_empty() {
-            left.push(sealed);
+            remaining.push(sealed);
             continue;
         }
         any = true;
@@ -41,10 +43,10 @@ pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut
             };
             let mut part = chunks.add(info, |out| out.extend_from_slice(&packed.data));
             part.block = sealed.block;
-            left.push(part);
+            remaining.push(part);
         }
     }
-    *list = left;
+    *list = remaining;
     any
 }
 

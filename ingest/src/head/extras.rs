@@ -1,6 +1,6 @@
-//! What a head keeps beside samples: metadata of metric families, and the newest exemplars.
+//! The head's data other than samples: metric metadata and the newest exemplars.
 //!
-//! Both are bounded for each tenant, and both are in the WAL. A cut copies them to its block.
+//! Both are bounded per tenant and logged to the WAL. A cut copies them to its block.
 
 use model::{
     label::Labels,
@@ -11,26 +11,26 @@ use model::{
 };
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-/// Longest label set of an exemplar in characters, as OpenMetrics has it.
+/// Maximum length of an exemplar's label set in characters, as specified by OpenMetrics.
 const EXEMPLAR_LABELS_MAX: usize = 128;
 
 /// An exemplar and its series.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredExemplar {
     pub(crate) slot: u32,
-    /// Number of the series; a slot may be used again.
+    /// The series number, which detects reuse of the slot.
     pub(crate) number: u64,
     pub(crate) exemplar: Exemplar,
 }
 
-/// What is kept of a family at most: targets of several versions describe it with several texts, each scrape anew.
+/// Maximum metadata entries per family. Targets of different versions send different texts with every scrape.
 const FAMILY_ENTRIES_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 struct TenantExtras {
-    /// What is said of each family, the newest first.
+    /// The entries of each metric family, newest first.
     metadata: BTreeMap<String, Vec<Metadata>>,
-    /// In the order in which they came.
+    /// The exemplars in arrival order.
     exemplars: VecDeque<StoredExemplar>,
     /// The keys of `exemplars`, to detect duplicates in any order, and whether a block has each.
     keys: HashMap<ExemplarKey, bool>,
@@ -40,7 +40,7 @@ struct TenantExtras {
     bytes: usize,
 }
 
-/// The extras of all tenants, by their number in the index.
+/// The exemplars and metadata of all tenants, keyed by tenant id.
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
     tenants: HashMap<u32, TenantExtras>,
@@ -49,12 +49,12 @@ pub(crate) struct Extras {
     bytes: usize,
 }
 
-/// With its family's entry in the map.
+/// Estimates the memory of a metadata entry, including its family's entry in the map.
 pub(crate) fn metadata_bytes(metadata: &Metadata) -> usize {
     384 + 2 * metadata.family.len() + metadata.help.len() + metadata.unit.len()
 }
 
-/// With its key and its series' count.
+/// Estimates the memory of an exemplar, including its key and its series' count.
 pub(crate) fn exemplar_bytes(exemplar: &Exemplar) -> usize {
     192 + exemplar.labels.text_len() + 8 * exemplar.labels.len()
 }
@@ -83,8 +83,8 @@ impl Extras {
         entries.is_some_and(|entries| entries.first() == Some(metadata))
     }
 
-    /// Keeps metadata; tells whether it was news. Beyond `max` families nothing new is kept. What was said before and is said again, as after
-    /// a way back to an older version, is the newest again.
+    /// Stores metadata and returns whether anything changed. New families beyond `max` are ignored. An older entry that
+    /// is sent again, as after a rollback, becomes the newest.
     pub(crate) fn put_metadata(&mut self, tenant: u32, metadata: &Metadata, max: usize) -> bool {
         let extras = self.tenants.entry(tenant).or_default();
         let known = &mut extras.metadata;
@@ -105,7 +105,7 @@ impl Extras {
         is_new
     }
 
-    /// Metadata of one family or all; of a family the newest first.
+    /// Returns the metadata of one family or of all, newest first within a family.
     pub(crate) fn metadata(&self, tenant: u32, family: Option<&str>) -> Vec<Metadata> {
         let Some(extras) = self.tenants.get(&tenant) else {
             return Vec::new();
@@ -116,13 +116,13 @@ impl Extras {
         }
     }
 
-    /// Whether exemplars of series `number` are kept.
+    /// Returns whether any exemplar of series `number` is stored.
     pub(crate) fn has_exemplars(&self, tenant: u32, number: u64) -> bool {
         let extras = self.tenants.get(&tenant);
         extras.is_some_and(|extras| extras.counts.contains_key(&number))
     }
 
-    /// What is to become of an exemplar of series `number`. Time order is not required: a native histogram lists its
+    /// Returns the verdict for an exemplar of series `number`. Time order is not required: a native histogram lists its
     /// exemplars by bucket, and reads sort them.
     pub(crate) fn judge(&self, tenant: u32, number: u64, exemplar: &Exemplar) -> Verdict {
         let length: usize = exemplar
@@ -139,7 +139,7 @@ impl Extras {
         }
     }
 
-    /// Keeps an exemplar; the oldest one makes room when there are more than `max`.
+    /// Stores an exemplar, evicting the oldest ones to stay within `max`.
     pub(crate) fn put_exemplar(&mut self, tenant: u32, stored: StoredExemplar, max: usize) {
         let extras = self.tenants.entry(tenant).or_default();
         while extras.exemplars.len() >= max.max(1) {
@@ -205,7 +205,7 @@ impl Extras {
         });
     }
 
-    /// Exemplars of a tenant in `range`, in the order in which they came.
+    /// Returns a tenant's exemplars in `range`, in arrival order.
     pub(crate) fn exemplars(&self, tenant: u32, range: TimeRange) -> Vec<StoredExemplar> {
         let Some(extras) = self.tenants.get(&tenant) else {
             return Vec::new();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn exemplars_are_judged_and_bounded() {
+    fn exemplars_are_validated_deduplicated_and_bounded() {
         let mut extras = Extras::default();
         assert_eq!(extras.judge(0, 1, &exemplar(10, 1.0)), Verdict::Written);
         for at in 10..20 {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_kept_once_and_bounded() {
+    fn metadata_is_deduplicated_and_bounded() {
         let mut extras = Extras::default();
         let metadata = |family: &str, help: &str| Metadata {
             family: family.into(),

@@ -1,7 +1,7 @@
-//! Who the series are: identity, labels, tenants and posting lists.
+//! The head's series index: identities, labels, tenants and posting lists.
 //!
-//! Only commits that bring new series, and the maintenance that drops idle ones, change it; readers look things up in passing. Samples
-//! are elsewhere, in the shards; both sides name a series by its slot.
+//! Only commits that create series and maintenance that drops idle ones modify it; readers hold its lock briefly.
+//! Samples are stored in the shards. Both identify a series by its slot.
 
 use super::{
     pages::Pages,
@@ -20,67 +20,67 @@ use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefMutIterator as _,
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The identity table is split so that growing it moves a small part at a time.
+/// Number of stripes of the identity table, so that growth rehashes only a small part at a time.
 const STRIPES: usize = 64;
 
-/// While the posting lists of all series are made, labels are fetched so many series before they are read.
-const LISTED_AHEAD: usize = 8;
+/// How many series ahead labels are prefetched while all posting lists are built.
+const PREFETCH_DISTANCE: usize = 8;
 
-/// What is known about a series besides its samples.
+/// A series' labels, number and tenant.
 #[derive(Debug, Default)]
 struct Record {
-    /// Symbols of name and value of each label, as LEB128.
+    /// The name and value symbol of each label, as LEB128.
     labels: Box<[u8]>,
-    /// Number of the series in the WAL; 0 for a free slot.
+    /// The series number used in the WAL; 0 for a free slot.
     number: u64,
     tenant: u32,
 }
 
 const _: () = assert!(size_of::<Record>() == 32, "two records share a cache line");
 
-/// The part of the identity table in which a series with this hash is. There it is known by the lower half.
+/// Returns the stripe of the identity table for `hash`. Within the stripe, the key is the hash's lower half.
 fn stripe(hash: u64) -> usize {
     (hash >> 32) as usize % STRIPES
 }
 
-/// A tenant of the head.
+/// A tenant and its posting lists.
 #[derive(Debug)]
 pub(crate) struct TenantIndex {
     pub(crate) tenant: Tenant,
     pub(crate) postings: Postings,
 }
 
-/// The index of a head.
+/// The series index of a head.
 #[derive(Debug)]
 pub(crate) struct Index {
     symbols: Symbols,
     tenants: Vec<TenantIndex>,
     by_name: HashMap<Tenant, u32>,
-    /// Series by hash.
+    /// Slots by series hash, in stripes.
     identities: Vec<SlotTable>,
     records: Pages<Record>,
     free: Vec<u32>,
-    /// Counts dropped series; ids that were found before may name other series once it has changed.
+    /// Number of series dropped so far. When it changes, slots found earlier may hold other series.
     dropped: u64,
-    /// The same, when memory was given back last.
+    /// The value of `dropped` at the last `shrink`.
     shrunk_at: u64,
-    /// The highest number that a series got.
+    /// The highest series number assigned.
     number_max: u64,
     seed: u64,
     scratch: Vec<u8>,
-    /// The series that came last, and its symbols: the next one mostly has the same labels but for one or two. Empty when a symbol may
-    /// have gone since.
+    /// The labels of the last created series, whose symbols are in `previous`. The next series usually differs in only
+    /// one or two labels. Empty if a symbol may have been released since.
     before: Labels,
     previous: Vec<(u32, u32)>,
     pairs: Vec<(u32, u32)>,
-    /// Whether posting lists wait for [`Self::list`].
-    unlisted: bool,
-    /// Of all tenants together.
+    /// Whether building posting lists is deferred until [`Self::build_postings`].
+    postings_deferred: bool,
+    /// The totals of all tenants.
     posting_counts: PostingCounts,
 }
 
 impl Index {
-    /// An empty index; `seed` makes its hashes unpredictable.
+    /// Returns an empty index. `seed` makes its hashes unpredictable.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             symbols: Symbols::new(seed),
@@ -97,21 +97,21 @@ impl Index {
             before: Labels::empty(),
             previous: Vec::new(),
             pairs: Vec::new(),
-            unlisted: false,
+            postings_deferred: false,
             posting_counts: PostingCounts::default(),
         }
     }
 
-    /// From now on series come without posting lists, until [`Self::list`] makes all of them in one go. Only for an index without
-    /// series, and nobody may look for matchers or drop series meanwhile.
-    pub(crate) fn defer_lists(&mut self) {
+    /// Stops maintaining posting lists until [`Self::build_postings`] builds them all at once. The index must be empty,
+    /// and until then no matchers may be evaluated and no series dropped.
+    pub(crate) fn defer_postings(&mut self) {
         debug_assert!(self.records.len() == 0);
-        self.unlisted = true;
+        self.postings_deferred = true;
     }
 
-    /// Makes the posting lists that were deferred, on all cores.
-    pub(crate) fn list(&mut self) {
-        if !std::mem::take(&mut self.unlisted) {
+    /// Builds the deferred posting lists in parallel.
+    pub(crate) fn build_postings(&mut self) {
+        if !std::mem::take(&mut self.postings_deferred) {
             return;
         }
         let mut slots = vec![Vec::new(); self.tenants.len()];
@@ -121,8 +121,8 @@ impl Index {
         let records = &self.records;
         self.tenants.par_iter_mut().zip(slots).for_each(|(tenant, slots)| {
             tenant.postings = Postings::of(&slots, |slot, pairs| {
-                let behind = records.get(slot as usize + LISTED_AHEAD);
-                behind.inspect(|record| prefetch(&*record.labels));
+                let ahead = records.get(slot as usize + PREFETCH_DISTANCE);
+                ahead.inspect(|record| prefetch(&*record.labels));
                 records[slot as usize].append_pairs(pairs);
             });
         });
@@ -132,10 +132,10 @@ impl Index {
         }
     }
 
-    /// The most posting lists that [`Self::list`] could make now.
+    /// Returns the most posting lists that [`Self::build_postings`] could create now.
     pub(crate) fn deferred_postings_max(&self) -> PostingCounts {
         let (symbols, uses, _) = self.symbols.counts();
-        let values = if self.unlisted { uses / 2 } else { 0 };
+        let values = if self.postings_deferred { uses / 2 } else { 0 };
         let names = values.min(symbols * self.tenants.len());
         PostingCounts { names, values }
     }
@@ -155,17 +155,17 @@ impl Index {
         total.values = total.values + after.values - before.values;
     }
 
-    /// The tenants, in the order in which they came.
+    /// Returns the tenants in order of creation.
     pub(crate) fn tenants(&self) -> &[TenantIndex] {
         &self.tenants
     }
 
-    /// The number of a tenant.
+    /// Returns a tenant's id.
     pub(crate) fn tenant_id(&self, tenant: &Tenant) -> Option<u32> {
         self.by_name.get(tenant).copied()
     }
 
-    /// The number of a tenant, who is added when new.
+    /// Returns a tenant's id, adding the tenant if it is new.
     pub(crate) fn ensure_tenant(&mut self, tenant: &Tenant) -> u32 {
         if let Some(id) = self.tenant_id(tenant) {
             return id;
@@ -179,23 +179,23 @@ impl Index {
         id
     }
 
-    /// Number of series of a tenant.
+    /// Returns the number of series of a tenant.
     pub(crate) fn tenant_series(&self, tenant: u32) -> u64 {
         self.tenants
             .get(tenant as usize)
             .map_or(0, |tenant| tenant.postings.len())
     }
 
-    /// Number of series.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.records.len() - self.free.len()
     }
 
-    /// The hash of a series, which finding and creating it take.
+    /// Returns the hash used to find or create a series.
     pub(crate) fn hash(&self, tenant: u32, labels: &Labels) -> u64 {
         let begin = self.seed ^ u64::from(tenant).wrapping_mul(0xa076_1d64_78bd_642f);
-        // All text in one go, seeded by the borders between names and values, which count as well: hashing twenty short texts one after
-        // the other takes five times as long.
+        // Hash all the text at once, with the name and value boundaries mixed into the seed. Hashing twenty short
+        // strings separately takes five times as long.
         let (text, ends) = labels.raw();
         let seed = ends.iter().fold(begin, |seed, &end| {
             (seed.rotate_left(29) ^ u64::from(end)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -203,17 +203,17 @@ impl Index {
         xxh3_64_with_seed(text.as_bytes(), seed)
     }
 
-    /// The slot of a series.
+    /// Returns the slot of a series.
     pub(crate) fn find(&self, tenant: u32, labels: &Labels) -> Option<u32> {
         self.find_hashed(self.hash(tenant, labels), tenant, labels)
     }
 
-    /// Has fetched where a series with this hash would be noted, so that looking many up one after the other does not wait for each.
-    pub(crate) fn fetch(&self, hash: u64) {
+    /// Prefetches the identity table entry for `hash`, so that the cache misses of consecutive lookups overlap.
+    pub(crate) fn prefetch_hash(&self, hash: u64) {
         self.identities[stripe(hash)].prefetch(hash as u32);
     }
 
-    /// The slot of a series with its [`Self::hash`].
+    /// Returns the slot of a series, given its [`Self::hash`].
     pub(crate) fn find_hashed(&self, hash: u64, tenant: u32, labels: &Labels) -> Option<u32> {
         self.identities[stripe(hash)].find(hash as u32, |slot| self.is_series(slot, tenant, labels))
     }
@@ -226,13 +226,13 @@ impl Index {
         record.tenant == tenant && record.number != 0 && record.pairs().map(pairs).eq(labels.iter())
     }
 
-    /// Adds a series that is not there yet and gives its slot.
+    /// Adds a series that must not exist yet and returns its slot.
     #[cfg(test)]
     pub(crate) fn create(&mut self, tenant: u32, number: u64, labels: &Labels) -> u32 {
         self.create_hashed(self.hash(tenant, labels), tenant, number, labels)
     }
 
-    /// The slot of a series with its [`Self::hash`], and whether it was added just now.
+    /// Returns the slot of a series, given its [`Self::hash`], and whether this call created it.
     pub(crate) fn find_or_create(&mut self, hash: u64, tenant: u32, number: u64, labels: &Labels) -> (u32, bool) {
         match self.find_hashed(hash, tenant, labels) {
             Some(slot) => (slot, false),
@@ -240,16 +240,17 @@ impl Index {
         }
     }
 
-    /// Adds a series that is not there yet, with its [`Self::hash`], and gives its slot.
+    /// Adds a series that must not exist yet, given its [`Self::hash`], and returns its slot.
     pub(crate) fn create_hashed(&mut self, hash: u64, tenant: u32, number: u64, labels: &Labels) -> u32 {
-        let slot = self.identify(hash, tenant, number, labels);
-        if !self.unlisted {
+        let slot = self.insert_record(hash, tenant, number, labels);
+        if !self.postings_deferred {
             self.change_postings(tenant, |postings, pairs| postings.insert(slot, pairs.iter().copied()));
         }
         slot
     }
 
-    /// The same, but queries find the series only after [`Self::post`], which must follow before the lock of the index is given up.
+    /// Like [`Self::create_hashed`], but leaves the posting lists to [`Self::post`], which must be called before the
+    /// index lock is released.
     pub(crate) fn create_unposted(
         &mut self,
         hash: u64,
@@ -258,18 +259,18 @@ impl Index {
         labels: &Labels,
         created: &mut NewSeries,
     ) -> u32 {
-        let slot = self.identify(hash, tenant, number, labels);
+        let slot = self.insert_record(hash, tenant, number, labels);
         created.push(slot, number, &self.previous);
         slot
     }
 
-    /// Lets queries find the series of a tenant that were created.
+    /// Adds newly created series to a tenant's posting lists, which makes them visible to queries.
     pub(crate) fn post(&mut self, tenant: u32, created: &NewSeries) {
         self.change_postings(tenant, |postings, _| postings.insert_many(created));
     }
 
-    /// Gives a series a slot and a record, by which it is found from now on. Its symbols are the `previous` ones afterwards.
-    fn identify(&mut self, hash: u64, tenant: u32, number: u64, labels: &Labels) -> u32 {
+    /// Allocates a slot and a record for a series and adds it to the identity table. Leaves its symbols in `previous`.
+    fn insert_record(&mut self, hash: u64, tenant: u32, number: u64, labels: &Labels) -> u32 {
         let slot = self.free.pop().unwrap_or(self.records.len() as u32);
         self.acquire(labels);
         std::mem::swap(&mut self.previous, &mut self.pairs);
@@ -285,7 +286,7 @@ impl Index {
         slot
     }
 
-    /// Notes the symbols of a new series in `pairs` and, as they are kept, in `scratch`.
+    /// Interns the labels of a new series. Leaves the symbols in `pairs`, and their stored encoding in `scratch`.
     fn acquire(&mut self, labels: &Labels) {
         self.scratch.clear();
         self.pairs.clear();
@@ -293,7 +294,7 @@ impl Index {
         let (text, text_before) = (labels.raw().0, self.before.raw().0);
         for (name, value) in spans(labels) {
             let other = before.next();
-            // Compared in one piece, which tells the same if the names are as long.
+            // If the names have equal length, name and value can be compared as one slice.
             let is_same = other.as_ref().is_some_and(|((name_before, value_before), _)| {
                 name.len() == name_before.len()
                     && text.as_bytes()[name.start..value.end]
@@ -317,7 +318,7 @@ impl Index {
         }
     }
 
-    /// Drops a series; its slot will be used again.
+    /// Drops a series and frees its slot for reuse.
     pub(crate) fn drop_series(&mut self, slot: u32) {
         let Some(labels) = self.labels(slot) else { return };
         let tenant = self.records[slot as usize].tenant;
@@ -334,23 +335,23 @@ impl Index {
         self.dropped += 1;
     }
 
-    /// Whether so many series were dropped that [`Self::shrink`] is worth its time.
+    /// Returns whether enough series were dropped to make [`Self::shrink`] worthwhile.
     pub(crate) fn is_sparse(&self) -> bool {
         self.dropped - self.shrunk_at > self.len() as u64 / 8 + 100
     }
 
-    /// Gives memory back after many series were dropped. The next ones get the lowest slots that are free, so that they lie together.
-    /// Some ten milliseconds for a million slots.
+    /// Releases memory after many series were dropped. New series then get the lowest free slots, which keeps them
+    /// adjacent. Takes about 10 ms per million slots.
     pub(crate) fn shrink(&mut self) {
         self.shrunk_at = self.dropped;
-        // Made of runs that are in order, which this sort only joins.
+        // The list consists of sorted runs, which the stable sort only has to merge.
         self.free.sort_by(|a, b| b.cmp(a));
         self.records.release(|record| record.number == 0);
         self.identities.iter_mut().for_each(SlotTable::shrink);
         self.symbols.shrink();
     }
 
-    /// The labels of a series.
+    /// Returns the labels of the series in `slot`.
     pub(crate) fn labels(&self, slot: u32) -> Option<Labels> {
         let record = self.records.get(slot as usize).filter(|record| record.number != 0)?;
         let mut builder = LabelsBuilder::default();
@@ -360,29 +361,29 @@ impl Index {
         Some(builder.build_sorted())
     }
 
-    /// Series that come from now on have higher numbers.
+    /// Returns the highest series number so far. Series created later have higher numbers.
     pub(crate) fn number_max(&self) -> u64 {
         self.number_max
     }
 
-    /// The number of the series in a slot, 0 when it is free.
+    /// Returns the number of the series in `slot`, or 0 if the slot is free.
     pub(crate) fn number(&self, slot: u32) -> u64 {
         self.records.get(slot as usize).map_or(0, |record| record.number)
     }
 
-    /// The tenant of the series in a slot.
+    /// Returns the tenant of the series in `slot`.
     pub(crate) fn tenant_of(&self, slot: u32) -> Option<&Tenant> {
         let record = self.records.get(slot as usize).filter(|record| record.number != 0)?;
         self.tenants.get(record.tenant as usize).map(|tenant| &tenant.tenant)
     }
 
-    /// The number of the tenant of the series in a slot, if it is the one with this number.
+    /// Returns the tenant id of the series in `slot`, if the slot still holds series `number`.
     pub(crate) fn tenant_number(&self, slot: u32, number: u64) -> Option<u32> {
         let record = self.records.get(slot as usize)?;
         (record.number == number).then_some(record.tenant)
     }
 
-    /// The text of a symbol.
+    /// Returns the text of a symbol.
     pub(crate) fn text(&self, symbol: u32) -> &str {
         self.symbols.text(symbol)
     }
@@ -392,35 +393,35 @@ impl Index {
         &self.symbols
     }
 
-    /// All symbols have numbers below.
+    /// Returns an exclusive upper bound on symbol numbers.
     pub(crate) fn symbol_bound(&self) -> u32 {
         self.symbols.bound()
     }
 
-    /// Symbols of name and value of each label of a series.
+    /// Returns the name and value symbols of each label of a series.
     pub(crate) fn pairs(&self, slot: u32) -> impl Iterator<Item = (u32, u32)> {
         self.records.get(slot as usize).into_iter().flat_map(Record::pairs)
     }
 
-    /// Appends what [`Self::pairs`] gives; several times faster where all of it is wanted.
+    /// Appends the output of [`Self::pairs`] to `out`, several times faster than collecting it.
     pub(crate) fn append_pairs(&self, slot: u32, out: &mut Vec<(u32, u32)>) {
         if let Some(record) = self.records.get(slot as usize) {
             record.append_pairs(out);
         }
     }
 
-    /// Has the labels of some series fetched, which are read next, one series after the other.
+    /// Prefetches the labels of series that are about to be read.
     pub(crate) fn prefetch(&self, slots: impl Iterator<Item = u32>) {
         let records = slots.filter_map(|slot| self.records.get(slot as usize));
         records.for_each(|record| prefetch(&*record.labels));
     }
 
-    /// The symbol of a text.
+    /// Returns the symbol of `text`, if it is interned.
     pub(crate) fn symbol(&self, text: &str) -> Option<u32> {
         self.symbols.find(text)
     }
 
-    /// Counts dropped series: a slot that was found before may hold another series once this has changed.
+    /// Returns the number of series dropped so far. When it changes, slots found earlier may hold other series.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -431,7 +432,7 @@ impl Index {
             .map(|tenant| &self.tenants[tenant as usize].postings)
     }
 
-    /// Bytes of memory, allocator overhead and posting lists apart.
+    /// Returns the memory in bytes, excluding allocator overhead and posting lists.
     pub(crate) fn memory(&self) -> usize {
         let labels: usize = self.records.iter().map(|(_, record)| record.labels.len()).sum();
         let identities: usize = self.identities.iter().map(SlotTable::memory).sum();
@@ -439,7 +440,7 @@ impl Index {
     }
 }
 
-/// Where name and value of each label stand in their text.
+/// Returns the byte ranges of each label's name and value within the text of `labels`.
 fn spans(labels: &Labels) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
     let mut start = 0;
     labels.raw().1.as_chunks().0.iter().map(move |&[middle, end]| {
@@ -450,7 +451,7 @@ fn spans(labels: &Labels) -> impl Iterator<Item = (Range<usize>, Range<usize>)> 
 }
 
 impl Record {
-    /// Symbols of name and value of each label.
+    /// Returns the name and value symbols of each label.
     fn pairs(&self) -> impl Iterator<Item = (u32, u32)> {
         let mut cursor = Cursor::new(&self.labels);
         std::iter::from_fn(move || {
@@ -520,14 +521,14 @@ mod tests {
     }
 
     #[test]
-    fn memory_comes_back_when_most_series_went() {
+    fn shrink_frees_memory_after_most_series_are_dropped() {
         let mut index = Index::new(7);
         let tenant = index.ensure_tenant(&Tenant::default());
         let slots: Vec<_> = (0..30_000)
             .map(|i| index.create(tenant, i as u64 + 1, &labels(i)))
             .collect();
         let full = index.memory();
-        // The first ones stay, and the last.
+        // Keep the first and last 100 series.
         for &slot in &slots[100..29_900] {
             index.drop_series(slot);
         }
@@ -542,7 +543,7 @@ mod tests {
             assert_eq!(index.find(tenant, &labels(i)), Some(slots[i]));
         }
         assert_eq!(index.labels(slots[10_000]), None);
-        // Others come into the lowest places, and then behind the last.
+        // New series fill the lowest free slots, then continue after the last slot.
         for i in 30_000..60_000 {
             let slot = index.create(tenant, i as u64 + 1, &labels(i));
             assert_eq!(slot as usize, if i < 59_800 { i - 29_900 } else { i - 29_800 });

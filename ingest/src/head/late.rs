@@ -1,9 +1,9 @@
 //! Out-of-order samples and backfill.
 //!
-//! They stay away from the hot state of their series, so that in-order appends pay nothing for them. Of each series that has some, the
-//! latest few wait in a small sorted buffer; a full buffer is packed into chunks, which may overlap one another and those of the
-//! samples that came in order. Readers merge them, and so does the cut. A late sample is never newer than the newest of its series,
-//! and never has a timestamp that the series knew before.
+//! They are stored apart from their series' hot state, so in-order appends pay nothing for them. Each affected series
+//! has a small sorted buffer. A full buffer is encoded into chunks, which may overlap each other and the in-order
+//! chunks; reads and cuts merge them. An out-of-order sample is never newer than its series' newest sample and never
+//! repeats one of its timestamps.
 
 use super::{
     delete::delete_from,
@@ -28,19 +28,19 @@ use storage::{
     chunk::{self, ChunkError},
 };
 
-/// Samples that a buffer holds before it is packed. Prometheus's number: small enough to insert into the middle, large enough to pack.
+/// Samples in a buffer before it is encoded. As in Prometheus: few enough for sorted insertion, enough to compress.
 pub(crate) const OPEN_SAMPLES_MAX: usize = 32;
 
-/// What a series with late samples takes besides them: its entry in a hash table and the least capacity of a buffer.
+/// Overhead of a series with out-of-order samples: its hash table entry and the minimum buffer capacity.
 const SERIES_BYTES: usize = 192;
 
-/// The value of a late sample.
+/// The value of an out-of-order sample.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum LateValue {
-    /// Bits of a float.
+    /// The bit pattern of a float.
     Float(u64),
     Histogram(Arc<Histogram>),
-    /// One of the others with its start timestamp. Boxed, so that they take no more memory.
+    /// A float or histogram with its start timestamp. Boxed to keep the enum small.
     Started(Box<(Timestamp, LateValue)>),
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Plain<'a> {
     Histogram(&'a Arc<Histogram>),
 }
 
-/// A sample in a buffer.
+/// A buffered out-of-order sample.
 #[derive(Debug, Clone)]
 struct LateSample {
     at: Timestamp,
@@ -65,7 +65,7 @@ impl LateSample {
 }
 
 impl LateValue {
-    /// The value with a start timestamp, unless that is 0.
+    /// Attaches a start timestamp to the value, unless `start` is 0.
     pub(crate) fn starting(self, start: Timestamp) -> Self {
         match start {
             0 => self,
@@ -73,7 +73,7 @@ impl LateValue {
         }
     }
 
-    /// Its start timestamp, or 0.
+    /// Returns the start timestamp, or 0.
     pub(crate) fn start(&self) -> Timestamp {
         match self {
             Self::Started(started) => started.0,
@@ -102,9 +102,9 @@ impl LateValue {
         floats.chain(samples.histograms.iter().map(histogram))
     }
 
-    /// About how much memory a sample with this value takes.
+    /// Estimates the memory of a sample with this value.
     fn bytes(&self) -> usize {
-        let beside = match self {
+        let heap_bytes = match self {
             Self::Float(_) => 0,
             Self::Started(started) => started.1.bytes(),
             Self::Histogram(histogram) => {
@@ -113,18 +113,19 @@ impl LateValue {
                 size_of::<Histogram>() + 8 * (buckets + spans + histogram.custom_values.len())
             }
         };
-        size_of::<LateSample>() + beside
+        size_of::<LateSample>() + heap_bytes
     }
 }
 
-/// The late samples of one series.
+/// The out-of-order samples of one series.
 #[derive(Debug, Default)]
 struct LateSeries {
-    /// Ascending by time, no timestamp twice.
+    /// Samples not yet encoded, in strictly ascending time order.
     open: Vec<LateSample>,
-    /// Packed ones, in the order in which they were packed; each within one two-hour window.
+    /// Encoded chunks in order of creation, each within one two-hour window.
     sealed: Vec<Sealed>,
-    /// An open interval that no packed chunk reaches into. It spares a long backfill a scan of all chunks per sample.
+    /// A cached open interval that no sealed chunk overlaps. It saves a long backfill from scanning all chunks per
+    /// sample.
     gap: Cell<(Timestamp, Timestamp)>,
 }
 
@@ -155,23 +156,23 @@ impl LateSeries {
         false
     }
 
-    /// About how much memory it takes.
+    /// Estimates the series' memory in bytes.
     fn bytes(&self) -> usize {
         let open: usize = self.open.iter().map(LateSample::bytes).sum();
         SERIES_BYTES + open + self.sealed.iter().map(packed_bytes).sum::<usize>()
     }
 }
 
-/// The late samples of a shard, by place.
+/// The out-of-order samples of a shard, by row.
 #[derive(Debug, Default)]
 pub(crate) struct LateSamples {
     series: HashMap<usize, LateSeries>,
-    /// Bytes of the late samples of all shards.
+    /// Bytes of out-of-order samples in all shards.
     total: Arc<AtomicUsize>,
 }
 
 impl LateSamples {
-    /// No samples yet; their memory will be counted in `total`.
+    /// Returns an empty store that accounts its memory in `total`.
     pub(crate) fn counted(total: Arc<AtomicUsize>) -> Self {
         Self {
             series: HashMap::new(),
@@ -179,7 +180,7 @@ impl LateSamples {
         }
     }
 
-    /// The places of the series that have late samples, and the bytes of those.
+    /// Returns the row and out-of-order bytes of each series that has such samples.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = (usize, usize)> {
         self.series.iter().map(|(place, series)| (*place, series.bytes()))
     }
@@ -189,13 +190,13 @@ impl LateSamples {
         let samples_max = bytes / value.bytes();
         self.series.get(&place).is_some_and(|series| {
             let packed = series.sealed.iter().map(|sealed| usize::from(sealed.samples));
-            // The first test spares most series the second.
+            // The first condition is a cheap bound that avoids the sum for most series.
             (series.sealed.len() + 1) * OPEN_SAMPLES_MAX > samples_max
                 && packed.sum::<usize>() + series.open.len() > samples_max
         })
     }
 
-    /// Adds a sample at a time at which the series has none.
+    /// Adds a sample. The series must have none at `at`.
     pub(crate) fn insert(&mut self, place: usize, at: Timestamp, value: LateValue, chunks: &mut SealedChunks) {
         let series = self.series.entry(place).or_insert_with(|| new_series(&self.total));
         let sample = LateSample { at, value };
@@ -208,7 +209,7 @@ impl LateSamples {
         }
     }
 
-    /// Adds samples that were packed before.
+    /// Adds an already encoded chunk.
     pub(crate) fn add_packed(&mut self, place: usize, info: ChunkInfo, data: &[u8], chunks: &mut SealedChunks) {
         let sealed = chunks.add(info, |out| out.extend_from_slice(data));
         self.total.fetch_add(packed_bytes(&sealed), Ordering::Relaxed);
@@ -216,7 +217,7 @@ impl LateSamples {
         series.add_sealed(sealed);
     }
 
-    /// The value of a series at a point in time.
+    /// Returns the series' out-of-order value at `at`.
     pub(crate) fn lookup(&self, place: usize, at: Timestamp, chunks: &SealedChunks) -> Option<LateValue> {
         let series = self.series.get(&place)?;
         if let Ok(position) = series.open.binary_search_by_key(&at, |sample| sample.at) {
@@ -225,35 +226,35 @@ impl LateSamples {
         if !series.is_packed(at) {
             return None;
         }
-        let reaches = |sealed: &&Sealed| sealed.min_time <= at && at <= sealed.max_time();
+        let overlaps = |sealed: &&Sealed| sealed.min_time <= at && at <= sealed.max_time();
         series
             .sealed
             .iter()
-            .filter(reaches)
+            .filter(overlaps)
             .find_map(|sealed| value_in(sealed.encoding, chunks.view(sealed), at))
     }
 
-    /// Whether the series has chunks or samples that reach into `range`.
+    /// Returns whether the series has buffered samples or chunks that overlap `range`.
     pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
         self.series.get(&place).is_some_and(|series| {
-            let packed = |sealed: &Sealed| sealed.reaches(range);
+            let packed = |sealed: &Sealed| sealed.overlaps(range);
             series.open.iter().any(|sample| range.contains(sample.at)) || series.sealed.iter().any(packed)
         })
     }
 
-    /// Whether the series has any.
+    /// Returns whether the series has any out-of-order samples.
     pub(crate) fn has_any(&self, place: usize) -> bool {
         self.series.contains_key(&place)
     }
 
-    /// Places of the series that have some, ascending.
+    /// Returns the rows of the series with out-of-order samples, ascending.
     pub(crate) fn places(&self) -> Vec<usize> {
         let mut places: Vec<usize> = self.series.keys().copied().collect();
         places.sort_unstable();
         places
     }
 
-    /// Number of chunks and the span of all late samples of a series.
+    /// Returns the chunk count and time range of a series' out-of-order samples.
     pub(crate) fn extent(&self, place: usize) -> Option<(u64, TimeRange)> {
         let series = self.series.get(&place)?;
         let open = series.open.iter().map(|sample| TimeRange::new(sample.at, sample.at));
@@ -267,8 +268,8 @@ impl LateSamples {
         Some((series.sealed.len() as u64 + u64::from(!series.open.is_empty()), span))
     }
 
-    /// Appends the chunks of a series that reach into `range`, in no order; they may overlap. With `skip`, those in one of these blocks
-    /// are left out.
+    /// Appends the series' chunks that overlap `range`, unordered and possibly overlapping each other. Chunks written
+    /// to a block in `skip` are omitted.
     pub(crate) fn copy_chunks(
         &self,
         place: usize,
@@ -278,14 +279,16 @@ impl LateSamples {
         out: &mut impl Extend<Chunk>,
     ) {
         let Some(series) = self.series.get(&place) else { return };
-        let reaches = |sealed: &&Sealed| sealed.reaches(range) && (sealed.block == 0 || !skip.contains(&sealed.block));
-        out.extend(series.sealed.iter().filter(reaches).map(|sealed| sealed.chunk(chunks)));
+        let overlaps =
+            |sealed: &&Sealed| sealed.overlaps(range) && (sealed.block == 0 || !skip.contains(&sealed.block));
+        out.extend(series.sealed.iter().filter(overlaps).map(|sealed| sealed.chunk(chunks)));
         let begin = series.open.partition_point(|sample| sample.at < range.min);
         let end = series.open.partition_point(|sample| sample.at <= range.max);
         out.extend(windows(&series.open[begin..end.max(begin)]).flat_map(encode));
     }
 
-    /// Marks what is in the window `[begin, end)` and in no block yet as belonging to `block`, packing it first. Gives its span.
+    /// Assigns the series' unassigned samples in `[begin, end)` to `block`, encoding buffered ones first. Returns their
+    /// time range.
     pub(crate) fn mark_window(
         &mut self,
         place: usize,
@@ -309,7 +312,7 @@ impl LateSamples {
         span
     }
 
-    /// Appends the chunks of a series that belong to `block`.
+    /// Appends the series' chunks that are assigned to `block`.
     pub(crate) fn marked_chunks(&self, place: usize, block: u32, chunks: &SealedChunks, out: &mut Vec<SummedChunk>) {
         let Some(series) = self.series.get(&place) else { return };
         let marked = series.sealed.iter().filter(|sealed| sealed.block == block);
@@ -328,7 +331,7 @@ impl LateSamples {
             .for_each(|sealed| sealed.block = to);
     }
 
-    /// Takes back the marks of a block.
+    /// Unassigns all chunks from `block`.
     pub(crate) fn unmark(&mut self, block: u32) {
         let series = self.series.iter_mut();
         series
@@ -337,7 +340,7 @@ impl LateSamples {
             .for_each(|sealed| sealed.block = 0);
     }
 
-    /// Forgets the chunks that are in one of `blocks`.
+    /// Drops the chunks that are assigned to one of `blocks`.
     pub(crate) fn forget(&mut self, blocks: &HashSet<u32>, chunks: &mut SealedChunks) {
         let total = &self.total;
         self.series.retain(|_, series| {
@@ -360,7 +363,7 @@ impl LateSamples {
         self.series.shrink_to_fit();
     }
 
-    /// Forgets everything of a series.
+    /// Drops all out-of-order samples of a series.
     pub(crate) fn remove(&mut self, place: usize, chunks: &mut SealedChunks) {
         let Some(series) = self.series.remove(&place) else {
             return;
@@ -369,7 +372,7 @@ impl LateSamples {
         self.total.fetch_sub(series.bytes(), Ordering::Relaxed);
     }
 
-    /// Removes the samples of a series that lie in `range`; tells whether there were any.
+    /// Removes the series' samples in `range` and returns whether there were any.
     pub(super) fn delete(&mut self, place: usize, range: TimeRange, chunks: &mut SealedChunks) -> bool {
         let Some(series) = self.series.get_mut(&place) else {
             return false;
@@ -387,14 +390,15 @@ impl LateSamples {
         any
     }
 
-    /// All late samples of a series that are in no block, and its chunks that are in one; for who replaces them.
+    /// Decodes all out-of-order samples of a series, including those already written to a block, for use with
+    /// `replace`.
     pub(crate) fn read(&self, place: usize, chunks: &SealedChunks) -> Result<SampleBuffer, ChunkError> {
         let mut all = Vec::new();
         self.copy_chunks(place, TimeRange::ALL, &HashSet::new(), chunks, &mut all);
         merged(&mut all)
     }
 
-    /// Puts samples in the place of everything that a series has.
+    /// Replaces all out-of-order samples of a series with `samples`.
     pub(crate) fn replace(&mut self, place: usize, samples: &SampleBuffer, chunks: &mut SealedChunks) {
         self.remove(place, chunks);
         LateValue::all_of(samples).for_each(|(at, value)| self.insert(place, at, value, chunks));
@@ -406,20 +410,20 @@ fn new_series(total: &AtomicUsize) -> LateSeries {
     LateSeries::default()
 }
 
-/// The samples of chunks of one series that may overlap. One that cannot be read is an error: what takes the place of all must not
-/// lack some.
+/// Decodes and merges possibly overlapping chunks of one series. An unreadable chunk is an error, because callers
+/// replace the chunks with the result.
 pub(crate) fn merged(chunks: &mut [Chunk]) -> Result<SampleBuffer, ChunkError> {
     chunks.sort_by_key(|chunk| chunk.min_time);
-    let (mut joined, mut part) = (SampleBuffer::default(), SampleBuffer::default());
+    let (mut result, mut part) = (SampleBuffer::default(), SampleBuffer::default());
     for chunk in chunks {
         part.clear();
         chunk::decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut part)?;
-        chunk::merge_samples(&part, &mut joined);
+        chunk::merge_samples(&part, &mut result);
     }
-    Ok(joined)
+    Ok(result)
 }
 
-/// Packs samples, ascending by time, into chunks that lie within two-hour windows.
+/// Encodes time-ordered samples into chunks, each within one two-hour window.
 fn pack(series: &mut LateSeries, samples: &[LateSample], chunks: &mut SealedChunks, total: &AtomicUsize) {
     for window in windows(samples) {
         for packed in encode(window) {
@@ -437,7 +441,7 @@ fn pack(series: &mut LateSeries, samples: &[LateSample], chunks: &mut SealedChun
     total.fetch_sub(samples.iter().map(LateSample::bytes).sum(), Ordering::Relaxed);
 }
 
-/// Splits samples where a two-hour window ends: no chunk reaches from one into the next.
+/// Splits samples at two-hour window boundaries, which no chunk may cross.
 fn windows(samples: &[LateSample]) -> impl Iterator<Item = &[LateSample]> {
     samples.chunk_by(|a, b| block_start(a.at) == block_start(b.at))
 }
@@ -459,7 +463,7 @@ fn encode(samples: &[LateSample]) -> Vec<Chunk> {
 
 fn value_in(encoding: u8, data: &[u8], at: Timestamp) -> Option<LateValue> {
     let mut buffer = SampleBuffer::default();
-    // A chunk that cannot be read holds nothing.
+    // An unreadable chunk is treated as empty.
     let _ = chunk::decode(encoding, data, TimeRange::new(at, at), &mut buffer);
     let float = buffer.values.first().map(|value| LateValue::Float(value.to_bits()));
     float.or(buffer
@@ -493,7 +497,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn samples_are_found_cut_and_forgotten(times in proptest::collection::hash_set(-20i64..400, 1..200)) {
+        fn samples_survive_lookup_and_cut_and_are_then_freed(times in proptest::collection::hash_set(-20i64..400, 1..200)) {
             let total = Arc::new(AtomicUsize::new(0));
             let (mut late, mut chunks) = (LateSamples::counted(total.clone()), SealedChunks::default());
             let mut expected = BTreeMap::new();

@@ -1,52 +1,52 @@
-//! Posting lists of many series made in one go, for a start: several times cheaper than adding series by series, and on all cores.
+//! Bulk construction of posting lists at startup, in parallel and several times cheaper than adding series one by one.
 
 use super::postings::{NameIndex, Posting, Postings};
 use hashbrown::HashMap;
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use roaring::RoaringBitmap;
 
-/// Fewer series are not worth several threads.
-const ALONE_MAX: usize = 10_000;
+/// Below this many series, a single thread is used.
+const PARALLEL_MIN: usize = 10_000;
 
 impl Postings {
-    /// The lists of the series `ids`, which ascend; `pairs` appends the labels of one.
+    /// Builds the posting lists of the ascending `ids`. `pairs` appends the labels of one series.
     pub(crate) fn of(ids: &[u32], pairs: impl Fn(u32, &mut Vec<(u32, u32)>) + Sync) -> Self {
-        let classes = match ids.len() {
-            0..ALONE_MAX => 1,
+        let partitions = match ids.len() {
+            0..PARALLEL_MIN => 1,
             _ => rayon::current_num_threads().clamp(1, 8) as u32,
         };
-        let list = |class: u32| -> Vec<(u32, NameIndex)> {
-            let mut names = HashMap::<u32, Listing, foldhash::fast::FixedState>::default();
+        let list = |partition: u32| -> Vec<(u32, NameIndex)> {
+            let mut names = HashMap::<u32, NameIndexBuilder, foldhash::fast::FixedState>::default();
             let mut labels = Vec::new();
             for &id in ids {
                 labels.clear();
                 pairs(id, &mut labels);
-                for &(name, value) in labels.iter().filter(|(name, _)| name % classes == class) {
+                for &(name, value) in labels.iter().filter(|(name, _)| name % partitions == partition) {
                     names.entry(name).or_default().push(id, value);
                 }
             }
             names
                 .into_iter()
-                .map(|(name, listing)| (name, listing.finish()))
+                .map(|(name, builder)| (name, builder.finish()))
                 .collect()
         };
-        let names: Vec<_> = (0..classes).into_par_iter().map(list).collect();
+        let names: Vec<_> = (0..partitions).into_par_iter().map(list).collect();
         Self::new(names.into_iter().flatten(), bitmap(&ranges(ids)))
     }
 }
 
-/// The lists of one label name on their way.
+/// Builds the posting lists of one label name.
 #[derive(Default)]
-struct Listing {
+struct NameIndexBuilder {
     values: HashMap<u32, Vec<u32>, foldhash::fast::FixedState>,
-    /// First and last of the ids that have the name.
+    /// Inclusive ranges of the ids that have this label.
     all: Vec<(u32, u32)>,
-    /// The value that came last and its ids since: neighbours mostly share it.
+    /// The most recent value and its pending ids. Adjacent series usually share a value.
     value: u32,
     ids: Vec<u32>,
 }
 
-impl Listing {
+impl NameIndexBuilder {
     fn push(&mut self, id: u32, value: u32) {
         extend(&mut self.all, id);
         if self.value != value && !self.ids.is_empty() {
@@ -57,7 +57,7 @@ impl Listing {
     }
 
     fn flush(&mut self) {
-        // Sized to what there is: most values have few series.
+        // Allocates only what is needed, since most values have few series.
         self.values.entry(self.value).or_default().extend_from_slice(&self.ids);
         self.ids.clear();
     }
@@ -72,7 +72,7 @@ impl Listing {
     }
 }
 
-/// Adds an id to ranges of consecutive ones.
+/// Appends an id to a list of inclusive ranges.
 fn extend(ranges: &mut Vec<(u32, u32)>, id: u32) {
     match ranges.last_mut().filter(|(_, last)| last.wrapping_add(1) == id) {
         Some((_, last)) => *last = id,
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_made_in_one_go_are_those_of_series_added_one_by_one() {
+    fn bulk_built_postings_equal_incrementally_built_ones() {
         for count in [0u32, 5, 3000, 25_000] {
             let labels = |id: u32| -> Vec<(u32, u32)> {
                 let all = [
@@ -114,30 +114,30 @@ mod tests {
                     |(name, _): &(u32, u32)| !(id + name).is_multiple_of(11) && (*name != 5 || id.is_multiple_of(2));
                 all.into_iter().filter(has).collect()
             };
-            // Slots of dropped series are missing in between.
+            // Leave gaps, as dropped series do.
             let ids: Vec<u32> = (0..count).filter(|id| id % 97 != 3).collect();
             let mut expected = Postings::default();
             ids.iter().for_each(|&id| expected.insert(id, labels(id).into_iter()));
-            let mut made = Postings::of(&ids, |id, out| out.extend(labels(id)));
-            assert_eq!(made.all(), expected.all());
+            let mut built = Postings::of(&ids, |id, out| out.extend(labels(id)));
+            assert_eq!(built.all(), expected.all());
             let sorted = |postings: &Postings| {
                 let mut names: Vec<_> = postings.names().collect();
                 names.sort_unstable();
                 names
             };
-            assert_eq!(sorted(&made), sorted(&expected));
+            assert_eq!(sorted(&built), sorted(&expected));
             for (name, _) in expected.names() {
                 for (value, series) in expected.values(name) {
-                    let found = made.having(name, &[value]);
+                    let found = built.having(name, &[value]);
                     assert_eq!((&found, found.len()), (&expected.having(name, &[value]), series));
                 }
                 let everything = |postings: &Postings| postings.names_among(postings.all()).count();
-                assert_eq!(everything(&made), everything(&expected));
+                assert_eq!(everything(&built), everything(&expected));
             }
-            // They take series and give them back as others do.
-            made.insert(count + 1, labels(1).into_iter());
-            ids.iter().for_each(|&id| made.remove(id, labels(id).into_iter()));
-            assert_eq!(made.len(), 1);
+            // Bulk-built lists support later insertion and removal.
+            built.insert(count + 1, labels(1).into_iter());
+            ids.iter().for_each(|&id| built.remove(id, labels(id).into_iter()));
+            assert_eq!(built.len(), 1);
         }
     }
 }

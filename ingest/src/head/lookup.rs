@@ -1,10 +1,10 @@
-//! Finding series by matchers, without holding the lock of the index for long: a commit with new series waits for it, and all
-//! other commits behind that one.
+//! Finds series by matchers while holding the index lock only briefly: a commit that creates series waits for that
+//! lock, and all other commits wait behind it.
 //!
-//! Matchers that name values are looked up at once. Regular expressions are tried on copies of the values, outside the lock:
-//! on all values of the label, or on those of the remaining series if these are fewer.
+//! Matchers with literal values are looked up directly. Regular expressions run outside the lock on copies of the
+//! values: all values of the label, or those of the remaining series if there are fewer of these.
 
-use super::{Head, index::Index, projection::Projection, shard::FETCHED};
+use super::{Head, index::Index, projection::Projection, shard::PREFETCH_SERIES};
 use model::{
     identity::Identity,
     label::Labels,
@@ -14,7 +14,7 @@ use model::{
 use parking_lot::RwLockReadGuard;
 use roaring::RoaringBitmap;
 
-/// Values or series tried under one lock.
+/// Values or series examined per acquisition of the index lock.
 const STEP: usize = 1024;
 
 /// Slots of series that satisfy matchers.
@@ -22,9 +22,10 @@ const STEP: usize = 1024;
 pub(crate) struct Selection {
     slots: RoaringBitmap,
     tenant: u32,
-    /// State of the index at the beginning: when it has changed, slots may hold other series.
+    /// The index's count of dropped series at selection time. If it has changed, slots may hold other series.
     dropped: u64,
-    /// Series with higher numbers came since. They are left out: one that left and came back may have been given already.
+    /// The highest series number at selection time. Later series are excluded, because a series that was dropped and
+    /// recreated may already have been returned.
     number_max: u64,
 }
 
@@ -32,18 +33,18 @@ pub(crate) struct Selection {
 #[derive(Debug, Clone)]
 pub(crate) struct Found {
     pub(crate) slot: u32,
-    /// Tells the series from a later one in the same slot.
+    /// The series number, which detects reuse of the slot.
     pub(crate) number: u64,
     pub(crate) labels: Labels,
-    /// What tells it apart, if that was asked for.
+    /// The series' identity, if it was requested.
     pub(crate) identity: Identity,
 }
 
 impl Selection {
-    /// Slots that may satisfy the matchers, ascending.
+    /// Returns the slots that may satisfy the matchers, ascending.
     pub(crate) fn candidates(&self) -> Vec<u32> {
         let mut slots = Vec::with_capacity(self.slots.len() as usize);
-        // Not `collect`, which finds its place in the bitmap anew for each.
+        // `for_each` is faster than `collect`, which repositions in the bitmap for every item.
         self.slots.iter().for_each(|slot| slots.push(slot));
         slots
     }
@@ -58,18 +59,18 @@ impl Selection {
         index.dropped() == self.dropped || (1..=self.number_max).contains(&index.number(slot))
     }
 
-    /// Those of some candidates that satisfy the matchers, with the labels that are wanted of them.
+    /// Returns the `candidates` that still hold the selected series, with their projected labels.
     pub(crate) fn resolve(&self, head: &Head, candidates: &[u32], projection: &mut Projection) -> Vec<Found> {
         let mut found = Vec::with_capacity(candidates.len());
         for step in candidates.chunks(STEP) {
             let index = head.index.read();
             projection.begin(&index);
-            for near in step.chunks(FETCHED) {
-                if projection.looks_at_labels() {
-                    index.prefetch(near.iter().copied());
+            for group in step.chunks(PREFETCH_SERIES) {
+                if projection.reads_labels() {
+                    index.prefetch(group.iter().copied());
                 }
-                for &slot in near.iter().filter(|slot| self.holds(&index, **slot)) {
-                    if let Some((labels, identity)) = projection.show(&index, slot) {
+                for &slot in group.iter().filter(|slot| self.holds(&index, **slot)) {
+                    if let Some((labels, identity)) = projection.project(&index, slot) {
                         found.push(Found {
                             slot,
                             number: index.number(slot),
@@ -83,7 +84,7 @@ impl Selection {
         found
     }
 
-    /// Exactly the slots that satisfy the matchers, under a lock of the index during which they stay so.
+    /// Returns exactly the matching slots, and an index guard under which they stay valid.
     pub(crate) fn exact<'h>(&self, head: &'h Head) -> (RoaringBitmap, RwLockReadGuard<'h, Index>) {
         let (mut slots, index) = (self.slots.clone(), head.index.read());
         if index.dropped() != self.dropped {
@@ -115,7 +116,7 @@ impl Selection {
                 if !by_series && !is_all && std::mem::replace(&mut dropped, index.dropped()) != index.dropped() {
                     slots = slots.iter().filter(|slot| self.holds(&index, *slot)).collect();
                 }
-                // A symbol may have got another text, even of another tenant, since the keys were listed.
+                // Since the keys were listed, a symbol may have been reused for another text, even by another tenant.
                 let (postings, among) = (&index.tenants()[tenant].postings, (!is_all).then_some(&slots));
                 let value = |key: &u32| match by_series {
                     true => self.value_of(&index, *key, name),
@@ -131,7 +132,8 @@ impl Selection {
         Ok(())
     }
 
-    /// The shorter way to the values of a label: with `true` the `slots`, else the symbols of all its values.
+    /// Picks the cheaper way to enumerate a label's values. Returns `true` with the `slots`, or `false` with the
+    /// symbols of all its values.
     fn keys(&self, head: &Head, name: &str, slots: &RoaringBitmap) -> (bool, Vec<u32>) {
         let index = head.index.read();
         let postings = &index.tenants()[self.tenant as usize].postings;
@@ -154,7 +156,7 @@ impl Selection {
     /// Narrows the selection by a matcher that must be tried on values.
     async fn try_values(&mut self, head: &Head, matcher: &Matcher, pace: &mut Pace) {
         let (by_series, keys) = self.keys(head, &matcher.name, &self.slots);
-        // A matcher that a missing label satisfies takes away what does not match; others keep what does.
+        // A matcher that accepts a missing label removes the non-matching series; any other keeps the matching ones.
         let keeps = !matcher.matches_empty();
         let (mut texts, mut hits) = (Texts::default(), Vec::new());
         for step in keys.chunks(STEP) {
@@ -215,7 +217,7 @@ impl Texts {
 }
 
 impl Head {
-    /// The series of a tenant that satisfy all matchers.
+    /// Returns the series of a tenant that satisfy all matchers.
     pub(crate) fn find(&self, tenant: &Tenant, matchers: &[Matcher]) -> Selection {
         Pace::at_once(async |pace| self.search(tenant, matchers, pace).await)
     }
@@ -275,11 +277,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn selection_is_what_the_matchers_say(
+        fn selection_equals_direct_evaluation_of_the_matchers(
             values in proptest::collection::vec((0..4u8, 0..3u8, 0..90u8), 0..150),
             matchers in proptest::collection::vec(matcher(), 0..4),
-            gone in proptest::collection::vec(any::<bool>(), 150),
-            gone_later in proptest::collection::vec(any::<bool>(), 150),
+            dropped in proptest::collection::vec(any::<bool>(), 150),
+            dropped_later in proptest::collection::vec(any::<bool>(), 150),
         ) {
             let (head, tenant) = (Head::new(3), Tenant::default());
             let mut series: Vec<(u32, Labels)> = Vec::new();
@@ -293,20 +295,20 @@ mod tests {
                     series.push((slot, labels));
                 }
             }
-            let drop_some = |series: &mut Vec<(u32, Labels)>, gone: &[bool]| {
-                let mut gone = gone.iter();
+            let drop_some = |series: &mut Vec<(u32, Labels)>, dropped: &[bool]| {
+                let mut dropped = dropped.iter();
                 series.retain(|(slot, _)| {
-                    let stays = !gone.next().unwrap();
+                    let stays = !dropped.next().unwrap();
                     if !stays {
                         head.index.write().drop_series(*slot);
                     }
                     stays
                 });
             };
-            drop_some(&mut series, &gone);
+            drop_some(&mut series, &dropped);
             let selection = head.find(&tenant, &matchers);
-            // Series leave, and their slots go to series of another tenant, while a query is under way.
-            drop_some(&mut series, &gone_later);
+            // During the query, series are dropped and their slots are reused by another tenant.
+            drop_some(&mut series, &dropped_later);
             let mut index = head.index.write();
             let other = index.ensure_tenant(&Tenant::new("other").unwrap());
             (0..20u64).for_each(|number| {
@@ -335,17 +337,17 @@ mod tests {
     }
 
     #[test]
-    fn a_series_that_comes_back_into_a_later_slot_is_not_given_again() {
+    fn series_recreated_in_a_later_slot_is_not_returned_twice() {
         let (head, tenant) = (Head::new(1), Tenant::default());
         let labels = |value| Labels::new([("a", value)]).unwrap();
         let id = head.index.write().ensure_tenant(&tenant);
         let slots = [(1, "x"), (2, "y")].map(|(number, value)| head.index.write().create(id, number, &labels(value)));
         let selection = head.find(&tenant, &[]);
-        let given = |slot| selection.resolve(&head, &[slot], &mut Projection::default()).len();
-        assert_eq!(given(slots[0]), 1);
+        let returned = |slot| selection.resolve(&head, &[slot], &mut Projection::default()).len();
+        assert_eq!(returned(slots[0]), 1);
         slots.iter().for_each(|slot| head.index.write().drop_series(*slot));
         assert_eq!(head.index.write().create(id, 3, &labels("x")), slots[1]);
-        assert_eq!(given(slots[1]), 0);
+        assert_eq!(returned(slots[1]), 0);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The head: the newest samples of every series, in memory.
 //!
-//! Two halves. The index knows who the series are, the shards hold their samples. A commit changes both under the commit
-//! lock; readers take the lock of the index for lookups and that of one shard at a time, briefly. Modules are listed in reading order;
-//! one imports only from those above it, and its own parts.
+//! The index identifies series and the shards hold their samples. A commit changes both under the commit lock. Readers
+//! briefly take the index lock for lookups, and the lock of one shard at a time. Modules are listed in reading order;
+//! each imports only from those above it and from its own submodules.
 
 mod pages;
 pub(crate) mod symbols;
@@ -34,30 +34,30 @@ use std::{
     },
 };
 
-/// What the head takes, in bytes; what allocators add is not counted.
+/// The head's memory use in bytes, excluding allocator overhead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HeadMemory {
-    /// Samples and what belongs to them, in memory.
+    /// Samples and their per-series state on the heap.
     pub samples: usize,
-    /// Names of series, without posting lists.
+    /// Series labels and identities, excluding posting lists.
     pub index: usize,
-    /// Complete chunks in mapped files.
+    /// Sealed chunks in memory-mapped files.
     pub in_files: usize,
 }
 
-/// The head of a node, for all tenants.
+/// The head of a node, shared by all tenants.
 #[derive(Debug)]
 pub(crate) struct Head {
     pub(crate) index: RwLock<Index>,
     shards: RwLock<Vec<Arc<Mutex<Shard>>>>,
-    /// Bytes of late samples.
+    /// Bytes of out-of-order samples.
     late_bytes: Arc<AtomicUsize>,
     /// For each tenant whose labels were looked up, the series that may have no samples.
     emptied: Mutex<HashMap<Tenant, RoaringBitmap>>,
 }
 
 impl Head {
-    /// An empty head; `seed` makes its hashes unpredictable.
+    /// Returns an empty head. `seed` makes its hashes unpredictable.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             index: RwLock::new(Index::new(seed)),
@@ -67,22 +67,22 @@ impl Head {
         }
     }
 
-    /// About how much memory late samples take.
+    /// Returns the approximate memory of out-of-order samples in bytes.
     pub(crate) fn late_bytes(&self) -> usize {
         self.late_bytes.load(Ordering::Relaxed)
     }
 
-    /// The shards, for who goes through many of them.
+    /// Returns all shards, for callers that visit many of them.
     pub(crate) fn shards(&self) -> Vec<Arc<Mutex<Shard>>> {
         self.shards.read().clone()
     }
 
-    /// The shard that a slot lies in, if there is one already.
+    /// Returns the shard that contains `slot`, if it exists.
     pub(crate) fn shard(&self, slot: u32) -> Option<Arc<Mutex<Shard>>> {
         self.shards.read().get(shard_of(slot)).cloned()
     }
 
-    /// Makes sure that the shard of a slot exists; gives all shards when one was added.
+    /// Creates shards up to the one that contains `slot`. Returns all shards if any was added.
     pub(crate) fn ensure_shard(&self, slot: u32) -> Option<Vec<Arc<Mutex<Shard>>>> {
         if shard_of(slot) < self.shards.read().len() {
             return None;
@@ -95,7 +95,7 @@ impl Head {
         Some(shards.clone())
     }
 
-    /// What it takes.
+    /// Returns the head's memory use.
     pub(crate) fn memory(&self) -> HeadMemory {
         let mut memory = HeadMemory {
             index: self.index.read().memory(),
@@ -109,7 +109,8 @@ impl Head {
         memory
     }
 
-    /// Runs `work` on the shard of a series that is known to exist, with its place.
+    /// Runs `work` with the locked shard of `slot` and the slot's row in it. Returns `None` if the shard does not
+    /// exist.
     pub(crate) fn with<R>(&self, slot: u32, work: impl FnOnce(&mut Shard, usize) -> R) -> Option<R> {
         let shard = self.shard(slot)?;
         let mut shard = shard.lock();

@@ -1,15 +1,15 @@
-//! A list that grows page by page and, once it has more than one, never moves what is in it.
+//! A list that grows page by page. Once it has more than one page, its items never move.
 //!
-//! A vector of millions of records either stands half empty or is copied again and again while it grows, into memory that the kernel has
-//! to give anew each time. That was a twentieth of what a new series cost.
+//! A vector of millions of records is either half empty or copied repeatedly into freshly faulted memory as it grows,
+//! which would be a twentieth of the cost of creating a series.
 
 use std::ops::{Index, IndexMut};
 
-/// Items in a page, a power of two.
+/// Items per page; a power of two.
 const PAGE: usize = 4096;
 
-/// The list. What is behind the last item of the last page takes no memory until it is written. A page that was [released](Self::release)
-/// has no items until one is set.
+/// A paged list. The unused tail of the last page takes no physical memory until it is written. A
+/// [released](Self::release) page has no items until one is set.
 #[derive(Debug)]
 pub(super) struct Pages<T> {
     pages: Vec<Vec<T>>,
@@ -30,7 +30,7 @@ impl<T> Pages<T> {
         match self.pages.last_mut().filter(|last| last.len() < PAGE) {
             Some(last) => last.push(item),
             None => {
-                // The first page may stay the only one, of a small head.
+                // The first page grows on demand, since a small head may need no other.
                 let mut page = Vec::with_capacity(if self.pages.is_empty() { 0 } else { PAGE });
                 page.push(item);
                 self.pages.push(page);
@@ -43,20 +43,20 @@ impl<T> Pages<T> {
         self.pages.get(index / PAGE)?.get(index % PAGE)
     }
 
-    /// All items with their places.
+    /// Returns all items with their indices.
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
         let pages = self.pages.iter().enumerate();
         pages.flat_map(|(page, items)| (page * PAGE..).zip(items))
     }
 
-    /// Items that there is room for.
+    /// Returns the allocated capacity in items.
     pub(super) fn capacity(&self) -> usize {
         self.pages.iter().map(Vec::capacity).sum()
     }
 }
 
 impl<T: Default> Pages<T> {
-    /// Puts an item where there is or was one, or behind the last.
+    /// Sets the item at `index`, which may be in a released page or one past the end.
     pub(super) fn set(&mut self, index: usize, item: T) {
         if index == self.len() {
             return self.push(item);
@@ -68,7 +68,7 @@ impl<T: Default> Pages<T> {
         page[index % PAGE] = item;
     }
 
-    /// Gives back the memory of pages that are full, but not the last, when `is_free` says so of all their items.
+    /// Frees every page except the last whose items all satisfy `is_free`.
     pub(super) fn release(&mut self, is_free: impl Fn(&T) -> bool) {
         let last = self.pages.len().saturating_sub(1);
         for page in &mut self.pages[..last] {
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_are_where_they_were_put() {
+    fn items_are_found_at_their_index_across_pages() {
         let mut pages = Pages::new();
         assert_eq!((pages.len(), pages.get(0), pages.iter().count()), (0, None, 0));
         for index in 0..2 * PAGE + 3 {
@@ -118,10 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn pages_without_items_take_no_memory_until_one_comes() {
+    fn released_page_takes_no_memory_until_an_item_is_set() {
         let mut pages = Pages::new();
         (0..4 * PAGE).for_each(|index| pages.push(index));
-        // Nothing of the second page is needed, nor of the last one, which stays all the same.
+        // The second and the last page are free, but the last is kept.
         pages.release(|item| (PAGE..2 * PAGE).contains(item) || *item >= 3 * PAGE);
         assert_eq!((pages.len(), pages.capacity()), (4 * PAGE, 3 * PAGE));
         assert_eq!((pages.get(PAGE), pages.get(2 * PAGE)), (None, Some(&(2 * PAGE))));

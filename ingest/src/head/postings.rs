@@ -1,7 +1,7 @@
-//! Which series have which labels, for one tenant.
+//! The inverted index from labels to series, for one tenant.
 //!
-//! Most label values belong to very few series, a few to nearly all. A posting list therefore has three sizes: up to three ids in
-//! place, a sorted vector, a compressed bitmap.
+//! Most label values belong to very few series, and a few to nearly all. A posting list therefore has three
+//! representations: up to three inline ids, a sorted vector, or a compressed bitmap.
 
 mod end;
 mod many;
@@ -14,10 +14,10 @@ use model::matcher::{MatchOp, Matcher};
 use roaring::{MultiOps, RoaringBitmap};
 use std::sync::Arc;
 
-/// A vector of more ids becomes a bitmap.
+/// A sorted vector with more ids than this becomes a bitmap.
 const SORTED_MAX: usize = 64;
 
-/// The series of one label value.
+/// The posting list of one label value.
 #[derive(Debug)]
 #[expect(
     clippy::box_collection,
@@ -35,7 +35,7 @@ const _: () = assert!(
 );
 
 impl Posting {
-    /// The list of ids that ascend.
+    /// Builds a posting list from ascending ids.
     pub(super) fn of(sorted: &[u32]) -> Self {
         match sorted.len() {
             0..=3 => {
@@ -83,8 +83,8 @@ impl Posting {
             Self::Sorted(sorted) => {
                 if sorted.last() < Some(&id) {
                     sorted.push(id);
-                } else if let Err(place) = sorted.binary_search(&id) {
-                    sorted.insert(place, id);
+                } else if let Err(position) = sorted.binary_search(&id) {
+                    sorted.insert(position, id);
                 }
             }
             Self::Many(bitmap, end) => end.add(bitmap, id, id),
@@ -94,14 +94,14 @@ impl Posting {
     fn remove(&mut self, id: u32) {
         match self {
             Self::Few { len, ids } => {
-                if let Some(place) = ids[..usize::from(*len)].iter().position(|&other| other == id) {
-                    ids.copy_within(place + 1..usize::from(*len), place);
+                if let Some(position) = ids[..usize::from(*len)].iter().position(|&other| other == id) {
+                    ids.copy_within(position + 1..usize::from(*len), position);
                     *len -= 1;
                 }
             }
             Self::Sorted(sorted) => {
-                if let Ok(place) = sorted.binary_search(&id) {
-                    sorted.remove(place);
+                if let Ok(position) = sorted.binary_search(&id) {
+                    sorted.remove(position);
                 }
             }
             Self::Many(bitmap, _) => {
@@ -118,8 +118,8 @@ impl Posting {
         }
     }
 
-    /// Whether it shares a series with `ids`.
-    fn meets(&self, ids: &RoaringBitmap) -> bool {
+    /// Returns whether the list shares a series with `ids`.
+    fn intersects(&self, ids: &RoaringBitmap) -> bool {
         match self {
             Self::Few { len, ids: few } => few[..usize::from(*len)].iter().any(|&id| ids.contains(id)),
             Self::Sorted(sorted) => sorted.iter().any(|&id| ids.contains(id)),
@@ -128,11 +128,11 @@ impl Posting {
     }
 }
 
-/// The values of one label name.
+/// The posting lists of one label name, by value symbol.
 #[derive(Debug, Default)]
 pub(super) struct NameIndex {
     pub(super) values: HashMap<u32, Posting, foldhash::fast::FixedState>,
-    /// Series that have the label at all.
+    /// The series that have this label with any value.
     pub(super) all: RoaringBitmap,
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct PostingCounts {
 pub(crate) struct Postings {
     names: HashMap<u32, NameIndex, foldhash::fast::FixedState>,
     all: RoaringBitmap,
-    /// The values of all names together.
+    /// The number of values, summed over all names.
     values: usize,
 }
 
@@ -160,7 +160,7 @@ impl Postings {
         }
     }
 
-    /// The lists of label names that were made elsewhere, and all series.
+    /// Assembles postings from prebuilt per-name indexes and the set of all series.
     pub(super) fn new(names: impl Iterator<Item = (u32, NameIndex)>, all: RoaringBitmap) -> Self {
         let names: HashMap<_, _, _> = names.collect();
         let values = names.values().map(|index: &NameIndex| index.values.len()).sum();
@@ -169,7 +169,7 @@ impl Postings {
 
     /// Adds a series with its label pairs.
     pub(crate) fn insert(&mut self, id: u32, pairs: impl Iterator<Item = (u32, u32)>) {
-        // Not `try_push`: to find the highest id it walks down a bitmap, 15 times a series.
+        // `try_push` would be slower: it scans the bitmap for its highest id, about 15 times per series.
         self.all.insert(id);
         for (name, value) in pairs {
             let index = self.names.entry(name).or_default();
@@ -182,7 +182,7 @@ impl Postings {
         }
     }
 
-    /// Takes a series out.
+    /// Removes a series with its label pairs.
     pub(crate) fn remove(&mut self, id: u32, pairs: impl Iterator<Item = (u32, u32)>) {
         self.all.remove(id);
         for (name, value) in pairs {
@@ -203,22 +203,22 @@ impl Postings {
         }
     }
 
-    /// Number of series.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> u64 {
         self.all.len()
     }
 
-    /// All series.
+    /// Returns all series.
     pub(crate) fn all(&self) -> &RoaringBitmap {
         &self.all
     }
 
-    /// Label names with the number of their values.
+    /// Returns each label name with its number of values.
     pub(crate) fn names(&self) -> impl Iterator<Item = (u32, usize)> {
         self.names.iter().map(|(&name, index)| (name, index.values.len()))
     }
 
-    /// Values of a label with the number of their series.
+    /// Returns each value of a label with its number of series.
     pub(crate) fn values(&self, name: u32) -> impl Iterator<Item = (u32, u64)> {
         let index = self.names.get(&name);
         index
@@ -226,7 +226,7 @@ impl Postings {
             .flat_map(|index| index.values.iter().map(|(&value, posting)| (value, posting.len())))
     }
 
-    /// Label names that occur among `ids`.
+    /// Returns the label names that occur among `ids`.
     pub(crate) fn names_among(&self, ids: &RoaringBitmap) -> impl Iterator<Item = u32> {
         self.names
             .iter()
@@ -234,14 +234,14 @@ impl Postings {
             .map(|(&name, _)| name)
     }
 
-    /// Whether one of `ids`, or without them any series, has this label.
+    /// Returns whether one of `ids`, or any series if `ids` is `None`, has this label pair.
     pub(crate) fn occurs(&self, (name, value): (u32, u32), ids: Option<&RoaringBitmap>) -> bool {
         let posting = self.names.get(&name).and_then(|index| index.values.get(&value));
-        posting.is_some_and(|posting| ids.is_none_or(|ids| posting.meets(ids)))
+        posting.is_some_and(|posting| ids.is_none_or(|ids| posting.intersects(ids)))
     }
 
-    /// The series that satisfy the matchers that can be judged without looking at values; the others come back, to be judged by the
-    /// caller. `find` gives the symbol of a text.
+    /// Applies the matchers that need no scan of label values. Returns the matching series and the remaining matchers,
+    /// which the caller must apply. `find` returns the symbol of a text.
     pub(crate) fn narrow<'m>(
         &self,
         matchers: &'m [Matcher],
@@ -249,7 +249,7 @@ impl Postings {
     ) -> (RoaringBitmap, Vec<&'m Matcher>) {
         let (mut result, mut rest): (Option<RoaringBitmap>, _) = (None, Vec::new());
         let index = |matcher: &Matcher| find(&matcher.name).and_then(|name| self.names.get(&name));
-        // What needs a label narrows first; what is satisfied by its absence only takes away.
+        // Intersect first for matchers that require the label, then subtract for those that accept its absence.
         let (absent, present): (Vec<_>, Vec<_>) = matchers.iter().partition(|matcher| matcher.matches_empty());
         for matcher in present {
             let ids = match index(matcher) {
@@ -280,12 +280,12 @@ impl Postings {
         (result, rest)
     }
 
-    /// How many values a label has.
+    /// Returns the number of values of a label.
     pub(crate) fn value_count(&self, name: u32) -> usize {
         self.names.get(&name).map_or(0, |index| index.values.len())
     }
 
-    /// The series that have one of `values` of a label.
+    /// Returns the series that have one of `values` for label `name`.
     pub(crate) fn having(&self, name: u32, values: &[u32]) -> RoaringBitmap {
         let Some(index) = self.names.get(&name) else {
             return RoaringBitmap::new();
@@ -295,7 +295,8 @@ impl Postings {
 }
 
 impl NameIndex {
-    /// Series whose value of this label satisfies `matcher`, which a missing label does not; `None` when every value must be looked at.
+    /// Returns the series that satisfy `matcher`, which must reject a missing label, or `None` if all values must be
+    /// scanned.
     fn matching(&self, matcher: &Matcher, find: impl Fn(&str) -> Option<u32>) -> Option<RoaringBitmap> {
         if matches!(matcher.op, MatchOp::Equal | MatchOp::Regex)
             && let Some(wanted) = matcher.literals()
@@ -309,8 +310,8 @@ impl NameIndex {
         any.then(|| self.all.clone())
     }
 
-    /// Series whose value of this label does not satisfy `matcher`, which a missing label does; `None` when every value must be
-    /// looked at.
+    /// Returns the series that fail `matcher`, which must accept a missing label, or `None` if all values must be
+    /// scanned.
     fn not_matching(&self, matcher: &Matcher, find: impl Fn(&str) -> Option<u32>) -> Option<RoaringBitmap> {
         match (matcher.op, &*matcher.value) {
             (MatchOp::Equal, _) => Some(self.all.clone()),
@@ -320,7 +321,7 @@ impl NameIndex {
         }
     }
 
-    /// Series that have one of the values.
+    /// Returns the series that have one of `values`.
     fn having(&self, values: &[Arc<str>], find: impl Fn(&str) -> Option<u32>) -> RoaringBitmap {
         let values = values.iter().filter_map(|value| find(value));
         self.union(values.filter_map(|value| self.values.get(&value)))
@@ -350,10 +351,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn posting_lists_of_every_size_hold_what_was_put_in() {
+    fn posting_lists_of_every_size_support_insert_and_remove() {
         for count in [0u32, 1, 3, 4, 64, 65, 66, 1000] {
             let mut postings = Postings::default();
-            // Not in order: slots are used again.
+            // Insert out of order, as happens when slots are reused.
             for id in (0..count).rev() {
                 postings.insert(id * 7, [(1, 2), (3, id)].into_iter());
             }

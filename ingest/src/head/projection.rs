@@ -1,7 +1,7 @@
-//! The labels that a question looks at, made once for all series that agree on them.
+//! Projects series onto the labels that a query needs, sharing the result between series that agree on them.
 //!
-//! Most questions end in an aggregation, which looks at one or two labels of each series. So those are compared as the numbers that
-//! the index has for them, and texts are put together only for a combination that has not been met before.
+//! Most queries end in an aggregation that reads one or two labels of each series. These are compared as symbols, and
+//! strings are built only for a new combination.
 
 use super::index::Index;
 use model::{
@@ -10,22 +10,22 @@ use model::{
 };
 use std::{convert::Infallible, sync::Arc};
 
-/// Gives the labels of series, or as many of them as are wanted, and what tells the series apart.
+/// Produces the requested labels of series and, optionally, their identities.
 #[derive(Debug, Default)]
 pub(crate) struct Projection {
-    /// The names that are wanted; `None` for all.
+    /// The requested label names; `None` for all.
     names: Option<Arc<[String]>>,
     symbols: Vec<u32>,
     shared: SharedLabels,
-    /// Makes identities, where they are wanted.
+    /// Computes identities, if they are requested.
     identifier: Option<Identifier>,
     scratch: Vec<(u32, u32)>,
-    /// State of the index in which symbols stand for what they did.
+    /// The index's count of dropped series for which the cached symbols are valid.
     dropped: u64,
 }
 
 impl Projection {
-    /// Gives the labels with these names, all for `None`.
+    /// Returns a projection onto `names`, or onto all labels for `None`.
     pub(crate) fn new(names: Option<Arc<[String]>>) -> Self {
         Self {
             names,
@@ -33,7 +33,7 @@ impl Projection {
         }
     }
 
-    /// The same, with identities made with `key` if there is one.
+    /// Also computes identities with `key`, if one is given.
     pub(crate) fn identifying(mut self, key: Option<u64>) -> Self {
         self.identifier = key.map(Identifier::new);
         self
@@ -44,7 +44,7 @@ impl Projection {
         Self::new(self.names.clone())
     }
 
-    /// To be called whenever the index was locked anew: it may have got names, and used symbols for other texts.
+    /// Must be called after each acquisition of the index lock, because names may have been added and symbols reused.
     pub(crate) fn begin(&mut self, index: &Index) {
         if index.dropped() != self.dropped {
             self.dropped = index.dropped();
@@ -59,18 +59,19 @@ impl Projection {
         }
     }
 
-    /// Whether the labels of a series are read to show it.
-    pub(crate) fn looks_at_labels(&self) -> bool {
+    /// Returns whether projecting a series reads its labels.
+    pub(crate) fn reads_labels(&self) -> bool {
         self.names.is_none() || self.identifier.is_some() || !self.symbols.is_empty()
     }
 
-    /// The wanted labels of the series in a slot and its identity, none when those are not made; `None` when there is no series.
-    pub(crate) fn show(&mut self, index: &Index, slot: u32) -> Option<(Labels, Identity)> {
+    /// Returns the projected labels and the identity (the default if not requested) of the series in `slot`, or `None`
+    /// if the slot is free.
+    pub(crate) fn project(&mut self, index: &Index, slot: u32) -> Option<(Labels, Identity)> {
         if index.number(slot) == 0 {
             return None;
         }
         let text = |symbol| Ok::<_, Infallible>(index.text(symbol));
-        if !self.looks_at_labels() {
+        if !self.reads_labels() {
             return Some((Labels::empty(), Identity::default()));
         }
         self.scratch.clear();
@@ -97,7 +98,7 @@ mod tests {
     use model::tenant::Tenant;
 
     #[test]
-    fn series_show_what_is_wanted_whatever_their_symbols_were_before() {
+    fn projection_stays_correct_when_symbols_are_reused() {
         let (head, tenant) = (Head::new(5), Tenant::default());
         let mut index = head.index.write();
         let id = index.ensure_tenant(&tenant);
@@ -106,19 +107,20 @@ mod tests {
         let two = index.create(id, 2, &series("x", "2"));
         let three = index.create(id, 3, &series("y", "1"));
         let mut some = Projection::new(Some(["job".to_owned(), "late".to_owned()].into()));
-        let shown =
-            |projection: &mut Projection, index: &Index, slot| projection.show(index, slot).map(|shown| shown.0);
+        let projected = |projection: &mut Projection, index: &Index, slot| {
+            projection.project(index, slot).map(|projected| projected.0)
+        };
         let mut check = |index: &Index, slot, expected: &str| {
             some.begin(index);
             assert_eq!(
-                shown(&mut some, index, slot).map(|labels| labels.to_string()),
+                projected(&mut some, index, slot).map(|labels| labels.to_string()),
                 Some(expected.to_owned())
             );
         };
         for (slot, expected) in [(one, "{job=\"x\"}"), (two, "{job=\"x\"}"), (three, "{job=\"y\"}")] {
             check(&index, slot, expected);
         }
-        // The symbol of "y" now stands for "z"; a name that nothing had comes up.
+        // The symbol of "y" is reused for "z". Then a requested name appears for the first time.
         index.drop_series(three);
         let four = index.create(id, 4, &series("z", "1"));
         check(&index, four, "{job=\"z\"}");
@@ -126,16 +128,16 @@ mod tests {
         let five = index.create(id, 5, &late);
         check(&index, five, "{job=\"x\", late=\"1\"}");
         index.drop_series(five);
-        assert_eq!(shown(&mut some, &index, five), None);
+        assert_eq!(projected(&mut some, &index, five), None);
         let mut none = Projection::new(Some([].into()));
         none.begin(&index);
-        assert_eq!(shown(&mut none, &index, one), Some(Labels::empty()));
+        assert_eq!(projected(&mut none, &index, one), Some(Labels::empty()));
         let mut all = Projection::new(None);
         all.begin(&index);
-        assert_eq!(shown(&mut all, &index, one), Some(series("x", "1")));
+        assert_eq!(projected(&mut all, &index, one), Some(series("x", "1")));
         let mut known = Projection::new(Some([].into())).identifying(Some(7));
         known.begin(&index);
-        let (labels, identity) = known.show(&index, one).unwrap();
+        let (labels, identity) = known.project(&index, one).unwrap();
         assert_eq!(
             (labels, identity),
             (Labels::empty(), Identity::of(&series("x", "1"), 7))

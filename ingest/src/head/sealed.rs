@@ -1,11 +1,11 @@
-//! Chunks that are complete: their bytes lie one behind the other in large pieces, so that a chunk costs no allocation.
+//! Sealed (complete) chunks, stored back to back in large buffers called pieces, so that a chunk needs no allocation.
 //!
-//! Pieces are filled one after the other and shared with readers once they are full. A piece is given back when the last of its
-//! chunks is forgotten; chunks are forgotten by time and pieces are filled by time, so that happens soon. Full pieces may be moved to
-//! mapped files by whoever asks for them (`spill.rs`): they leave the memory and nothing else changes.
+//! Pieces are filled one at a time and shared with readers once full. A piece is freed with its last chunk, which
+//! happens promptly because both filling and dropping follow time order. `spill.rs` may move full pieces to
+//! memory-mapped files, which changes nothing else.
 //!
-//! Behind the bytes of each chunk stands its checksum, the same as in a block. Memory is believed, a file is not: what comes from one is
-//! compared each time, and a chunk that is not as it was written comes back empty, which nobody takes for a chunk.
+//! Each chunk is followed by its checksum, as in a block. Heap memory is trusted, but data in a file is verified on
+//! every read. A corrupt chunk is returned as empty, which no decoder accepts.
 
 use bytes::Bytes;
 use model::{
@@ -19,19 +19,19 @@ use storage::{
     chunk::{checksum, digest::Outline},
 };
 
-/// Bytes of a piece; a larger chunk gets one of its own.
+/// Target size of a piece in bytes. A large chunk may extend a piece beyond it.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Bytes of the checksum behind a chunk.
+/// Size of the checksum that follows each chunk.
 const CHECKSUM_BYTES: usize = 4;
 
-/// Where a complete chunk lies and what it holds.
+/// The location and metadata of a sealed chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sealed {
     pub(crate) min_time: Timestamp,
-    /// From the first to the last sample.
+    /// Milliseconds from the first sample to the last.
     pub(crate) span: u32,
-    /// The local block that the chunk was written to; 0 for none yet.
+    /// The local block that the chunk was written to; 0 if none yet.
     pub(crate) block: u32,
     piece: u32,
     offset: u32,
@@ -41,27 +41,27 @@ pub(crate) struct Sealed {
 }
 
 impl Sealed {
-    /// Timestamp of the last sample.
+    /// Returns the timestamp of the last sample.
     pub(crate) fn max_time(&self) -> Timestamp {
         self.min_time.wrapping_add(i64::from(self.span))
     }
 
-    /// Whether the time from its first to its last sample overlaps `range`.
-    pub(crate) fn reaches(&self, range: TimeRange) -> bool {
+    /// Returns whether the chunk's time range overlaps `range`.
+    pub(crate) fn overlaps(&self, range: TimeRange) -> bool {
         range.overlaps(TimeRange::new(self.min_time, self.max_time()))
     }
 
-    /// Bytes of its data.
+    /// Returns the size of the chunk's data in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.len as usize
     }
 
-    /// The chunk; its data is empty when it is damaged.
+    /// Returns the chunk. Its data is empty if it is corrupt.
     pub(crate) fn chunk(&self, chunks: &SealedChunks) -> Chunk {
         self.with(chunks.get(self))
     }
 
-    /// The same with its checksum.
+    /// Returns the chunk with its checksum.
     pub(crate) fn summed(&self, chunks: &SealedChunks) -> SummedChunk {
         let (data, sum) = chunks.get_summed(self);
         SummedChunk {
@@ -90,13 +90,13 @@ impl Sealed {
         }
     }
 
-    /// Where its data lies in its piece.
+    /// Returns the byte range of the chunk's data within its piece.
     fn range(&self) -> Range<usize> {
         self.offset as usize..(self.offset + self.len) as usize
     }
 }
 
-/// What a chunk is, when it is added.
+/// The metadata of a chunk that is being added.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChunkInfo {
     pub(crate) min_time: Timestamp,
@@ -107,15 +107,15 @@ pub(crate) struct ChunkInfo {
 
 #[derive(Debug)]
 struct Piece {
-    /// The bytes: shared when the piece is full.
+    /// The shared bytes, once the piece is full.
     full: Option<Bytes>,
     filling: Vec<u8>,
-    /// Chunks of it that are not forgotten.
+    /// Number of chunks in the piece that have not been removed.
     live: u32,
-    /// Whether the bytes lie in a file.
+    /// Whether the bytes are in a memory-mapped file.
     in_file: bool,
-    /// Whether it was told that the file is damaged; once is enough.
-    told: Cell<bool>,
+    /// Whether corruption of the file was already logged.
+    corruption_logged: Cell<bool>,
 }
 
 impl Piece {
@@ -125,32 +125,32 @@ impl Piece {
             filling: Vec::new(),
             live: 0,
             in_file: false,
-            told: Cell::new(false),
+            corruption_logged: Cell::new(false),
         }
     }
 
-    /// Whether the bytes of a chunk are what was added.
-    fn holds(&self, full: &[u8], chunk: &Sealed) -> bool {
+    /// Returns whether a chunk's bytes are present and, if they are in a file, match their checksum.
+    fn is_intact(&self, full: &[u8], chunk: &Sealed) -> bool {
         let data = chunk.range();
         let sum = full.get(data.end..data.end + CHECKSUM_BYTES);
-        let holds = match sum {
-            // A piece that was forgotten.
+        let is_intact = match sum {
+            // The piece was freed.
             None => return false,
             Some(_) if !self.in_file => true,
             Some(sum) => checksum(chunk.encoding, &full[data]).to_be_bytes() == *sum,
         };
-        if !holds && !self.told.replace(true) {
+        if !is_intact && !self.corruption_logged.replace(true) {
             tracing::error!("a memory-mapped chunk file is damaged; restart to recover it from the write-ahead log");
         }
-        holds
+        is_intact
     }
 }
 
-/// The complete chunks of a shard.
+/// The sealed chunks of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct SealedChunks {
     pieces: VecDeque<Piece>,
-    /// Number of the first piece.
+    /// The number of the first piece in `pieces`.
     first: u32,
 }
 
@@ -165,7 +165,7 @@ impl SealedChunks {
             unreachable!("a piece was just made")
         };
         if piece.filling.len() == piece.filling.capacity() {
-            // Small heads should not pay for a whole piece.
+            // Grow gradually, so that a small head does not allocate whole pieces.
             piece
                 .filling
                 .reserve_exact((piece.filling.len() / 2).clamp(1 << 10, PIECE_BYTES / 4));
@@ -193,11 +193,11 @@ impl SealedChunks {
         }
     }
 
-    /// The bytes of a chunk that was added and not forgotten; shared when possible, else copied. Empty when they are damaged.
+    /// Returns the bytes of a live chunk, shared if its piece is full and copied otherwise. Empty if they are corrupt.
     pub(crate) fn get(&self, chunk: &Sealed) -> Bytes {
         match self.piece(chunk.piece) {
             Some(piece) => match &piece.full {
-                Some(full) if piece.holds(full, chunk) => full.slice(chunk.range()),
+                Some(full) if piece.is_intact(full, chunk) => full.slice(chunk.range()),
                 Some(_) => Bytes::new(),
                 None => Bytes::copy_from_slice(&piece.filling[chunk.range()]),
             },
@@ -205,7 +205,7 @@ impl SealedChunks {
         }
     }
 
-    /// The same with the checksum that was made when the chunk was added.
+    /// Like [`Self::get`], with the checksum computed when the chunk was added.
     pub(crate) fn get_summed(&self, chunk: &Sealed) -> (Bytes, u32) {
         (self.get(chunk), self.sum(chunk))
     }
@@ -219,11 +219,11 @@ impl SealedChunks {
         sum.map_or(0, |sum| u32::from_be_bytes(*sum))
     }
 
-    /// The bytes of a chunk, to look at while the shard is locked. Empty when they are damaged.
+    /// Borrows the bytes of a chunk. Empty if they are corrupt.
     pub(crate) fn view(&self, chunk: &Sealed) -> &[u8] {
         match self.piece(chunk.piece) {
             Some(piece) => match &piece.full {
-                Some(full) if piece.holds(full, chunk) => &full[chunk.range()],
+                Some(full) if piece.is_intact(full, chunk) => &full[chunk.range()],
                 Some(_) => &[],
                 None => &piece.filling[chunk.range()],
             },
@@ -231,7 +231,7 @@ impl SealedChunks {
         }
     }
 
-    /// Has fetched where a chunk ends, which is read first.
+    /// Prefetches the end of a chunk, where the checksum is read first.
     pub(crate) fn prefetch(&self, chunk: &Sealed) {
         let piece = self.piece(chunk.piece);
         let bytes = piece.map(|piece| piece.full.as_ref().map_or(&piece.filling[..], |full| full));
@@ -239,7 +239,7 @@ impl SealedChunks {
         end.inspect(|end| prefetch(*end));
     }
 
-    /// Has all of a chunk fetched if it lies in a file: it is compared with its checksum when it is asked for.
+    /// Prefetches a whole chunk if it is in a file, because reading it then verifies its checksum.
     pub(crate) fn prefetch_in_file(&self, chunk: &Sealed) {
         let full = self
             .piece(chunk.piece)
@@ -255,7 +255,7 @@ impl SealedChunks {
         self.pieces.get(number.wrapping_sub(self.first) as usize)
     }
 
-    /// Forgets a chunk.
+    /// Removes a chunk, and frees its piece if it was the last one there.
     pub(crate) fn remove(&mut self, chunk: &Sealed) {
         let Some(piece) = self.pieces.get_mut(chunk.piece.wrapping_sub(self.first) as usize) else {
             return;
@@ -279,12 +279,12 @@ impl SealedChunks {
         }
     }
 
-    /// Number and bytes of the full pieces that are in memory.
+    /// Returns the number and bytes of each full piece on the heap.
     pub(crate) fn in_memory(&self) -> impl Iterator<Item = (u32, &Bytes)> {
         self.full_pieces(false)
     }
 
-    /// Bytes of those that are in files.
+    /// Returns the bytes of each piece that is in a file.
     pub(crate) fn in_files(&self) -> impl Iterator<Item = &Bytes> {
         self.full_pieces(true).map(|(_, full)| full)
     }
@@ -299,7 +299,7 @@ impl SealedChunks {
         })
     }
 
-    /// The bytes of a piece lie in a file from now on. One that was forgotten meanwhile stays forgotten.
+    /// Replaces a piece's bytes with their memory-mapped copy. Does nothing if the piece was freed in the meantime.
     pub(crate) fn move_to_file(&mut self, number: u32, bytes: Bytes) {
         let index = number.wrapping_sub(self.first) as usize;
         if let Some(piece) = self.pieces.get_mut(index)
@@ -310,7 +310,7 @@ impl SealedChunks {
         }
     }
 
-    /// Bytes of memory.
+    /// Returns the heap memory in bytes.
     pub(crate) fn memory(&self) -> usize {
         let full = |piece: &Piece| match piece.in_file {
             true => 0,
@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_come_back_and_forgotten_pieces_go() {
+    fn chunks_round_trip_and_empty_pieces_are_freed() {
         let mut chunks = SealedChunks::default();
         let info = |at: i64| ChunkInfo {
             min_time: at,
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_in_files_are_read_and_forgotten_like_others() {
+    fn pieces_in_files_can_be_read_and_freed() {
         let mut chunks = SealedChunks::default();
         let info = ChunkInfo {
             min_time: 1,
@@ -380,7 +380,7 @@ mod tests {
             .map(|(number, bytes)| (number, bytes.clone()))
             .collect();
         assert_eq!(full.len(), 5);
-        // Forgotten while it was on its way.
+        // The first piece is freed while it is being moved to a file.
         added[..93].iter().for_each(|chunk| chunks.remove(chunk));
         let before = chunks.memory();
         for (number, bytes) in &full {
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flipped_bit_of_a_file_costs_the_chunk_that_it_is_in_and_no_other() {
+    fn bit_flip_in_a_file_affects_only_its_own_chunk() {
         let info = ChunkInfo {
             min_time: 1,
             max_time: 2,
@@ -411,14 +411,14 @@ mod tests {
         let mut added: Vec<_> = (0..3)
             .map(|index| chunks.add(info, |out| out.extend(content(index))))
             .collect();
-        let behind = chunks.add(info, |out| out.resize(PIECE_BYTES, 7));
+        let last = chunks.add(info, |out| out.resize(PIECE_BYTES, 7));
         let (number, whole) = chunks
             .in_memory()
             .next()
             .map(|(number, bytes)| (number, bytes.clone()))
             .unwrap();
         chunks.move_to_file(number, whole.clone());
-        added.push(behind);
+        added.push(last);
         let ends: Vec<usize> = added.iter().map(|chunk| chunk.range().end + CHECKSUM_BYTES).collect();
         for bit in 0..ends[2] * 8 {
             let mut damaged = whole.to_vec();
@@ -434,9 +434,9 @@ mod tests {
                 );
             }
         }
-        // A file that is shorter than what was written is none.
+        // Chunks beyond the end of a truncated file are returned as empty.
         chunks.pieces[0].full = Some(whole.slice(..ends[0]));
-        assert!(chunks.get(&added[1]).is_empty() && chunks.view(&behind).is_empty());
+        assert!(chunks.get(&added[1]).is_empty() && chunks.view(&last).is_empty());
         assert_eq!(chunks.get(&added[0]), content(0));
     }
 }

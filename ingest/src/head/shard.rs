@@ -1,7 +1,7 @@
-//! The samples of a range of series, behind one lock.
+//! A shard: the samples of a range of series, behind one lock.
 //!
-//! A shard is a range of slots, not a hash of them: series are numbered as they come, so a batch of one sender touches few shards, each
-//! for a long run.
+//! Shards are ranges of slots rather than hash partitions. Slots are assigned in arrival order, so a sender's batch
+//! touches few shards, each for a long run. A series' position within its shard is called its row.
 
 mod delete;
 mod idle;
@@ -32,41 +32,42 @@ use std::{
 };
 use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk, StartRuns};
 
-/// Series of a shard.
+/// Number of series per shard.
 pub(crate) const SHARD_SLOTS: usize = 4096;
 
-/// A shard that has so many series makes room for all: growing step by step would copy them again and again.
-const GROWN: usize = 256;
+/// A shard that reaches this many series reserves its full capacity, to avoid repeated copying as it grows.
+const RESERVE_FULL_AT: usize = 256;
 
-/// Where in its shard a slot lies.
+/// Returns the row of `slot`: its position within its shard.
 #[inline]
 pub(crate) fn place(slot: u32) -> usize {
     slot as usize % SHARD_SLOTS
 }
 
-/// So many series are fetched before they are read one after the other.
-pub(crate) const FETCHED: usize = 32;
+/// Number of series that readers prefetch at once.
+pub(crate) const PREFETCH_SERIES: usize = 32;
 
-/// What appending needs is fetched for the series so many places behind the one at hand.
-const AHEAD: usize = 8;
+/// How many rows ahead of the current series appends prefetch.
+const PREFETCH_DISTANCE: usize = 8;
 
-/// Which shard a slot lies in.
+/// Returns the index of the shard that contains `slot`.
 #[inline]
 pub(crate) fn shard_of(slot: u32) -> usize {
     slot as usize / SHARD_SLOTS
 }
 
-/// What a series has besides its hot state.
+/// The per-series state that is not needed for every sample.
 #[derive(Debug, Default)]
 struct Cold {
     /// First block of the open chunk, if there is one.
     first_block: u32,
-    /// Complete chunks, ascending by time.
+    /// Sealed chunks, ascending by time.
     sealed: Vec<Sealed>,
 }
 
 impl Cold {
-    /// Adds a complete chunk. Vectors begin with room for four, but a window that is cut early or scraped rarely has one chunk.
+    /// Adds a sealed chunk. Grows from a capacity of one instead of `Vec`'s four, because a window that is cut early or
+    /// scraped rarely has only one chunk.
     fn push(&mut self, sealed: Sealed) {
         if self.sealed.len() == self.sealed.capacity() {
             self.sealed.reserve_exact(1 + self.sealed.len());
@@ -81,19 +82,19 @@ pub(crate) struct Shard {
     pub(crate) hot: Vec<Hot>,
     cold: Vec<Cold>,
     blocks: Blocks,
-    /// By place. Empty until a distributed read lists series of this shard.
+    /// By row. Empty until a distributed read lists series of this shard.
     hashed: Vec<Hashed>,
     sealed: SealedChunks,
     /// Open chunks of series whose newest samples are histograms.
     histograms: HashMap<usize, HistogramChunk>,
     /// The start timestamps of the open chunks that have any.
     starts: HashMap<usize, StartRuns, foldhash::fast::FixedState>,
-    /// Samples older than the newest of their series when they came.
+    /// Out-of-order samples and backfill.
     late: LateSamples,
 }
 
 impl Shard {
-    /// An empty shard that counts the memory of its late samples in `late_bytes`.
+    /// Returns an empty shard that accounts its out-of-order memory in `late_bytes`.
     pub(crate) fn counting(late_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             hot: Vec::new(),
@@ -107,10 +108,10 @@ impl Shard {
         }
     }
 
-    /// Puts a new series into a free place.
+    /// Puts a new series into a free row.
     pub(crate) fn insert(&mut self, place: usize, hot: Hot) {
-        if place == GROWN && self.hot.capacity() < SHARD_SLOTS {
-            // It will mostly become full. What is not written takes no memory.
+        if place == RESERVE_FULL_AT && self.hot.capacity() < SHARD_SLOTS {
+            // Such a shard usually fills up, and untouched capacity takes no physical memory.
             self.hot.reserve_exact(SHARD_SLOTS - self.hot.len());
             self.cold.reserve_exact(SHARD_SLOTS - self.cold.len());
         }
@@ -122,38 +123,38 @@ impl Shard {
         self.cold[place] = Cold::default();
     }
 
-    /// The hot state of the series with this number, unless it is gone.
+    /// Returns the hot state at `place`, if the row still holds series `number`.
     pub(crate) fn series(&self, place: usize, number: u64) -> Option<&Hot> {
         self.hot
             .get(place)
             .filter(|hot| hot.number == number && hot.flags & FLAG_FREE == 0)
     }
 
-    /// Has the hot state at a place fetched, if there is one.
+    /// Prefetches the hot state at `place`, if the row exists.
     #[inline(always)]
     pub(crate) fn prefetch_hot(&self, place: usize) {
         self.hot.get(place).inspect(|hot| prefetch(*hot));
     }
 
-    /// The same of the memory that the next bits of the series there go to.
+    /// Prefetches the block that receives the series' next bits.
     #[inline(always)]
     pub(crate) fn prefetch_end(&self, place: usize) {
         self.hot.get(place).inspect(|hot| hot.prefetch_end(&self.blocks));
     }
 
-    /// For who appends to series in their order: has fetched what those behind a place need. Their hot states tell where their chunks
-    /// end, so they come first.
+    /// Prefetches for the rows after `place`, for callers that append in row order. Hot states are fetched further
+    /// ahead, because they hold the addresses of the chunk ends.
     #[inline(always)]
-    pub(crate) fn prefetch_behind(&self, place: usize) {
-        self.prefetch_hot(place + 2 * AHEAD);
-        self.prefetch_end(place + AHEAD);
+    pub(crate) fn prefetch_ahead(&self, place: usize) {
+        self.prefetch_hot(place + 2 * PREFETCH_DISTANCE);
+        self.prefetch_end(place + PREFETCH_DISTANCE);
     }
 
-    /// Appends a float to a series of this tenant and generation if it simply goes on in its open chunk. Gives the number of the series and
-    /// the bits that its value is logged against: those of its value before, if that is in the log since `epoch`. `None`, and nothing has
-    /// changed, when there is anything else to be looked at.
+    /// Fast path: appends a float that simply continues the open chunk of a series of this tenant and generation.
+    /// Returns the series number and the base for the WAL's XOR encoding: the previous value if it was logged in
+    /// `epoch`, else 0. Returns `None`, changing nothing, if the slow path is needed.
     #[inline(always)]
-    pub(crate) fn go_on(
+    pub(crate) fn try_append_fast(
         &mut self,
         place: usize,
         (tenant, generation): (u32, u32),
@@ -165,21 +166,22 @@ impl Shard {
             return None;
         }
         let base = if hot.epoch == epoch { hot.last_bits } else { 0 };
-        if !hot.go_on(&mut self.blocks, at, bits) {
+        if !hot.try_append_fast(&mut self.blocks, at, bits) {
             return None;
         }
         hot.epoch = epoch;
         Some((hot.number, base))
     }
 
-    /// Appends a float to the series at a place if it simply goes on in its open chunk; else tells so, and nothing has changed.
+    /// Fast path for replay: appends a float that simply continues the open chunk. Otherwise returns false and changes
+    /// nothing.
     #[inline(always)]
-    pub(crate) fn go_on_with(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
+    pub(crate) fn try_replay_fast(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
         let hot = &mut self.hot[place];
-        hot.flags == 0 && hot.go_on(&mut self.blocks, at, bits)
+        hot.flags == 0 && hot.try_append_fast(&mut self.blocks, at, bits)
     }
 
-    /// Appends a float that is newer than the newest sample. Tells whether a chunk began with it.
+    /// Appends a float that is newer than the newest sample. Returns whether it started a chunk.
     #[inline(always)]
     pub(crate) fn append_float(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
         let hot = &mut self.hot[place];
@@ -189,7 +191,7 @@ impl Shard {
         self.append_other_float(place, at, bits)
     }
 
-    /// The same when a chunk must begin, or the open one has start timestamps.
+    /// The slow path of [`Self::append_float`]: a chunk must be started, or the open one has start timestamps.
     #[cold]
     fn append_other_float(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
         if self.hot[place].flags & FLAG_STARTS != 0 {
@@ -218,7 +220,7 @@ impl Shard {
         self.hot[place].flags &= !FLAG_HISTOGRAM;
     }
 
-    /// Appends a histogram that is newer than the newest sample. Tells whether a chunk began with it.
+    /// Appends a histogram that is newer than the newest sample. Returns whether it started a chunk.
     pub(crate) fn append_started_histogram(
         &mut self,
         place: usize,
@@ -226,11 +228,11 @@ impl Shard {
         histogram: &Histogram,
         start: Timestamp,
     ) -> bool {
-        let goes_on = |chunk: &HistogramChunk| !chunk.is_full() && block_start(chunk.first_at()) == block_start(at);
-        let open = self.histograms.get_mut(&place).filter(|chunk| goes_on(chunk));
+        let continues = |chunk: &HistogramChunk| !chunk.is_full() && block_start(chunk.first_at()) == block_start(at);
+        let open = self.histograms.get_mut(&place).filter(|chunk| continues(chunk));
         let appended = open.is_some_and(|chunk| chunk.append(at, histogram));
         if !appended {
-            // The chunk before, if it held histograms, tells whether the counter was reset since.
+            // The previous histogram chunk, if any, is needed to detect a counter reset.
             let previous = self.histograms.get(&place).cloned();
             self.seal(place);
             self.histograms
@@ -246,7 +248,7 @@ impl Shard {
         !appended
     }
 
-    /// Goes on with an open chunk of histograms; `false` when it cannot be read.
+    /// Reopens a histogram chunk for appending. Returns false if it cannot be decoded.
     pub(crate) fn restore_histograms(&mut self, place: usize, encoding: u8, data: &[u8]) -> bool {
         let Ok(chunk) = HistogramChunk::resume(encoding, data) else {
             return false;
@@ -260,8 +262,8 @@ impl Shard {
         true
     }
 
-    /// Goes on with an open chunk of floats, in a series that has no samples; `span` and `newest` are as [`Hot::resume`] wants them. `false`
-    /// when the bytes are no such chunk.
+    /// Reopens a float chunk in a series without samples; see [`Hot::resume`] for `span` and `newest`. Returns false if
+    /// the series has samples or the chunk is invalid.
     pub(crate) fn restore_floats(
         &mut self,
         place: usize,
@@ -281,7 +283,7 @@ impl Shard {
         true
     }
 
-    /// Completes the open chunk, if there is one.
+    /// Seals the open chunk, if there is one.
     #[cold]
     pub(crate) fn seal(&mut self, place: usize) {
         let starts = self.take_starts(place);
@@ -318,7 +320,7 @@ impl Shard {
         }
     }
 
-    /// What the open chunk of a series is, if there is one.
+    /// Returns the metadata of the series' open chunk, if there is one.
     pub(crate) fn open_chunk(&self, place: usize) -> Option<ChunkInfo> {
         let hot = &self.hot[place];
         if hot.flags & FLAG_OPEN_HISTOGRAMS != 0 {
@@ -332,7 +334,7 @@ impl Shard {
         })
     }
 
-    /// Has fetched the open chunk of the series at a place, and the list of its complete ones.
+    /// Prefetches a series' open chunk and its list of sealed chunks.
     pub(crate) fn prefetch_chunks(&self, place: usize) {
         if let (Some(hot), Some(cold)) = (self.hot.get(place), self.cold.get(place)) {
             cold.sealed.first().inspect(|sealed| prefetch(*sealed));
@@ -340,7 +342,7 @@ impl Shard {
         }
     }
 
-    /// Appends the bytes of the open chunk.
+    /// Appends the bytes of the open chunk to `out`.
     pub(crate) fn copy_open(&self, place: usize, out: &mut Vec<u8>) {
         let hot = &self.hot[place];
         if hot.flags & FLAG_OPEN_HISTOGRAMS == 0 {
@@ -353,13 +355,13 @@ impl Shard {
         }
     }
 
-    /// Adds a complete chunk that is newer than all there are; the newest sample stays what it is.
+    /// Adds a sealed chunk that is newer than all others. Does not update the series' newest sample.
     pub(crate) fn add_sealed(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
         let sealed = self.sealed.add(info, |out| out.extend_from_slice(data));
         self.cold[place].push(sealed);
     }
 
-    /// Adds a sample that is older than the newest of its series, at a time for which [`Self::lookup`] says "absent".
+    /// Adds an out-of-order sample. [`Self::lookup`] must have found no sample at `at`.
     pub(crate) fn insert_late(&mut self, place: usize, at: Timestamp, value: LateValue) {
         self.late.insert(place, at, value, &mut self.sealed);
     }
@@ -369,49 +371,49 @@ impl Shard {
         self.late.decodes_beyond(place, value, bytes)
     }
 
-    /// Adds late samples that were packed before.
+    /// Adds an already encoded chunk of out-of-order samples.
     pub(crate) fn add_late(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
         self.late.add_packed(place, info, data, &mut self.sealed);
     }
 
-    /// The complete chunks of a series, all late samples, and the bytes of both.
+    /// Returns a series' sealed chunks, the shard's out-of-order samples, and the chunk storage of both.
     pub(super) fn chunks_of(&mut self, place: usize) -> (&mut Vec<Sealed>, &mut LateSamples, &mut SealedChunks) {
         (&mut self.cold[place].sealed, &mut self.late, &mut self.sealed)
     }
 
-    /// Places of the series that have late samples.
+    /// Returns the rows of the series with out-of-order samples.
     pub(crate) fn late_places(&self) -> Vec<usize> {
         self.late.places()
     }
 
-    /// Adds the bytes of late samples to those of their tenants.
+    /// Adds each series' out-of-order bytes to its tenant's entry in `by_tenant`.
     pub(crate) fn count_late(&self, by_tenant: &mut BTreeMap<u32, usize>) {
         for (place, bytes) in self.late.sizes() {
             *by_tenant.entry(self.hot[place].tenant).or_default() += bytes;
         }
     }
 
-    /// From the first to the last late sample of a series.
+    /// Returns the time range of a series' out-of-order samples.
     pub(crate) fn late_span(&self, place: usize) -> Option<TimeRange> {
         self.late.extent(place).map(|(_, span)| span)
     }
 
-    /// The late samples of a series.
+    /// Decodes the out-of-order samples of a series.
     pub(crate) fn read_late(&self, place: usize) -> Result<SampleBuffer, ChunkError> {
         self.late.read(place, &self.sealed)
     }
 
-    /// Puts others in the place of the late samples of a series.
+    /// Replaces the out-of-order samples of a series.
     pub(crate) fn replace_late(&mut self, place: usize, samples: &SampleBuffer) {
         self.late.replace(place, samples, &mut self.sealed);
     }
 
-    /// Appends chunks of the late samples of a series that are in none of `blocks`.
+    /// Appends the series' out-of-order chunks that are in none of `blocks`.
     pub(crate) fn copy_late(&self, place: usize, blocks: &HashSet<u32>, out: &mut Vec<Chunk>) {
         self.late.copy_chunks(place, TimeRange::ALL, blocks, &self.sealed, out);
     }
 
-    /// Frees the place of a series that [`Self::idle`] named.
+    /// Frees the row of a series returned by [`Self::idle`].
     pub(crate) fn remove(&mut self, place: usize) {
         self.late.remove(place, &mut self.sealed);
         self.seal(place);
@@ -421,7 +423,7 @@ impl Shard {
         self.hot[place] = Hot::free();
     }
 
-    /// Gives memory back after series were removed.
+    /// Releases memory after series were removed.
     pub(crate) fn shrink(&mut self) {
         let is_free = |hot: &Hot| hot.flags & FLAG_FREE != 0;
         let len = self
@@ -440,22 +442,22 @@ impl Shard {
         self.blocks.shrink();
     }
 
-    /// Complete chunks of a series.
+    /// Returns the sealed chunks of a series.
     pub(crate) fn sealed(&self, place: usize) -> &[Sealed] {
         self.cold.get(place).map_or(&[], |cold| &cold.sealed)
     }
 
-    /// The bytes of all complete chunks, for who moves them to files.
+    /// Returns the storage of sealed chunks, for spilling it to files.
     pub(crate) fn pieces(&mut self) -> &mut SealedChunks {
         &mut self.sealed
     }
 
-    /// Bytes of a complete chunk.
+    /// Returns the bytes of a sealed chunk.
     pub(crate) fn sealed_bytes(&self, sealed: &Sealed) -> &[u8] {
         self.sealed.view(sealed)
     }
 
-    /// Number of chunks of a series, and the span of their samples.
+    /// Returns a series' chunk count and the time range of its samples, or `None` for a free row.
     pub(crate) fn extent(&self, place: usize) -> Option<(u64, Option<(Timestamp, Timestamp)>)> {
         self.hot.get(place).filter(|hot| hot.flags & FLAG_FREE == 0)?;
         let (sealed, open) = (&self.cold[place].sealed, self.open_chunk(place));
@@ -484,7 +486,7 @@ impl Shard {
         self.histograms.len()
     }
 
-    /// Bytes of memory.
+    /// Returns the heap memory in bytes.
     pub(crate) fn memory(&self) -> usize {
         let lists: usize = self
             .cold
@@ -527,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_found_taken_and_forgotten() {
+    fn samples_survive_lookup_and_cut_and_are_then_dropped() {
         let mut shard = Shard::counting(Arc::default());
         shard.insert(5, Hot::new(1, 0));
         let expected: Vec<_> = (1..1000).map(|index| (index * 15_000, index as f64 / 3.0)).collect();

@@ -1,4 +1,4 @@
-//! Label names and values, each stored once and named by a number.
+//! Interns label names and values as reference-counted, numbered symbols.
 
 use hashbrown::{HashTable, hash_table::Entry};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -6,15 +6,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 #[derive(Debug)]
 struct Symbol {
     text: Box<str>,
-    /// Label pairs that use it.
+    /// The reference count.
     uses: u32,
-    /// Half of the hash of the text: a table that grows need not read the texts again, each of which lies somewhere else.
+    /// 32 bits of the text's hash, kept so that growing the table need not read every text.
     hash: u32,
 }
 
 const _: () = assert!(size_of::<Symbol>() == 24, "the hash fills a hole");
 
-/// Spreads half a hash over what a table looks at.
+/// Expands a 32-bit hash to the 64 bits that the hash table uses.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -25,13 +25,13 @@ impl Symbol {
     }
 }
 
-/// The symbols of a head.
+/// The symbol table of a head.
 #[derive(Debug)]
 pub(crate) struct Symbols {
     symbols: Vec<Symbol>,
     by_text: HashTable<u32>,
     free: Vec<u32>,
-    /// Makes hashes unpredictable for whoever chooses the texts.
+    /// Makes hashes unpredictable for clients, who choose the texts.
     seed: u64,
     text_bytes: usize,
     /// The sum of the symbols' uses.
@@ -54,7 +54,7 @@ impl Symbols {
         xxh3_64_with_seed(text.as_bytes(), self.seed) as u32
     }
 
-    /// The symbol for a text that is used once more.
+    /// Returns the symbol of `text`, interning it if necessary, and increments its reference count.
     pub(crate) fn acquire(&mut self, text: &str) -> u32 {
         let (symbols, hash) = (&self.symbols, self.hash(text));
         let rehash = |&id: &u32| spread(symbols[id as usize].hash);
@@ -82,7 +82,7 @@ impl Symbols {
         id
     }
 
-    /// The same, when `guess` is the symbol: comparing short texts is cheaper than hashing one and looking around in memory.
+    /// Like [`Self::acquire`], but tries `guess` first: comparing short strings is cheaper than hashing and probing.
     #[inline]
     pub(crate) fn acquire_guessed(&mut self, guess: Option<u32>, text: &str) -> u32 {
         if let Some(id) = guess
@@ -97,7 +97,7 @@ impl Symbols {
         self.acquire(text)
     }
 
-    /// Uses a symbol once more that somebody uses.
+    /// Increments the reference count of a symbol that is in use.
     #[inline]
     pub(crate) fn use_again(&mut self, id: u32) {
         if let Some(symbol) = self.symbols.get_mut(id as usize) {
@@ -106,7 +106,7 @@ impl Symbols {
         }
     }
 
-    /// The symbol of a text, if there is one.
+    /// Returns the symbol of `text`, if it is interned.
     pub(crate) fn find(&self, text: &str) -> Option<u32> {
         let hash = self.hash(text);
         self.by_text
@@ -114,13 +114,13 @@ impl Symbols {
             .copied()
     }
 
-    /// The text of a symbol.
+    /// Returns the text of a symbol.
     #[inline]
     pub(crate) fn text(&self, id: u32) -> &str {
         self.symbols.get(id as usize).map_or("", |symbol| &symbol.text)
     }
 
-    /// Takes back one use.
+    /// Decrements a symbol's reference count, and frees the symbol at zero.
     pub(crate) fn release(&mut self, id: u32) {
         let Some(symbol) = self.symbols.get_mut(id as usize) else {
             return;
@@ -139,7 +139,7 @@ impl Symbols {
         }
     }
 
-    /// Gives memory back after many symbols went.
+    /// Releases memory after many symbols were freed.
     pub(crate) fn shrink(&mut self) {
         let unused = self.symbols.iter().rev().take_while(|symbol| symbol.uses == 0).count();
         let len = self.symbols.len() - unused;
@@ -161,18 +161,18 @@ impl Symbols {
         (self.by_text.len(), self.uses, self.text_bytes)
     }
 
-    /// All symbols have numbers below.
+    /// Returns an exclusive upper bound on symbol numbers.
     pub(crate) fn bound(&self) -> u32 {
         self.symbols.len() as u32
     }
 
-    /// Number of symbols in use.
+    /// Returns the number of symbols in use.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.by_text.len()
     }
 
-    /// Bytes of memory, allocator overhead apart.
+    /// Returns the memory in bytes, excluding allocator overhead.
     pub(crate) fn memory(&self) -> usize {
         self.symbols.capacity() * size_of::<Symbol>() + self.by_text.capacity() * 5 + self.text_bytes
     }

@@ -102,7 +102,7 @@ fn find_chunks(core: &Core, tenant: u32, labels: &Labels, from: Timestamp) -> Op
     let number = index.number(slot);
     drop(index);
     let shard = core.head.shard(slot)?;
-    let shard = shard.lock_behind();
+    let shard = shard.lock_fair();
     shard.series(place(slot), number)?;
     Some(chunks_since(&shard, place(slot), from))
 }

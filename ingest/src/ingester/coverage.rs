@@ -43,7 +43,7 @@ impl Ingester {
         // A compacted block that overlaps the range may have sources on either side of it.
         for block in core.blocks.of(tenant, around) {
             let state = block.state();
-            if state.elsewhere || state.superseded || block.block.is_damaged() {
+            if state.bucket_only || state.superseded || block.block.is_damaged() {
                 let until = Some(block.range()).filter(|held| held.overlaps(range));
                 local.since = until.map_or(local.since, |held| local.since.max(held.max.saturating_add(1)));
             } else if block.range().max >= kept_since && block.range().min >= retained_since {

@@ -68,7 +68,7 @@ fn measure(core: &Core) {
 
 fn add_replayed_histograms(core: &Core) {
     for (number, shard) in core.head.shards().iter().enumerate() {
-        let mut ledger = core.series_admission.ledger.lock_behind();
+        let mut ledger = core.series_admission.ledger.lock_fair();
         for (place, hot) in shard.lock().hot.iter().enumerate() {
             if hot.flags & (FLAG_OPEN_HISTOGRAMS | FLAG_FREE) == FLAG_OPEN_HISTOGRAMS {
                 let slot = (number * SHARD_SLOTS + place) as u32;

@@ -31,7 +31,7 @@ impl Ingester {
         let retained = core.retained(tenant, TimeRange::ALL).min;
         let additions = core.blocks.addition_versions(tenant, ranges);
         let blocks = core.blocks.of(tenant, TimeRange::ALL);
-        let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().elsewhere));
+        let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().bucket_only));
         let version = |(index, range): (usize, &TimeRange)| {
             let mut hasher = common.clone();
             changes.as_ref().map(|changes| changes[index]).hash(&mut hasher);

@@ -31,7 +31,7 @@ use std::{
 use storage::block::{BlockMeta, BlockWriter, extras::exemplar_span, name_blocks};
 use ulid::Ulid;
 
-/// However busy a window is, it is cut at the latest so long after it was due.
+/// The longest that a due window's cut is postponed because it still receives samples.
 const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// A tenant with this many uncut windows is backfilling; they are cut without waiting for more samples.
@@ -46,22 +46,22 @@ const SHARED_CHUNKS_MAX: u64 = 1 << 22;
 /// A block that was cut.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CutBlock {
-    /// Its id.
+    /// The block's id.
     pub ulid: Ulid,
-    /// Whose samples it holds.
+    /// The tenant that owns the block.
     pub tenant: Tenant,
-    /// First millisecond of its span.
+    /// The start of the block's time range in milliseconds, inclusive.
     pub min_time: Timestamp,
-    /// First millisecond after its span.
+    /// The end of the block's time range in milliseconds, exclusive.
     pub max_time: Timestamp,
-    /// Its samples.
+    /// The number of samples.
     pub samples: u64,
-    /// Its series.
+    /// The number of series.
     pub series: u64,
 }
 
 impl CutBlock {
-    /// What a local block holds.
+    /// Describes a local block.
     pub(crate) fn of(local: &LocalBlock) -> Self {
         let meta = local.block.meta();
         Self {
@@ -83,9 +83,9 @@ pub(crate) struct Job {
     window: Timestamp,
     /// The end of the last window.
     end: Timestamp,
-    /// Whether the window is over.
+    /// Whether the window has ended, including the cut delay.
     over: bool,
-    /// Whether nothing of it was cut before: if it is over as well, its block spans all of it.
+    /// Whether no part of the window was cut before. If it has also ended, its block spans the whole window.
     untouched: bool,
 }
 
@@ -94,7 +94,7 @@ impl Job {
         &self.tenant
     }
 
-    /// All windows of a tenant with samples that are in no block, for a copy of them.
+    /// Returns a job for each of the tenant's uncut windows, for a snapshot.
     pub(crate) fn of_tenant(core: &Core, tenant: &Tenant) -> Vec<Self> {
         let committer = core.committer.lock();
         let mut states = (0u32..).zip(&committer.tenants);
@@ -113,7 +113,7 @@ impl Job {
     }
 }
 
-/// The windows that are due, oldest first for each tenant; all of them with `everything`.
+/// Returns the windows that are due for a cut, oldest first per tenant. With `everything`, returns all windows.
 pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
@@ -135,12 +135,12 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let (newest, cut_until, partly_cut) = (*newest, *cut_until, partly_cut.clone());
         let time = tenant.time(now);
         let urgency = urgent.get(&tenant.tenant).copied();
-        let pressed = urgency.is_some() || tenant.windows.len() >= WINDOWS_MAX;
+        let is_pressed = urgency.is_some() || tenant.windows.len() >= WINDOWS_MAX;
         let is_over = |window: Timestamp| {
             let end = window.saturating_add(BLOCK_RANGE_MS);
-            let late = time.saturating_sub(end.saturating_add(delay));
-            // Without data from behind the window its sender may be late as a whole, so that one waits once more.
-            late >= 0 && (newest >= end || late >= delay)
+            let overdue = time.saturating_sub(end.saturating_add(delay));
+            // With no data after the window, the sender may be lagging, so wait for a second delay.
+            overdue >= 0 && (newest >= end || overdue >= delay)
         };
         let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
         let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
@@ -154,27 +154,27 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let mut chunks = 0;
         for (&window, state) in &mut tenant.windows {
             let end = window.saturating_add(BLOCK_RANGE_MS);
-            let late = time.saturating_sub(end.saturating_add(delay));
+            let overdue = time.saturating_sub(end.saturating_add(delay));
             let is_over = is_over(window);
             let noticed = *state.noticed.get_or_insert(since);
             if state.seen_chunks != state.chunks {
                 (state.seen_chunks, state.changed) = (state.chunks, since);
             }
             let quiet = since.saturating_sub(state.changed) >= core.settings.cut_quiet;
-            // Samples for a window that was cut wait for others, so that many small blocks become one.
-            let is_again = cut_until.is_some_and(|until| window < until);
+            // Samples for an already cut window wait for more, to avoid many small blocks.
+            let is_recut = cut_until.is_some_and(|until| window < until);
             let waited = since.saturating_sub(noticed) >= core.settings.out_of_order_cut_delay;
             let shared = jobs.last_mut().filter(|job| {
-                (job.tenant_id, job.over) == (tenant_id, late >= 0)
+                (job.tenant_id, job.over) == (tenant_id, overdue >= 0)
                     && ranges.start(job.window) == ranges.start(window)
                     && (has_many || window > job.end)
                     && chunks + state.chunks <= SHARED_CHUNKS_MAX
             });
-            let ripe = match is_again || (is_sparse && window >= ranges.start(newest)) {
-                true => pressed || waited || shared.is_some(),
-                false => urgency.is_some() || quiet || late >= millis(BUSY_MAX),
+            let is_ready = match is_recut || (is_sparse && window >= ranges.start(newest)) {
+                true => is_pressed || waited || shared.is_some(),
+                false => urgency.is_some() || quiet || overdue >= millis(BUSY_MAX),
             };
-            if everything || is_stuck || (is_over && ripe) {
+            if everything || is_stuck || (is_over && is_ready) {
                 let untouched = cut_until.is_none_or(|until| window >= until) && !partly_cut.contains(&window);
                 if let Some(job) = shared {
                     chunks += state.chunks;
@@ -187,11 +187,11 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
                     tenant: tenant.tenant.clone(),
                     window,
                     end,
-                    over: late >= 0,
+                    over: overdue >= 0,
                     untouched,
                 });
-            } else if is_over && !is_again {
-                // Windows of one tenant are cut in order.
+            } else if is_over && !is_recut {
+                // A tenant's windows are cut in order.
                 break;
             }
         }
@@ -199,23 +199,23 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     jobs
 }
 
-/// A window on its way into a block: its chunks are marked.
+/// A cut in progress, whose chunks are marked.
 pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
     windows: Vec<(Timestamp, Window)>,
     /// Whether other series of the windows follow in another block.
     has_more: bool,
-    /// Series with marked chunks, and the span of those.
+    /// The series with marked chunks, and the time range of those chunks.
     slots: Vec<u32>,
     range: TimeRange,
     /// The exemplars that were written to its block.
     exemplars: Vec<StoredExemplar>,
-    /// Everything that is marked is in records of the log up to this one.
+    /// The WAL sequence number that covers all marked samples.
     pub(crate) logged: u64,
 }
 
-/// Marks the chunks of a window, completing open ones. [`write`] or [`give_up`] comes next.
+/// Marks the chunks of a window, sealing open ones. Must be followed by [`write()`] or [`give_up`].
 pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     let begin = core.env.clock.monotonic();
     let windows = take_windows(core, job);
@@ -242,7 +242,7 @@ pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     }
 }
 
-/// Takes the marks back: everything is as before, and tried again.
+/// Aborts a cut: removes its marks and requeues its windows for another attempt.
 pub(crate) fn give_up(core: &Core, job: &Job, marking: &Marking, reason: &str) {
     core.metrics.cut_failures.inc();
     tracing::error!(tenant = %job.tenant, window = job.window, reason, "a block could not be cut");
@@ -250,7 +250,7 @@ pub(crate) fn give_up(core: &Core, job: &Job, marking: &Marking, reason: &str) {
         .shards()
         .iter()
         .for_each(|shard| shard.lock().unmark(marking.mark));
-    give_windows_back(core, job, &marking.windows);
+    requeue_windows(core, job, &marking.windows);
 }
 
 /// Divides the marked series into as many blocks as the memory requires.
@@ -288,8 +288,8 @@ pub(crate) fn write(core: &Core, job: &Job, marking: Marking, workspace: &mut Wo
     result
 }
 
-/// Writes the blocks of many windows, which become durable in one go: thousands of tenants would otherwise wait for the disk thousands
-/// of times. Windows of one tenant come in order. Gives the tenants whose window could not be cut, with the reason.
+/// Writes the blocks of many windows and makes them durable with one sync, instead of one per tenant. A tenant's
+/// windows must be in order. Returns the tenants whose cut failed, with the reason.
 pub(crate) fn write_together(
     core: &Core,
     marked: Vec<(Job, Marking)>,
@@ -332,7 +332,7 @@ pub(crate) fn write_together(
     failed
 }
 
-/// Notes what became of a window.
+/// Records the success or failure of a cut in the tenant's state and the metrics.
 fn conclude(
     core: &Core,
     job: &Job,
@@ -377,37 +377,37 @@ fn take_windows(core: &Core, job: &Job) -> Vec<(Timestamp, Window)> {
     tenant.windows.extract_if(job.window..job.end, |_, _| true).collect()
 }
 
-fn give_windows_back(core: &Core, job: &Job, windows: &[(Timestamp, Window)]) {
+fn requeue_windows(core: &Core, job: &Job, windows: &[(Timestamp, Window)]) {
     let mut committer = core.committer.lock();
     let tenant = &mut committer.tenants[job.tenant_id as usize];
     tenant.cutting.remove(&job.window);
     for (start, taken) in windows {
         let window = tenant.windows.entry(*start).or_default();
         window.chunks += taken.chunks.max(1);
-        // It has waited since then, however often it is copied.
+        // Keep the earliest time, so that snapshots do not restart the wait.
         window.noticed = [window.noticed, taken.noticed].into_iter().flatten().min();
     }
 }
 
-/// Opens a block that was just written.
+/// Opens and registers a newly written block.
 fn open(core: &Core, marking: &Marking, ulid: Ulid) -> Result<Option<Arc<LocalBlock>>, String> {
     let (block, tenant) = core
         .blocks
         .open_block(ulid)
-        .inspect_err(|error| core.blocks.set_aside(ulid, &error.to_string()))?;
+        .inspect_err(|error| core.blocks.quarantine_block(ulid, &error.to_string()))?;
     let local = core.blocks.add_marked(marking.mark, block, tenant);
     local.change(|state| state.verified = true);
     Ok(Some(local))
 }
 
-/// Makes a block durable and gives its id, if there is something in it.
+/// Makes a block durable and returns its id, or `None` if it is empty.
 fn finish(writer: Option<BlockWriter>) -> Result<Option<Ulid>, String> {
     let finished = writer.map(BlockWriter::finish).transpose();
     let meta = finished.map_err(|error| error.to_string())?.flatten();
     Ok(meta.map(|meta| meta.ulid))
 }
 
-/// Writes a copy of a window into a block in `folder`; nothing of it counts as cut.
+/// Copies a window into a block in `folder`, leaving the window uncut.
 pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &Path) -> Result<(), String> {
     let mut written = Ok(());
     for mut marking in divide(core, mark(core, job), workspace) {
@@ -415,13 +415,13 @@ pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &P
         let shards = core.head.shards();
         shards.iter().for_each(|shard| shard.lock().unmark(marking.mark));
         if !marking.has_more {
-            give_windows_back(core, job, &marking.windows);
+            requeue_windows(core, job, &marking.windows);
         }
     }
     written
 }
 
-/// Writes what is marked into a block in `folder`, which is yet to be finished. `None` when there is nothing.
+/// Writes the marked chunks to an unfinished block in `folder`. Returns `None` if nothing is marked.
 fn fill(
     core: &Core,
     job: &Job,
@@ -450,14 +450,14 @@ fn fill_ranked(
     let Marking { mark, range, .. } = *marking;
     let mut chosen = ranks.choose(&core.head, slots);
     if chosen.len() < slots.len() {
-        // Series that came while the round was under way: their turn is the next one.
+        // Series created during this round are left for the next one.
         let kept: HashSet<u32> = chosen.slots().collect();
         for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
             core.head
                 .with(*slot, |shard, place| shard.remark_series(place, mark, 0));
         }
-        let anew = |(start, _): &(Timestamp, Window)| (*start, Window::default());
-        give_windows_back(core, job, &marking.windows.iter().map(anew).collect::<Vec<_>>());
+        let reset = |(start, _): &(Timestamp, Window)| (*start, Window::default());
+        requeue_windows(core, job, &marking.windows.iter().map(reset).collect::<Vec<_>>());
     }
     let span = if job.over && job.untouched {
         (job.window, job.end)
@@ -488,7 +488,7 @@ fn fill_ranked(
     Ok(writer)
 }
 
-/// The series of a tenant: for each shard the places in it.
+/// Returns the rows of a tenant's series, by shard.
 fn places_of(core: &Core, tenant: u32) -> BTreeMap<usize, Vec<usize>> {
     let index = core.head.index.read();
     let mut places = BTreeMap::<usize, Vec<usize>>::new();
@@ -502,7 +502,7 @@ fn places_of(core: &Core, tenant: u32) -> BTreeMap<usize, Vec<usize>> {
     places
 }
 
-/// Lets the head forget the samples of blocks that are safe.
+/// Drops from the head the samples of blocks that are stored safely.
 pub(crate) fn forget(core: &Core, blocks: &[Arc<LocalBlock>]) {
     let marks: HashSet<u32> = blocks.iter().map(|block| block.mark).collect();
     if marks.is_empty() {

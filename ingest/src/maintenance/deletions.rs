@@ -3,7 +3,7 @@
 //! The undo blocks and the record are durable before a sample is removed, so a crash at any point leaves a deletion
 //! that can be repeated or cancelled.
 
-use super::{Maintenance, cut_short, local_retention, rewrite::rewrite_with_hint, series_gc, undo};
+use super::{Maintenance, interrupted, local_retention, rewrite::rewrite_with_hint, series_gc, undo};
 use crate::{
     commit::delete,
     state::{
@@ -83,7 +83,7 @@ impl Maintenance {
     ) -> Result<T, AdminError> {
         let core = Arc::clone(&self.core);
         let done = self.background("delete", move || work(&core)).await;
-        done.ok_or_else(cut_short)?
+        done.ok_or_else(interrupted)?
     }
 
     async fn save(&self, record: DeletionRecord) -> Result<(), AdminError> {
@@ -105,7 +105,7 @@ impl Maintenance {
             range: missed.map_or(request.requested_range(), |_| request.written_range()),
             tenant,
         };
-        let applied = self.in_turn(async move |this| {
+        let applied = self.run_exclusive(async move |this| {
             let state = match request.cancellable_until() {
                 Some(_) => missed.unwrap_or(DeletionState::Undecided),
                 None => DeletionState::Final,
@@ -184,7 +184,7 @@ impl Maintenance {
     /// Returns the number of series, and the sequence number of the WAL record.
     async fn delete_in_head(&self, deletion: &Deletion) -> Result<(u64, u64), AdminError> {
         let deletion = deletion.clone();
-        self.with_core(move |core| delete::in_head(core, &deletion).ok_or_else(cut_short))
+        self.with_core(move |core| delete::in_head(core, &deletion).ok_or_else(interrupted))
             .await
     }
 
@@ -193,7 +193,7 @@ impl Maintenance {
         deletion: Deletion,
         (series, sequence): (u64, u64),
     ) -> Result<Deleted, AdminError> {
-        let durable = self.core.wal().ok_or_else(cut_short)?.wait(sequence).await;
+        let durable = self.core.wal().ok_or_else(interrupted)?.wait(sequence).await;
         durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
         // An upload in progress would publish the samples after their deletion. One that has ended is in the bucket
         // before the request is made. Failed attempts leave uploads alone, since these free a full disk.
@@ -236,8 +236,8 @@ impl Maintenance {
 
     /// Uploads the undo blocks whose samples the bucket lacks to its staging area, for a backup.
     pub(crate) async fn stage_undo_blocks(self: &Arc<Self>) -> Result<BTreeMap<Ulid, UndoBlocks>, AdminError> {
-        // In turn, so that no upload is running when a purge clears the staging area.
-        let staged = self.in_turn(async move |this| {
+        // Exclusive, so that no upload is running when a purge clears the staging area.
+        let staged = self.run_exclusive(async move |this| {
             let (mut staged, mut records) = (BTreeMap::new(), this.core.deletions.all());
             records.retain(|record| record.state == DeletionState::Undecided && record.is_applied);
             for record in records {
@@ -280,11 +280,11 @@ impl Maintenance {
             rewrite_blocks(core, &tenant, range, &in_bucket).map_err(failed("rewrite a local block"))
         });
         let superseded = rewritten.await?;
-        if self.core.blocks.need_log() {
+        if self.core.blocks.must_keep_log() {
             let reason = "the WAL holds the only copy of a damaged block; restart the process and repeat the request";
             return Err(AdminError::Unavailable(reason.to_owned()));
         }
-        let written = self.write_image(self.core.wal().ok_or_else(cut_short)?).await;
+        let written = self.write_image(self.core.wal().ok_or_else(interrupted)?).await;
         written.map_err(failed("write a head checkpoint"))?;
         self.with_core(move |core| {
             local_retention::remove(core, &superseded);
@@ -340,7 +340,7 @@ impl Maintenance {
             }
             Ok(warnings)
         };
-        let restored = self.in_turn(async move |this| this.with_core(restore).await);
+        let restored = self.run_exclusive(async move |this| this.with_core(restore).await);
         restored.await.map_err(AdminError::Unavailable)?
     }
 
@@ -350,7 +350,7 @@ impl Maintenance {
         id: Ulid,
         change: impl FnOnce(&mut DeletionRecord) + Send + 'static,
     ) -> Result<(), AdminError> {
-        let amended = self.in_turn(async move |this| match this.core.deletions.get(id) {
+        let amended = self.run_exclusive(async move |this| match this.core.deletions.get(id) {
             Some(mut record) => {
                 change(&mut record);
                 this.save(record).await
@@ -379,11 +379,11 @@ impl Maintenance {
             let removed: std::io::Result<()> = spent_records(core).into_iter().try_for_each(remove);
             removed.map_err(failed("remove a deletion record"))
         };
-        let pruned = self.in_turn(async move |this| this.with_core(prune).await);
+        let pruned = self.run_exclusive(async move |this| this.with_core(prune).await);
         pruned.await.map_err(AdminError::Unavailable)?
     }
 
-    /// Drops all undo blocks, for a node that later purges would not reach. For who has the turn.
+    /// Drops all undo blocks, for a node that later purges would not reach. The caller must hold `round_lock`.
     pub(super) async fn drop_undo_blocks(&self) -> Result<(), AdminError> {
         for record in self.core.deletions.all().iter().filter(|record| record.has_undo()) {
             let mut record = DeletionRecord::clone(record);
@@ -429,7 +429,7 @@ fn rewrite_blocks(
     blocks.retain(|local| local.block.has_tombstones());
     let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
         let state = local.state();
-        state.shipped.is_some() && (state.superseded || state.elsewhere)
+        state.shipped.is_some() && (state.superseded || state.bucket_only)
     });
     let mut has_stand_ins = false;
     for local in current {

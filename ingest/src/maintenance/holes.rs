@@ -29,7 +29,7 @@ impl Maintenance {
         responses: BTreeMap<usize, Bytes>,
     ) -> Result<Filled, String> {
         let fill = move |core: &Core| page.fill(core, &responses);
-        self.in_turn(async |this| this.blocking(fill).await).await?
+        self.run_exclusive(async |this| this.blocking(fill).await).await?
     }
 
     /// Keeps the time of a deletion without a record from being filled, since other replicas may apply it later.

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
 use ulid::Ulid;
 
-/// Readers of the bucket have found a block so long after it came there.
+/// The time within which readers of the bucket discover a newly uploaded block.
 pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 
 /// A disk with less free space counts as full.
@@ -21,7 +21,8 @@ const NOTICE_MS: i64 = 60_000;
 /// A round deletes at most so many blocks, so that cuts do not wait for long.
 const EXPIRED_MAX: usize = 4096;
 
-/// Blocks that are in the bucket, as far as we know, and long enough for its readers to have found them.
+/// Returns the local blocks that are believed to have been in the bucket long enough for its readers to have found
+/// them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
     // A query that leaves out the bucket's copy must still find the local one.
@@ -40,7 +41,7 @@ fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
     let retention_when_full = (retention / 6).max(retention.min(millis(FOUND_WITHIN)));
     let is_expired = |local: &Arc<LocalBlock>| {
         let state = local.state();
-        // A sample that comes again inside the out-of-order window is compared with the block.
+        // Keep the block while a resent sample within the out-of-order window may have to be compared with it.
         let window = millis(core.settings.out_of_order.of(&local.tenant));
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
@@ -130,8 +131,9 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
     Ok(())
 }
 
-/// Asks the bucket for the expired blocks and gives those that it has. When it lacks the one that was uploaded last it was another one then,
-/// and it is asked for all of them, as with `everything`. What it lacks waits for its upload from now on.
+/// Returns the expired blocks that the bucket is confirmed to have. If it lacks the most recent upload, the bucket was
+/// probably replaced, and all uploaded blocks are checked, as with `everything`. Missing blocks are queued for upload
+/// again.
 pub(crate) async fn confirm(
     core: &Core,
     bucket: &dyn ObjectStore,
@@ -144,12 +146,12 @@ pub(crate) async fn confirm(
     let Some(last) = shipped.iter().max_by_key(|local| local.state().shipped) else {
         return Ok(expired);
     };
-    let is_another = !everything && !missing_blocks(bucket, &ids([last])).await?.is_empty();
-    let asked = match everything || is_another {
+    let is_bucket_replaced = !everything && !missing_blocks(bucket, &ids([last])).await?.is_empty();
+    let to_check = match everything || is_bucket_replaced {
         true => ids(&shipped),
         false => ids(expired.iter().filter(|local| is_wanted(local))),
     };
-    let missing = missing_blocks(bucket, &asked).await?;
+    let missing = missing_blocks(bucket, &to_check).await?;
     if !missing.is_empty() {
         tracing::warn!(
             blocks = missing.len(),
@@ -168,7 +170,7 @@ fn ids<'a>(blocks: impl IntoIterator<Item = &'a Arc<LocalBlock>>) -> BTreeSet<Ul
     blocks.into_iter().map(|local| local.bucket_id()).collect()
 }
 
-/// Deletes the copies of blocks that [`confirm`] gave.
+/// Deletes the local copies of the blocks returned by [`confirm`].
 pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
     if confirmed.is_empty() {
         return;

@@ -72,10 +72,10 @@ impl Maintenance {
             );
             tracing::error!(reason, "cannot replay the write-ahead log yet; retrying");
             *self.core.replay.obstacle.lock() = Some(reason.clone());
-            let turn = self.turn.lock().await;
-            self.tend_bucket().await;
+            let guard = self.round_lock.lock().await;
+            self.drive_bucket_work().await;
             self.remove_confirmed().await;
-            drop(turn);
+            drop(guard);
             self.unless_closed(self.core.env.clock.sleep(RETRY_PAUSE))
                 .await
                 .ok_or(reason)?;
@@ -85,7 +85,7 @@ impl Maintenance {
     /// Writes the checkpoint that a partial replay needs. If that fails, later rounds do.
     pub(crate) async fn replace_log(&self, wal: &Arc<Wal>) {
         self.core.replay.needs_checkpoint.store(true, Ordering::Relaxed);
-        let _turn = self.turn.lock().await;
+        let _guard = self.round_lock.lock().await;
         let _ = self.try_image(wal).await;
     }
 }

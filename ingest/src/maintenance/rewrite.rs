@@ -15,11 +15,11 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Damaged chunks that the log names one by one.
+/// Maximum number of damaged chunks that are logged individually.
 const NAMED_MAX: u64 = 100;
 
-/// Writes `local` anew and lets the new block take its place. A block that has no sample left just goes. What is damaged is left out where
-/// there is no other copy of it, or it would never get into the bucket.
+/// Replaces `local` with a rewritten block, or removes it if no sample is left. If it is the only copy, damaged parts
+/// are omitted, since the block could otherwise never be uploaded.
 pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
     rewrite_with_hint(core, local, None)
 }
@@ -34,7 +34,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     let mut lost = None;
     let written = match write(core, &old, meta.clone()) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
-            let (summary, spans) = tell_lost(local, &old).map_err(failed)?;
+            let (summary, spans) = report_lost(local, &old).map_err(failed)?;
             // Before the successor exists, so that no crash hides the loss.
             if !spans.is_empty() {
                 let marked = core.blocks.quarantine.mark_spans_lost(local.ulid, &spans);
@@ -53,13 +53,13 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     replaced.map_err(|error| format!("replace block {}: {error}", local.ulid))
 }
 
-/// What describes the block `ulid` that takes the place of another.
+/// Returns the metadata for block `ulid`, which replaces `old`.
 fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     let mut meta = BlockMeta::new(ulid, old.min_time, old.max_time);
     meta.thanos.clone_from(&old.thanos);
     meta.compaction.level = old.compaction.level;
     meta.compaction.hints.clone_from(&old.compaction.hints);
-    // An image may know the samples by the name of any of them.
+    // Keep all ancestors, because a checkpoint may refer to the samples by any of their ids.
     meta.compaction.parents.clone_from(&old.compaction.parents);
     meta.compaction.parents.push(BlockParent {
         ulid: old.ulid,
@@ -69,7 +69,7 @@ fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     meta
 }
 
-/// Writes what is left of `old`; tells whether that is anything.
+/// Writes the samples of `old` that are not deleted. Returns whether there were any.
 fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
     let mut symbols = BTreeSet::new();
     each_series(old, true, |series| {
@@ -114,7 +114,7 @@ fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
     Ok(writer.finish().map_err(|error| error.to_string())?.is_some())
 }
 
-/// Goes through what is left of a block.
+/// Visits the series of a block, with tombstones applied.
 fn each_series(
     block: &Block,
     labels_only: bool,
@@ -130,9 +130,9 @@ fn each_series(
     Ok(())
 }
 
-/// Tells the log what is damaged of the only copy of a block, and returns a summary and the time ranges of the lost
-/// samples. What was deleted anyway does not count.
-fn tell_lost(local: &LocalBlock, old: &Block) -> Result<(String, Vec<(Timestamp, Timestamp)>), String> {
+/// Logs the damaged parts of a block's only copy. Returns a summary and the time ranges of the lost samples, ignoring
+/// deleted ones.
+fn report_lost(local: &LocalBlock, old: &Block) -> Result<(String, Vec<(Timestamp, Timestamp)>), String> {
     let (block, tenant) = (local.ulid, &local.tenant);
     let (index, tombstones) = (old.index(), old.tombstones());
     let (mut chunks, mut entries, mut spans) = (0, 0, Vec::new());

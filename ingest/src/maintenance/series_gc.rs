@@ -15,22 +15,23 @@ use crate::{
 use model::{tenant::Tenant, time::Timestamp};
 use std::collections::BTreeMap;
 
-/// Series that are looked at or dropped under one lock, for which pushes wait.
+/// Series examined or dropped per lock acquisition, during which pushes wait.
 const STEP: usize = 256;
 
-/// A series has ended when others are so far ahead of it: as far as PromQL looks back by default.
+/// A series counts as ended when it is this far behind its tenant: PromQL's default lookback.
 const ENDED_AFTER_MS: i64 = 5 * 60 * 1000;
 
-/// What becomes of a tenant's series without samples, by the time of their newest one.
+/// Thresholds for a tenant's idle series, compared with their newest timestamp.
 #[derive(Clone, Copy)]
 struct Bounds {
-    /// Before this nothing is kept.
+    /// For series older than this, not even the last sample is remembered.
     oldest: Timestamp,
-    /// Before this they leave the head.
+    /// Series older than this are dropped from the head.
     ended: Timestamp,
 }
 
-/// Drops idle series. Those that ended go only `after_cut`: one that keeps repeating its last sample would else go and come each round.
+/// Drops idle series. Ended series are dropped only `after_cut`; otherwise one that keeps repeating its last sample
+/// would be dropped and recreated every round.
 pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     drop_series(core, after_cut, None);
 }
@@ -56,7 +57,7 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
         all_bounds.push(Bounds { oldest, ended });
     }
     let (slots, ends) = find(core, &all_bounds);
-    // Before any of them goes, since it may come back at once.
+    // Record the ends before dropping any series, because one may return at once.
     for (tenant, more) in ends {
         let known = core.committer.lock().tenants[tenant].ends.clone();
         let all = known.with(more, all_bounds[tenant].oldest);
@@ -71,14 +72,14 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
     }
 }
 
-/// A sender that lags has not ended, unless it is silent for as long as a cut waits for it.
+/// Returns the time before which a series has ended. It follows a lagging tenant's samples, by at most the cut delay.
 fn ended_before(core: &Core, tenant: &TenantState, now: Timestamp) -> Timestamp {
     let time = tenant.time(now);
-    let heard = tenant.newest.clamp(time - millis(core.settings.cut_delay), time);
-    heard - ENDED_AFTER_MS
+    let newest = tenant.newest.clamp(time - millis(core.settings.cut_delay), time);
+    newest - ENDED_AFTER_MS
 }
 
-/// The slots of the series that are to go, in order, and the ends that are to stay of them, by tenant.
+/// Returns the slots of the series to drop, ascending, and their ends to remember, by tenant.
 fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<End>>) {
     let (mut slots, mut ends) = (Vec::new(), BTreeMap::<usize, Vec<End>>::new());
     let before = |tenant: u32| all_bounds.get(tenant as usize).map_or(i64::MIN, |bounds| bounds.ended);
@@ -101,15 +102,15 @@ fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<En
     (slots, ends)
 }
 
-/// Drops some series of one shard, but for those that got a sample meanwhile.
+/// Drops series of one shard, except those that received a sample in the meantime.
 fn remove(core: &Core, slots: &[u32], all_bounds: &[Bounds]) {
-    let committer = core.committer.lock_behind();
+    let committer = core.committer.lock_fair();
     let extras = core.extras.lock();
     let mut index = core.head.index.write();
     let mut shard = committer.shards[shard_of(slots[0])].lock();
     for &slot in slots {
         let hot = &shard.hot[place(slot)];
-        // Exemplars are in no block, and are found by their series.
+        // The head's exemplars are found through their series, so it has to stay.
         let is_needed =
             extras.has_exemplars(hot.tenant, hot.number) && hot.last_at >= all_bounds[hot.tenant as usize].oldest;
         if shard.is_idle(place(slot)) && !is_needed {

@@ -7,7 +7,7 @@ use crate::{
     lock::Mutex,
     state::{
         Core,
-        local_blocks::{LocalBlock, is_of_the_process},
+        local_blocks::{LocalBlock, is_process_error},
     },
 };
 use futures::{
@@ -29,14 +29,14 @@ use storage::{
 use tokio::sync::Notify;
 use ulid::Ulid;
 
-/// Pause after the first failure; it doubles up to [`PAUSE_MAX`].
+/// The pause after the first failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// So many small blocks go to the bucket at once, since thousands of small tenants would otherwise wait for each of
-/// their objects. Large blocks have their own slots, so neither kind waits for the other.
-const SMALL_TOGETHER: usize = 64;
-const LARGE_TOGETHER: usize = 4;
+/// Concurrent uploads of small blocks, so that thousands of small tenants do not wait for one object at a time. Large
+/// blocks have their own slots, so neither kind waits for the other.
+const SMALL_UPLOADS_MAX: usize = 64;
+const LARGE_UPLOADS_MAX: usize = 4;
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// The S3, GCS and Azure clients give up when a transfer stalls. This timeout is for any other hang. It grows with the
@@ -47,45 +47,44 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 /// A round spends about this long on verifying blocks of an earlier process.
 const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// After so many blocks it is written down which are in the bucket: after each one, thousands of tenants would write the list
-/// thousands of times. A long list is written less often still.
+/// The list of uploaded blocks is saved after at least this many uploads, and less often when it is long. Saving after
+/// each would rewrite it thousands of times.
 const SAVE_AFTER: usize = 256;
 
 /// An error lists at most so many failed uploads.
 const FAILURES_NAMED_MAX: usize = 100;
 
-/// What is said of a damaged block that the log has samples of.
+/// The message for a damaged block whose samples are still in the WAL.
 const IN_LOG: &str = "its samples are in the write-ahead log: restart the process to recover them";
 
-/// The blocks that wait for one kind of slot.
+/// The waiting and running uploads of one size class.
 #[derive(Default)]
-struct Lane {
+struct UploadQueue {
     waiting: VecDeque<Arc<LocalBlock>>,
     running: BTreeMap<Ulid, Arc<LocalBlock>>,
 }
 
-impl Lane {
-    /// Queues `blocks`, which are oldest first: the next block of each tenant, then the one after it, and so on. Running
-    /// uploads count as turns.
+impl UploadQueue {
+    /// Queues `blocks`, which are oldest first, round-robin by tenant. A tenant's running uploads count towards its
+    /// share.
     fn refill<'a>(&mut self, blocks: impl Iterator<Item = &'a Arc<LocalBlock>>) {
-        let mut turns = BTreeMap::<_, usize>::new();
+        let mut counts = BTreeMap::<_, usize>::new();
         for local in self.running.values() {
-            *turns.entry(local.tenant.clone()).or_default() += 1;
+            *counts.entry(local.tenant.clone()).or_default() += 1;
         }
         let mut queue = Vec::new();
         for local in blocks.filter(|local| !self.running.contains_key(&local.ulid)) {
-            let turn = turns.entry(local.tenant.clone()).or_default();
-            *turn += 1;
+            let count = counts.entry(local.tenant.clone()).or_default();
+            *count += 1;
             // Blocks that keep timing out must not take all slots again.
-            queue.push(((local.state().failures > 0, *turn), local));
+            queue.push(((local.state().failures > 0, *count), local));
         }
         queue.sort_by_key(|(order, _)| *order);
         self.waiting = queue.into_iter().map(|(_, local)| Arc::clone(local)).collect();
     }
 }
 
-/// Uploads the blocks that `is_due` selects, and selects again whenever `more` is notified. Gives the reasons of those
-/// that failed.
+/// Uploads the blocks that `is_due` selects, and selects again whenever `more` is notified. Returns the failures.
 pub(crate) async fn ship(
     core: &Core,
     bucket: &dyn ObjectStore,
@@ -95,33 +94,33 @@ pub(crate) async fn ship(
     if core.are_uploads_paused.load(std::sync::atomic::Ordering::Relaxed) {
         return vec!["uploads are paused".to_owned()];
     }
-    let lane_of = |local: &LocalBlock| usize::from(local.block.meta().bytes > SMALL_BYTES_MAX);
-    let refill = |lanes: &mut [Lane; 2]| {
+    let queue_of = |local: &LocalBlock| usize::from(local.block.meta().bytes > SMALL_BYTES_MAX);
+    let refill = |queues: &mut [UploadQueue; 2]| {
         let mut waiting = core.blocks.all();
         waiting.retain(|local| {
             let state = local.state();
-            state.shipped.is_none() && !state.awaits_start && !state.unusable && is_due(local)
+            state.shipped.is_none() && !state.awaits_restart && !state.unusable && is_due(local)
         });
-        for (number, lane) in lanes.iter_mut().enumerate() {
-            lane.refill(waiting.iter().filter(|local| lane_of(local) == number));
+        for (number, queue) in queues.iter_mut().enumerate() {
+            queue.refill(waiting.iter().filter(|local| queue_of(local) == number));
         }
     };
-    let (mut lanes, mut uploads) = (<[Lane; 2]>::default(), FuturesUnordered::new());
+    let (mut queues, mut uploads) = (<[UploadQueue; 2]>::default(), FuturesUnordered::new());
     let (mut failures, mut unsaved) = (Vec::new(), 0);
-    refill(&mut lanes);
+    refill(&mut queues);
     if let Some(check) = core.upload_check.get()
-        && lanes.iter().any(|lane| !lane.waiting.is_empty())
+        && queues.iter().any(|queue| !queue.waiting.is_empty())
         && let Either::Left((Err(reason), _)) = future::select(check(), Box::pin(core.closed())).await
     {
         return vec![reason];
     }
     loop {
-        for (lane, slots) in lanes.iter_mut().zip([SMALL_TOGETHER, LARGE_TOGETHER]) {
-            while lane.running.len() < slots
+        for (queue, slots) in queues.iter_mut().zip([SMALL_UPLOADS_MAX, LARGE_UPLOADS_MAX]) {
+            while queue.running.len() < slots
                 && !core.is_closing()
-                && let Some(local) = lane.waiting.pop_front()
+                && let Some(local) = queue.waiting.pop_front()
             {
-                lane.running.insert(local.ulid, Arc::clone(&local));
+                queue.running.insert(local.ulid, Arc::clone(&local));
                 uploads.push(async move { (ship_block(core, bucket, &local).await, local) });
             }
         }
@@ -129,11 +128,11 @@ pub(crate) async fn ship(
             Either::Left((Some(done), _)) => done,
             Either::Left((None, _)) => break,
             Either::Right(_) => {
-                refill(&mut lanes);
+                refill(&mut queues);
                 continue;
             }
         };
-        lanes[lane_of(&local)].running.remove(&local.ulid);
+        queues[queue_of(&local)].running.remove(&local.ulid);
         if let Err(reason) = shipped {
             if failures.len() < FAILURES_NAMED_MAX {
                 failures.push(format!("block {} of tenant {}: {reason}", local.ulid, local.tenant));
@@ -149,7 +148,7 @@ pub(crate) async fn ship(
     if unsaved > 0 {
         save(core, &mut failures);
     }
-    if lanes.iter().any(|lane| !lane.waiting.is_empty()) {
+    if queues.iter().any(|queue| !queue.waiting.is_empty()) {
         failures.push("the ingester is shutting down".into());
     }
     failures
@@ -171,7 +170,7 @@ enum Failure {
 
 async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) -> Result<u64, Failure> {
     let (dir, state) = (core.blocks.dir(local.ulid), local.state());
-    if state.unusable || state.awaits_start {
+    if state.unusable || state.awaits_restart {
         return Err(Failure::Transient("the block is damaged".into()));
     }
     if !state.verified {
@@ -181,7 +180,7 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
         local.change(|state| state.verified = true);
     }
     let block = local.block.open().map_err(|error| match &error {
-        BlockError::Io(cause) if is_of_the_process(cause) => Failure::Transient(error.to_string()),
+        BlockError::Io(cause) if is_process_error(cause) => Failure::Transient(error.to_string()),
         _ => Failure::Unusable(error.to_string()),
     })?;
     // An earlier process may have sent some of it, as may an earlier attempt.
@@ -226,7 +225,7 @@ async fn verify(core: &Core, local: &Arc<LocalBlock>) -> io::Result<Result<(), S
 
 async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) -> Result<(), String> {
     let upload = upload(core, bucket, local);
-    // Dropped half way, the upload leaves objects that nobody sees; the next one goes on from them.
+    // A cancelled upload leaves objects that readers ignore, and the next attempt resumes from them.
     let Either::Left((uploaded, _)) = future::select(Box::pin(upload), Box::pin(core.closed())).await else {
         return Err("the ingester is shutting down".into());
     };
@@ -250,7 +249,7 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
             let random = core.env.rng.next_u64();
             local.change(|state| {
                 let pause = PAUSE.saturating_mul(1 << state.failures.min(16)).min(PAUSE_MAX);
-                // Between half and all of it, so that nodes do not come back in step.
+                // Jitter of 50 to 100 %, so that nodes do not retry in step.
                 let pause = pause / 2 + (pause / 2).mul_f64((random >> 11) as f64 / (1u64 << 53) as f64);
                 state.failures = state.failures.saturating_add(1);
                 state.not_before = core.env.clock.monotonic() + pause;
@@ -262,15 +261,17 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
     }
 }
 
-/// Reads each block once that an earlier process left: a disk may have damaged it, and what has gone to the bucket replaces all other
-/// copies. One that is in the bucket already is read from there when its copy here is set aside. Each that a reader has found damaged since is
-/// looked at as well, as long as head or log has its samples. Gives what no bucket has and cannot go there now.
-/// Without `everything`, what takes too long is left to the uploads and to later rounds.
-pub(crate) async fn set_damaged_aside(core: &Core, bucket: &dyn ObjectStore, everything: bool) -> Vec<String> {
+/// Verifies each block left by an earlier process, since the disk may have damaged it and the uploaded copy replaces
+/// all others. Also verifies blocks that a reader found damaged, while the head or the WAL still has their samples. A
+/// damaged block that is already uploaded is quarantined and then read from the bucket.
+///
+/// Returns a failure for each block that is not in the bucket and cannot be uploaded now. Without `everything`, it
+/// stops at a deadline and leaves the rest to the uploads and later rounds.
+pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, everything: bool) -> Vec<String> {
     let is_suspect = |local: &Arc<LocalBlock>| {
         let state = local.state();
-        let has_another = state.shipped.is_none() && !state.absorbed && !state.awaits_start;
-        !state.verified || (has_another && local.block.is_damaged())
+        let has_other_copy = state.shipped.is_none() && !state.absorbed && !state.awaits_restart;
+        !state.verified || (has_other_copy && local.block.is_damaged())
     };
     let mut failures = Vec::new();
     let (mut suspects, deadline) = (core.blocks.all(), core.env.clock.monotonic() + VERIFY_TIME_MAX);
@@ -283,40 +284,40 @@ pub(crate) async fn set_damaged_aside(core: &Core, bucket: &dyn ObjectStore, eve
         match verify(core, &local).await.ok() {
             Some(Ok(())) => local.change(|state| state.verified = true),
             Some(Err(reason)) if local.state().is_only_copy() => {
-                // There is no other copy. Its readers will leave out what is damaged.
+                // There is no other copy. Readers will skip the damaged parts.
                 tracing::error!(block = %local.ulid, reason, "the only copy of a block is damaged; uploading the intact part");
                 local.change(|state| state.verified = true);
             }
             Some(Err(_)) if local.state().is_in_log_only() => {
-                // Until then its readers do without what is damaged, and with the rest.
+                // Until the next start, readers get the intact part.
                 keep_log(core, &local);
-                local.change(|state| state.awaits_start = true);
+                local.change(|state| state.awaits_restart = true);
             }
             Some(Err(reason)) => {
-                let told = format!("block {} of tenant {}: {reason}", local.ulid, local.tenant);
+                let message = format!("block {} of tenant {}: {reason}", local.ulid, local.tenant);
                 if local.state().shipped.is_none() {
-                    failures.push(told);
-                } else if !is_in(bucket, &local).await {
-                    // The next round judges it anew.
-                    failures.push(told);
+                    failures.push(message);
+                } else if !is_in_bucket(bucket, &local).await {
+                    // The next round re-examines it.
+                    failures.push(message);
                     continue;
                 }
-                give_up(core, &local, &reason);
+                quarantine_block(core, &local, &reason);
             }
-            // It was cut short, or the process cannot open files now.
+            // Verification was interrupted, or the process cannot open files now.
             None => break,
         }
     }
-    for local in core.blocks.all().iter().filter(|local| local.state().awaits_start) {
-        // Meanwhile the log grows, so whoever watches uploads must hear of it again.
+    for local in core.blocks.all().iter().filter(|local| local.state().awaits_restart) {
+        // The WAL grows until the restart, so keep counting failures for the alert.
         core.metrics.ship_failures.inc();
         failures.push(format!("block {} is damaged: {IN_LOG}", local.ulid));
     }
     failures
 }
 
-/// Whether the bucket has a block that was uploaded. It may have been another bucket then; what it lacks waits for its upload from now on.
-async fn is_in(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
+/// Returns whether the bucket has an uploaded block. If not, as after a change of bucket, queues it for upload again.
+async fn is_in_bucket(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
     match missing_blocks(bucket, &BTreeSet::from([local.bucket_id()])).await {
         Ok(missing) if missing.is_empty() || local.state().superseded => true,
         Ok(_) => {
@@ -330,24 +331,24 @@ async fn is_in(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
     }
 }
 
-/// Keeps the log for the next start, which finds the samples of a damaged block there.
+/// Retains the WAL, so that the next start recovers the samples of a damaged block from it.
 fn keep_log(core: &Core, local: &LocalBlock) {
     core.blocks.keep_log();
     tracing::error!(block = %local.ulid, "{IN_LOG}");
 }
 
 /// Quarantines the blocks that an upload found unusable.
-pub(crate) fn set_unusable_aside(core: &Core) {
+pub(crate) fn quarantine_unusable(core: &Core) {
     for local in core.blocks.all().iter().filter(|local| local.state().unusable) {
-        give_up(core, local, &local.state().reason.unwrap_or_default());
+        quarantine_block(core, local, &local.state().reason.unwrap_or_default());
     }
 }
 
-/// Sets a block aside that can never be uploaded. If the head still has its samples they are cut again.
-fn give_up(core: &Core, local: &LocalBlock, reason: &str) {
+/// Quarantines a block that can never be uploaded. If the head still has its samples, they are cut again.
+fn quarantine_block(core: &Core, local: &LocalBlock, reason: &str) {
     // It may be queued for upload.
     local.change(|state| state.unusable = true);
-    core.blocks.set_aside(local.ulid, reason);
+    core.blocks.quarantine_block(local.ulid, reason);
     let state = local.state();
     if state.forgotten {
         if !state.absorbed {

@@ -13,41 +13,41 @@ use std::{
 };
 use storage::disk::incremental_sync::Paced;
 
-/// Folder of the snapshots in the data folder.
+/// The snapshots' directory within the data directory.
 const SNAPSHOTS_DIR: &str = "snapshots";
 
-/// Bytes copied at once.
+/// Bytes copied per write.
 const STEP_BYTES: usize = 256 << 10;
 
-/// Makes a snapshot of a tenant and gives the name of its folder.
+/// Writes a snapshot of a tenant and returns the name of its directory.
 pub(crate) fn snapshot(core: &Core, tenant: &Tenant, skip_head: bool) -> Result<String, String> {
     let fs = &*core.env.fs;
     let name = new_ulid(core).to_string();
-    let above = core.settings.dir.join(SNAPSHOTS_DIR);
-    let unnamed = above.join(format!("{name}.tmp"));
-    let written = fill(core, tenant, skip_head, &unnamed).and_then(|()| {
+    let parent = core.settings.dir.join(SNAPSHOTS_DIR);
+    let temporary = parent.join(format!("{name}.tmp"));
+    let written = fill(core, tenant, skip_head, &temporary).and_then(|()| {
         let named = fs
-            .sync_dir(&unnamed)
-            .and_then(|()| fs.rename(&unnamed, &above.join(&name)))
-            .and_then(|()| fs.sync_dir(&above));
+            .sync_dir(&temporary)
+            .and_then(|()| fs.rename(&temporary, &parent.join(&name)))
+            .and_then(|()| fs.sync_dir(&parent));
         named.map_err(|error| error.to_string())
     });
     if let Err(reason) = written {
-        // What cannot be removed has no final name, so nobody takes it for a snapshot.
-        let _ = fs.remove_dir(&unnamed);
-        return Err(format!("snapshot in {}: {reason}", above.display()));
+        // If removal fails, the `.tmp` name still keeps it from being mistaken for a snapshot.
+        let _ = fs.remove_dir(&temporary);
+        return Err(format!("snapshot in {}: {reason}", parent.display()));
     }
     Ok(name)
 }
 
 /// Removes snapshots that an earlier process did not finish.
 pub(crate) fn remove_unfinished(core: &Core) {
-    let (fs, above) = (&*core.env.fs, core.settings.dir.join(SNAPSHOTS_DIR));
-    let entries = fs.list(&above).unwrap_or_default().into_iter();
+    let (fs, parent) = (&*core.env.fs, core.settings.dir.join(SNAPSHOTS_DIR));
+    let entries = fs.list(&parent).unwrap_or_default().into_iter();
     for entry in entries.filter(|entry| entry.is_dir && entry.name.ends_with(".tmp")) {
-        let unnamed = above.join(entry.name);
-        if let Err(error) = fs.remove_dir(&unnamed) {
-            tracing::warn!(path = %unnamed.display(), %error, "cannot remove an incomplete snapshot");
+        let temporary = parent.join(entry.name);
+        if let Err(error) = fs.remove_dir(&temporary) {
+            tracing::warn!(path = %temporary.display(), %error, "cannot remove an incomplete snapshot");
         }
     }
 }

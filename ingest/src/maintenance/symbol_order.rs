@@ -7,54 +7,56 @@ use crate::head::Head;
 use model::cpu::prefetch::prefetch;
 use roaring::RoaringBitmap;
 
-/// Symbols copied, or series read, under one lock. Labels of so many series fit into the nearest cache: they are fetched together.
+/// Symbols copied, or series read, per lock acquisition. The labels of this many series fit the L1 cache and are
+/// prefetched together.
 const STEP: usize = 32;
 
-/// Up to so many series have their labels gathered to be sorted; more are first parted by a label. Bounds memory to some MiB.
+/// Maximum series whose labels are gathered for sorting; larger sets are first partitioned by a label. Bounds memory to
+/// a few MiB.
 const GATHERED_MAX: usize = if cfg!(test) { 100 } else { 1 << 16 };
 
-/// The symbol has no rank: it was free when ranks were given, so whoever uses it came later.
+/// The rank of a symbol that was unused when ranks were assigned, so any series that uses it is newer.
 const NO_RANK: u32 = u32::MAX;
 
-/// The symbols of a moment in the order of their texts.
+/// A snapshot of the head's symbols, ranked by text.
 pub(crate) struct Ranks {
     texts: String,
-    /// Where in `texts` the one of each symbol ends.
+    /// The end offset in `texts` of each symbol.
     ends: Vec<usize>,
     /// Symbols by rank.
     order: Vec<u32>,
     /// The rank of each symbol.
     ranks: Vec<u32>,
-    /// By symbol: the number among the symbols of the block at hand, from 1, or 0. All 0 between blocks.
+    /// By symbol: its 1-based number within the current block, or 0. All 0 between blocks.
     numbers: Vec<u32>,
-    /// State of the index at the beginning: when series have been dropped since, symbols may stand for other texts.
+    /// The index's count of dropped series at the snapshot. If it has changed, symbols may have been reused.
     dropped: u64,
 }
 
-/// Series that will be gone through in the order of their labels.
+/// The series selected for a block, to be visited in label order.
 pub(crate) struct Chosen {
-    /// Slots, each with the key of its first label.
+    /// The sort key of the first label and the slot of each series.
     keyed: Vec<(u64, u32)>,
-    /// Labels of all of them.
+    /// The total number of labels of these series.
     pub(crate) labels: usize,
-    /// Ranks of the symbols that they use, ascending: a block of one tenant must not show the labels of another.
+    /// The ranks of the symbols that these series use, ascending. A block must not expose another tenant's labels.
     used: Vec<u32>,
 }
 
 impl Chosen {
-    /// How many they are.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.keyed.len()
     }
 
-    /// Where they are.
+    /// Returns the slots of the series.
     pub(crate) fn slots(&self) -> impl Iterator<Item = u32> {
         self.keyed.iter().map(|(_, slot)| *slot)
     }
 }
 
 impl Ranks {
-    /// Ranks the symbols that are there now.
+    /// Ranks all current symbols.
     pub(crate) fn new(head: &Head) -> Self {
         Self::of_symbols(head, |_| true)
     }
@@ -96,7 +98,7 @@ impl Ranks {
             numbers: Vec::new(),
             dropped,
         };
-        // No label has an empty text: an empty one is a symbol that waits to be used again.
+        // Labels are never empty, so an empty text is a free or unwanted symbol.
         let mut order: Vec<u32> = (0..bound as u32)
             .filter(|&symbol| !ranks.text(symbol).is_empty())
             .collect();
@@ -114,8 +116,8 @@ impl Ranks {
         &self.texts[begin..self.ends[symbol as usize]]
     }
 
-    /// Chooses the series in `slots`, and numbers their symbols until [`Self::done`]. A series with a symbol that is newer than the
-    /// ranks is left out.
+    /// Selects the series in `slots` and numbers their symbols until [`Self::done`]. Omits series with a symbol that is
+    /// newer than the ranks.
     pub(crate) fn choose(&mut self, head: &Head, slots: &[u32]) -> Chosen {
         let (mut used, mut labels, mut pairs) = (Vec::new(), 0, Vec::new());
         let mut keyed = Vec::with_capacity(slots.len());
@@ -139,7 +141,7 @@ impl Ranks {
                     }
                 }
                 labels += pairs.len();
-                // Symbols have no numbers yet, but their ranks compare in the same way.
+                // The symbols are not numbered yet, but their ranks sort the same way.
                 let rank = |symbol: u32| self.ranks[symbol as usize];
                 let first = pairs.first().map(|&(name, value)| (rank(name), rank(value)));
                 keyed.push((first.map_or(0, key), slot));
@@ -152,7 +154,7 @@ impl Ranks {
         Chosen { keyed, labels, used }
     }
 
-    /// Forgets the numbers of a block's symbols.
+    /// Resets the numbering of a block's symbols.
     pub(crate) fn done(&mut self, chosen: &Chosen) {
         let Self { numbers, order, .. } = self;
         chosen
@@ -161,26 +163,26 @@ impl Ranks {
             .for_each(|&rank| numbers[order[rank as usize] as usize] = 0);
     }
 
-    /// Whether a symbol was there when ranks were given.
+    /// Returns whether a symbol existed when the ranks were assigned.
     fn is_ranked(&self, symbol: u32) -> bool {
-        // One with a number was looked at before, and is more likely to be at hand than its rank.
+        // Check `numbers` first: it is more likely to be cached, and a numbered symbol has a rank.
         match self.numbers.get(symbol as usize) {
             Some(0) => self.ranks[symbol as usize] != NO_RANK,
             number => number.is_some(),
         }
     }
 
-    /// The texts of the symbols that chosen series use, ascending.
+    /// Returns the texts of the symbols that the chosen series use, ascending.
     pub(crate) fn texts<'a>(&'a self, chosen: &'a Chosen) -> impl Iterator<Item = &'a str> {
         chosen.used.iter().map(|&rank| self.text(self.order[rank as usize]))
     }
 
-    /// The number that a symbol of the series at hand has among [`Self::texts`], from 0.
+    /// Returns a symbol's 0-based index in [`Self::texts`].
     fn number(&self, symbol: u32) -> u32 {
         self.numbers[symbol as usize] - 1
     }
 
-    /// Hands chosen series to `visit` in the order of their labels, many at a time.
+    /// Passes the chosen series to `visit` in label order, in batches.
     pub(crate) fn visit<E>(
         &self,
         head: &Head,
@@ -190,7 +192,7 @@ impl Ranks {
         self.visit_part(head, &mut chosen.keyed, 0, &mut Gathered::default(), &mut visit)
     }
 
-    /// The same for series that are equal in their first `depth` labels and have the key of the next one.
+    /// Like [`Self::visit`], for series whose first `depth` labels are equal and that are keyed by the next one.
     fn visit_part<E>(
         &self,
         head: &Head,
@@ -202,11 +204,11 @@ impl Ranks {
         if keyed.len() <= GATHERED_MAX {
             return self.visit_gathered(head, keyed, depth, gathered, visit);
         }
-        // Too many to have their labels at hand: parted by their next label, which is nothing for a series that has no more.
+        // Too many to gather their labels, so partition them by the next label. A series without one has key 0.
         keyed.sort_unstable();
         let mut rest = keyed;
         while !rest.is_empty() {
-            // Small parts go together: their labels are read in the order in which they lie in memory.
+            // Combine small partitions, so that their labels are read in memory order.
             let mut end = 0;
             for run in rest.chunk_by(|a, b| a.0 == b.0) {
                 if end > 0 && end + run.len() > GATHERED_MAX {
@@ -214,8 +216,8 @@ impl Ranks {
                 }
                 end += run.len();
             }
-            let (part, behind) = rest.split_at_mut(end);
-            rest = behind;
+            let (part, tail) = rest.split_at_mut(end);
+            rest = tail;
             if part.len() <= GATHERED_MAX {
                 self.visit_gathered(head, part, depth, gathered, visit)?;
             } else {
@@ -226,7 +228,7 @@ impl Ranks {
         Ok(())
     }
 
-    /// The same for so few that their labels may be at hand.
+    /// Like [`Self::visit_part`], for few enough series to gather their labels.
     fn visit_gathered<E>(
         &self,
         head: &Head,
@@ -235,7 +237,7 @@ impl Ranks {
         gathered: &mut Gathered,
         visit: &mut impl FnMut(&Sorted<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        // What lies side by side is read together.
+        // Read the labels in slot order, for locality.
         keyed.sort_unstable_by_key(|(_, slot)| *slot);
         gathered.fill(self, head, keyed);
         gathered.sort(depth);
@@ -245,36 +247,36 @@ impl Ranks {
         })
     }
 
-    /// Gives series the key of another label.
+    /// Rekeys the series by their label at `depth`.
     fn key_at(&self, head: &Head, keyed: &mut [(u64, u32)], depth: usize) {
         for step in keyed.chunks_mut(STEP) {
             let index = head.index.read();
             index.prefetch(step.iter().map(|(_, slot)| *slot));
-            for (place, slot) in step {
+            for (sort_key, slot) in step {
                 let pair = index.pairs(*slot).nth(depth);
                 let pair = pair.map(|(name, value)| (self.number(name), self.number(value)));
-                *place = pair.map_or(0, key);
+                *sort_key = pair.map_or(0, key);
             }
         }
     }
 }
 
-/// A label as a number that compares as it does; 0 stands for no label.
+/// Returns a sort key that orders labels as their texts do. 0 means no label.
 fn key((name, value): (u32, u32)) -> u64 {
     (u64::from(name) + 1) << 32 | u64::from(value)
 }
 
-/// The labels of some series as numbers. Its memory is used again.
+/// Reusable buffers with the labels of some series, as symbol numbers.
 #[derive(Default)]
 struct Gathered {
     pairs: Vec<(u32, u32)>,
     ends: Vec<usize>,
-    /// The order of the series.
+    /// The sort key and index of each series, in label order after sorting.
     order: Vec<(u64, u32)>,
 }
 
 impl Gathered {
-    /// Takes in the labels of series.
+    /// Gathers the labels of `series`.
     fn fill(&mut self, ranks: &Ranks, head: &Head, series: &[(u64, u32)]) {
         self.pairs.clear();
         self.ends.clear();
@@ -298,14 +300,14 @@ impl Gathered {
         begin..ends[series as usize]
     }
 
-    /// Has the labels of some series fetched.
+    /// Prefetches the labels of `series`.
     fn prefetch(&self, series: &[(u64, u32)]) {
         for (_, series) in series {
             prefetch(&self.pairs[Self::labels(&self.pairs, &self.ends, *series)]);
         }
     }
 
-    /// Sorts series that are equal in their first `depth` labels.
+    /// Sorts the series, whose first `depth` labels are equal.
     fn sort(&mut self, depth: usize) {
         let Self { pairs, ends, order } = self;
         order.clear();
@@ -318,38 +320,38 @@ impl Gathered {
     }
 }
 
-/// Series in the order of their labels.
+/// A batch of series in label order.
 pub(crate) struct Sorted<'a> {
-    /// Their slots.
+    /// The key and slot of each series, in slot order.
     series: &'a [(u64, u32)],
     gathered: &'a Gathered,
 }
 
 impl Sorted<'_> {
-    /// How many they are.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.series.len()
     }
 
-    /// Where a series is.
+    /// Returns the slot of the series at `index`.
     pub(crate) fn slot(&self, index: usize) -> u32 {
         self.series[self.gathered.order[index].1 as usize].1
     }
 
-    /// Has the labels of some series fetched, which are needed next.
+    /// Prefetches the labels of a range of series.
     pub(crate) fn prefetch(&self, series: std::ops::Range<usize>) {
         self.gathered.prefetch(&self.gathered.order[series]);
     }
 
-    /// Its labels as numbers.
+    /// Returns the labels of the series at `index`, as symbol numbers.
     pub(crate) fn labels(&self, index: usize) -> &[(u32, u32)] {
         let Gathered { pairs, ends, order } = self.gathered;
         &pairs[Gathered::labels(pairs, ends, order[index].1)]
     }
 }
 
-/// Sorts by the label at `depth`, then each run of equals by the one behind. Sorting plain numbers a few times is several times cheaper
-/// than comparing lists of them.
+/// Sorts by the label at `depth`, then each run of equal keys by the next label. Several sorts of integers are much
+/// cheaper than one that compares label lists.
 fn sort_by_keys(mut keyed: &mut [(u64, u32)], mut depth: usize, key_of: &impl Fn(u32, usize) -> u64) {
     while keyed.len() > 1 {
         for (key, series) in keyed.iter_mut() {
@@ -377,7 +379,7 @@ mod tests {
     use model::{label::Labels, tenant::Tenant};
 
     #[test]
-    fn series_are_sorted_and_only_their_symbols_shown() {
+    fn series_are_sorted_and_only_their_symbols_are_listed() {
         let head = Head::new(1);
         let mut index = head.index.write();
         let (one, two) = (
@@ -419,14 +421,14 @@ mod tests {
                 && texts.iter().any(|text| text == "zone")
                 && !texts.iter().any(|text| text.contains("secret"))
         );
-        let late = head
+        let newer = head
             .index
             .write()
             .create(one, 10_000, &Labels::new([("new", "symbol")]).unwrap());
         ranks.done(&chosen);
         assert!(ranks.numbers.iter().all(|number| *number == 0));
         assert_eq!(
-            ranks.choose(&head, &[late]).len(),
+            ranks.choose(&head, &[newer]).len(),
             0,
             "symbols that came later have no rank"
         );

@@ -8,7 +8,7 @@ use crate::{
     state::{
         BlockRanges, Core,
         deletions::DeletionRecord,
-        local_blocks::{RESTORED_HINT, is_of_the_process},
+        local_blocks::{RESTORED_HINT, is_process_error},
         new_ulid,
     },
     wal::tombstones::Deletion,
@@ -200,7 +200,7 @@ impl<'a> Copier<'a> {
 pub(super) fn copy_blocks(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Vec<Ulid>, String> {
     let (copier, mut written) = (Copier::new(core, &deletion.tenant), Vec::new());
     let blocks = core.blocks.of(&deletion.tenant, deletion.range);
-    for local in blocks.iter().filter(|local| !local.state().elsewhere) {
+    for local in blocks.iter().filter(|local| !local.state().bucket_only) {
         let copy = || {
             let block = local.block.open().map_err(text)?;
             let found = copier.find(&block, &deletion.selectors, deletion.range)?;
@@ -278,7 +278,7 @@ fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels) -> bool {
 /// Opens an undo block. The inner error says that it is damaged for good.
 pub(super) fn open(core: &Core, id: Ulid, ulid: Ulid) -> Result<Result<Block, String>, String> {
     match Block::open(&*core.env.fs, &core.deletions.undo_dir(id).join(ulid.to_string())) {
-        Err(BlockError::Io(error)) if is_of_the_process(&error) => Err(error.to_string()),
+        Err(BlockError::Io(error)) if is_process_error(&error) => Err(error.to_string()),
         opened => Ok(opened.map_err(text)),
     }
 }
@@ -375,7 +375,7 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
         let omitted = |labels: &Labels, samples: &SampleBuffer| omitted(later.len(), labels, samples);
         if let Some(ulid) = copier.copy((&block, &all), TimeRange::ALL, Target::Local, omitted)? {
             let opened = core.blocks.open_block(ulid);
-            let (block, tenant) = opened.inspect_err(|error| core.blocks.set_aside(ulid, &error.to_string()))?;
+            let (block, tenant) = opened.inspect_err(|error| core.blocks.quarantine_block(ulid, &error.to_string()))?;
             let local = core.blocks.add_marked(core.blocks.next_mark(), block, tenant);
             local.change(|state| (state.verified, state.forgotten, state.absorbed) = (true, true, true));
         }

@@ -19,7 +19,7 @@ use crate::{
         chunk::NEVER,
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
         late::Plain,
-        shard::{FETCHED, SHARD_SLOTS, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, SHARD_SLOTS, Shard, place, shard_of},
     },
     series_admission::posting_bytes,
     state::{
@@ -49,29 +49,29 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Cuts that are learnt one by one: with uneven times there may be half as many as samples, of 24 bytes each.
+/// Maximum number of exact cuts. With irregular timestamps there may be one per two samples, at 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
 
-/// About what a series takes in the head besides its label texts, and of that, what [`crate::HeadMemory`] leaves out:
-/// posting lists and the allocator's overhead. The same for a distinct label text.
+/// Approximate head bytes per series, excluding label texts. Then the part that [`crate::HeadMemory`] does not count
+/// (posting lists and allocator overhead), per series and per distinct label text.
 const SERIES_BYTES: usize = 256;
 const UNCOUNTED_SERIES_BYTES: usize = 48;
 const UNCOUNTED_SYMBOL_BYTES: usize = 32;
 
-/// About what the encoder of an open chunk of histograms takes.
+/// The approximate size of an open histogram chunk's encoder.
 const HISTOGRAM_ENCODER_BYTES: usize = 3 << 10;
 
-/// What it takes to know that blocks have a series, besides its cuts.
+/// The overhead of a series' entry in the map of cuts.
 const CUTS_ENTRY_BYTES: usize = 128;
 
-/// What became of the steps.
+/// Counts from applying the steps.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rebuilt {
-    /// Samples put into the head.
+    /// Samples added to the head.
     pub(crate) samples: u64,
-    /// Samples dropped because something that they depend on was lost.
+    /// Samples dropped because a record that they depend on was lost.
     pub(crate) dropped: u64,
-    /// Records that made no sense, and their bytes.
+    /// The number and total size of records that could not be decoded.
     pub(crate) damaged: u64,
     pub(crate) damaged_bytes: u64,
 }
@@ -84,27 +84,27 @@ impl Rebuilt {
     }
 }
 
-/// Puts a head together.
+/// Rebuilds a head from decoded steps.
 pub(crate) struct Rebuild<'a> {
     core: &'a Core,
-    /// Taken out of its lock: nothing is committed or cut before replay has put it back.
+    /// Moved out of its mutex. Nothing is committed or cut until replay puts it back.
     committer: Committer,
     slots: Slots,
-    /// Which samples of a slot are in blocks.
+    /// The samples of each slot that are already in blocks.
     slot_cuts: Cuts,
-    /// The slot found last.
+    /// The most recently found slot.
     last: u32,
-    /// Payloads of an image that are not in the head yet.
+    /// Checkpoint payloads that are not yet applied.
     images: Vec<Vec<u8>>,
-    /// Floats that are not in the head yet.
+    /// Floats that are not yet applied.
     floats: Floats,
-    /// Cuts by a hash of tenant and labels, of blocks whose samples may still be in image or segments.
+    /// Cuts by series identity, from blocks whose samples may still be in the checkpoint or the segments.
     cuts: HashMap<u128, Vec<Cut>>,
     /// The blocks that may have such samples, by tenant, until the tenant's first series is replayed.
     unread_blocks: BTreeMap<Tenant, Vec<Arc<LocalBlock>>>,
     /// Whether a quarantined block may have had such samples.
     is_one_missing: bool,
-    /// Cuts that may still be learnt one by one.
+    /// The number of exact cuts that may still be recorded.
     exact_left: usize,
     selection: &'a Selection<'a>,
     /// Blocks that were added after this one hold other series.
@@ -112,8 +112,8 @@ pub(crate) struct Rebuild<'a> {
     /// The bytes that the replay may take, and those of cuts and of the ends of series.
     room: usize,
     side_bytes: usize,
-    /// Memory of records that are in the head.
-    spare: Vec<FloatRuns>,
+    /// Buffers of applied records, for reuse by the decoder.
+    free_buffers: Vec<FloatRuns>,
     rebuilt: Rebuilt,
     now: Timestamp,
 }
@@ -122,7 +122,7 @@ impl<'a> Rebuild<'a> {
     pub(crate) fn new(core: &'a Core, selection: &'a Selection<'a>, blocks_added: u32, room: usize) -> Self {
         let mut committer = std::mem::take(&mut *core.committer.lock());
         committer.next_number = committer.next_number.max(1);
-        core.head.index.write().defer_lists();
+        core.head.index.write().defer_postings();
         let mut slots = Slots::default();
         slots.skips_unknown = !selection.is_final();
         Self {
@@ -141,14 +141,14 @@ impl<'a> Rebuild<'a> {
             images: Vec::new(),
             floats: Floats::default(),
             cuts: HashMap::new(),
-            spare: Vec::new(),
+            free_buffers: Vec::new(),
             rebuilt: Rebuilt::default(),
             now: core.env.clock.now(),
         }
     }
 
-    /// Takes over what an image says about itself, and finds the blocks that the image does not know to be safe:
-    /// their samples may still be in image or segments, and must not come into the head again.
+    /// Applies the checkpoint's summary and finds the blocks that it does not list as absorbed. Their samples may still
+    /// be in the checkpoint or the segments, and must not enter the head again.
     pub(crate) fn begin(&mut self, summary: &ImageSummary) -> io::Result<()> {
         self.committer.reserve_through(summary.next_number.saturating_sub(1));
         for (tenant, until) in &summary.cut_until {
@@ -156,7 +156,7 @@ impl<'a> Rebuild<'a> {
         }
         let absorbed: HashSet<Ulid> = summary.absorbed.iter().copied().collect();
         for local in self.core.blocks.all() {
-            // Readers of the bucket look at it when they start.
+            // No grace period is needed, since readers of the bucket list it when they start.
             local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
                 local.change(|state| state.absorbed = true);
@@ -168,7 +168,7 @@ impl<'a> Rebuild<'a> {
                 self.note_block(&local);
             }
         }
-        // One that was set aside before the image was written is named by it.
+        // A block quarantined before the checkpoint was written is listed in it as absorbed.
         self.is_one_missing = self.core.blocks.find_quarantined_in_wal(&absorbed)?;
         Ok(())
     }
@@ -198,7 +198,7 @@ impl<'a> Rebuild<'a> {
                 && let Err(reason) = local.verify()?
             {
                 // Its samples are still in the WAL, so they are replayed and cut again.
-                self.core.blocks.set_aside(local.ulid, &reason);
+                self.core.blocks.quarantine_block(local.ulid, &reason);
                 tracing::warn!("a block was quarantined; replaying its samples to cut it again");
                 is_one_missing = true;
                 continue;
@@ -208,7 +208,7 @@ impl<'a> Rebuild<'a> {
             intact.push(local);
         }
         for local in intact {
-            if let Err(reason) = self.learn_cuts(&local, is_one_missing) {
+            if let Err(reason) = self.load_cuts(&local, is_one_missing) {
                 tracing::warn!(block = %local.ulid, reason, "cannot determine the contents of a block; replaying its samples to cut it again");
             }
             if self.side_bytes > self.room {
@@ -218,9 +218,9 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// Learns which samples an intact block has, until memory is full. With `one_by_one`, it does not rely on spans:
-    /// between the first and the last sample of a series may lie some that only a missing block had.
-    fn learn_cuts(&mut self, local: &LocalBlock, one_by_one: bool) -> Result<(), String> {
+    /// Records which samples an intact block has, until memory is full. With `one_by_one`, it records exact timestamps
+    /// instead of ranges, because a range may include samples that only a missing block had.
+    fn load_cuts(&mut self, local: &LocalBlock, one_by_one: bool) -> Result<(), String> {
         let block = local.block.open().map_err(|error| error.to_string())?;
         let index = block.index();
         let mut scan = Scan::new(index, &[], TimeRange::ALL, false).map_err(|error| error.to_string())?;
@@ -241,20 +241,20 @@ impl<'a> Rebuild<'a> {
                         self.exact_left -= cuts.len();
                         cuts
                     }
-                    // What cannot be known is replayed and cut twice.
-                    Some(_) => spans(&series.chunks).into_iter().map(Cut::doubted).collect(),
+                    // Without exact timestamps, the samples are replayed and cut a second time.
+                    Some(_) => spans(&series.chunks).into_iter().map(Cut::end_only).collect(),
                 };
                 let known = self.cuts.entry(identity).or_default();
                 bytes += CUTS_ENTRY_BYTES * usize::from(known.is_empty()) + 2 * size_of_val(&cuts[..]);
                 known.reserve_exact(cuts.len());
                 known.extend(cuts);
             }
-            self.count_beside(&local.tenant, bytes);
+            self.add_side_bytes(&local.tenant, bytes);
         }
         Ok(())
     }
 
-    fn count_beside(&mut self, tenant: &Tenant, bytes: usize) {
+    fn add_side_bytes(&mut self, tenant: &Tenant, bytes: usize) {
         self.side_bytes += bytes;
         self.tenant(tenant).replayed_bytes += bytes;
     }
@@ -267,7 +267,7 @@ impl<'a> Rebuild<'a> {
         // Deferred posting lists cannot be counted, so they are made before they could matter.
         let deferred = self.core.head.index.read().deferred_postings_max();
         if posting_bytes(deferred) > self.room / 4 {
-            self.core.head.index.write().list();
+            self.core.head.index.write().build_postings();
         }
         let head = self.core.head.memory();
         let shards = self.committer.shards.iter();
@@ -288,23 +288,24 @@ impl<'a> Rebuild<'a> {
         Some(left.min(self.room.checked_sub(charged)?))
     }
 
-    /// Takes steps in order; gives back the memory that floats came in.
+    /// Applies steps in order. Returns the float buffers for reuse.
     pub(crate) fn take(&mut self, steps: Vec<Step>) -> Result<Vec<FloatRuns>, Stopped> {
         steps.into_iter().try_for_each(|step| self.take_step(step))?;
-        self.put_gathered();
-        Ok(std::mem::take(&mut self.spare))
+        self.flush_pending();
+        Ok(std::mem::take(&mut self.free_buffers))
     }
 
     fn take_step(&mut self, step: Step) -> Result<(), Stopped> {
-        // Floats wait for one another, as series of an image do, but what else changes samples comes behind those that stand before it.
-        let goes_before = match step {
+        // Floats and checkpoint series are applied in batches. Flush those before any step that must be ordered after
+        // them.
+        let must_flush = match step {
             Step::Histograms(_) | Step::Started(_) | Step::Late(_) | Step::Delete(_) => true,
             Step::Floats(_) | Step::Exemplars(_) => !self.images.is_empty(),
             Step::ImageSeries(_) => !self.floats.is_empty(),
             _ => false,
         };
-        if goes_before {
-            self.put_gathered();
+        if must_flush {
+            self.flush_pending();
         }
         match step {
             Step::Series(tenant, mut series) => {
@@ -316,7 +317,7 @@ impl<'a> Rebuild<'a> {
             }
             Step::Metadata(..) | Step::Exemplars(_) | Step::Ends(..) if !self.selection.is_final() => {}
             Step::Ends(tenant, _) if !self.selection.has_tenant(&tenant) => {}
-            Step::Floats(record) => self.place_floats(record),
+            Step::Floats(record) => self.queue_floats(record),
             Step::Histograms(entries) => entries.iter().for_each(|entry| self.histogram(entry)),
             Step::Started(entries) => entries.iter().for_each(|entry| self.started(entry)),
             Step::Metadata(tenant, all) => {
@@ -337,12 +338,12 @@ impl<'a> Rebuild<'a> {
                 .for_each(|(number, exemplar)| self.exemplar(number, exemplar)),
             Step::Late(entries) => entries.into_iter().for_each(|entry| self.late(entry)),
             Step::Delete(deletion) => {
-                self.core.head.index.write().list();
+                self.core.head.index.write().build_postings();
                 delete::apply(self.core, &mut self.committer, &deletion);
             }
             Step::ImageSeries(payload) => self.images.push(payload),
             Step::Ends(tenant, ends) => {
-                self.count_beside(&tenant, size_of_val(&ends[..]));
+                self.add_side_bytes(&tenant, size_of_val(&ends[..]));
                 self.tenant(&tenant).ends.restore(&ends);
             }
             Step::Dropped(samples) => self.rebuilt.dropped += samples,
@@ -374,15 +375,15 @@ impl<'a> Rebuild<'a> {
             series.par_iter().with_min_len(64).map(hash).collect()
         };
         for (index, ((number, labels), &hash)) in series.iter().zip(&hashes).enumerate() {
-            if index.is_multiple_of(FETCHED) {
-                let near = hashes[index..].iter().take(FETCHED);
+            if index.is_multiple_of(PREFETCH_SERIES) {
+                let group = hashes[index..].iter().take(PREFETCH_SERIES);
                 let index = self.core.head.index.read();
-                near.for_each(|hash| index.fetch(*hash));
+                group.for_each(|hash| index.prefetch_hash(*hash));
             }
             if self.slots.knows(*number) {
                 continue;
             }
-            // A series may have left the head and come back under another number; both mean the same.
+            // A series that was dropped and recreated has two numbers, which map to the same slot.
             let slot = self
                 .core
                 .find_or_create_series(&mut self.committer, id, *number, hash, labels);
@@ -396,13 +397,13 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Finds the series of floats, which [`Self::put_gathered`] puts into the head.
-    fn place_floats(&mut self, record: FloatRuns) {
+    /// Resolves the series of a float record and queues its samples for [`Self::flush_pending`].
+    fn queue_floats(&mut self, record: FloatRuns) {
         let mut from = 0;
         for run in &record.runs {
             let mut skip = 0;
             while skip < run.count {
-                // All samples of a column are of one series.
+                // All samples of a column belong to one series.
                 let (number, wanted) = match run.times {
                     Some(_) => (run.first, 1),
                     None => (run.first.wrapping_add(u64::from(skip)), run.count - skip),
@@ -423,7 +424,8 @@ impl<'a> Rebuild<'a> {
         self.floats.end_record(record);
     }
 
-    /// Samples of a number that is not known: its series record is lost. The number must never mean another series.
+    /// Drops samples of an unknown series number. If its series record was lost, reserves the number so that it is
+    /// never reused.
     fn unknown(&mut self, number: u64, samples: u64) {
         if self.slots.is_lost(number) {
             self.committer.reserve_through(number);
@@ -431,13 +433,15 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Puts what has gathered into the head.
-    fn put_gathered(&mut self) {
+    /// Applies the queued checkpoint payloads and floats to the head.
+    fn flush_pending(&mut self) {
         if !self.images.is_empty() {
             self.put_images();
         }
         let Committer { shards, tenants, .. } = &mut self.committer;
-        self.rebuilt.samples += self.floats.put(shards, tenants, &self.slot_cuts, &mut self.spare);
+        self.rebuilt.samples += self
+            .floats
+            .put(shards, tenants, &self.slot_cuts, &mut self.free_buffers);
     }
 
     fn histogram(&mut self, entry: &HistogramEntry) {
@@ -490,12 +494,12 @@ impl<'a> Rebuild<'a> {
         self.rebuilt.samples += u64::from(out_of_order::restore(&mut shard, place, at, value, tenant));
     }
 
-    /// Puts the payloads of an image that have gathered into the head.
+    /// Applies the queued checkpoint payloads to the head.
     fn put_images(&mut self) {
         let payloads = std::mem::take(&mut self.images);
         let Committer { shards, tenants, .. } = &mut self.committer;
         for mut restored in restore(&payloads, shards, &self.slots, &self.slot_cuts) {
-            restored.tell(tenants);
+            restored.update_tenants(tenants);
             self.rebuilt.samples += restored.samples;
             self.rebuilt.dropped += restored.dropped;
             if let Some((bytes, damage)) = restored.damage {
@@ -517,7 +521,7 @@ impl<'a> Rebuild<'a> {
             return;
         }
         let mut extras = self.core.extras.lock();
-        // Stored under the number that the series has now.
+        // Store it under the series' current number.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
             // Without room, it replaces the oldest.
@@ -533,9 +537,9 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Moves the newest time of series up to what blocks have of them. A block may know newer samples than image and segments: ones
-    /// that nobody was told of, since they were cut before they were in the log. What comes now and is not newer than those must not
-    /// pass for news, because the next replay takes it for a part of the block.
+    /// Advances each series' newest timestamp to its newest in a block. A block may have newer samples than the
+    /// checkpoint and segments: unacknowledged ones that were cut before they reached the WAL. A new sample that is not
+    /// newer than those must not be appended in order, because the next replay would skip it as already cut.
     fn catch_up_with_blocks(&mut self) {
         for (slot, cuts) in &self.slot_cuts.0 {
             let (mut shard, place) = (self.committer.shards[shard_of(*slot)].lock(), place(*slot));
@@ -544,7 +548,7 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// The same for series that came back after their end with nothing newer: the log does not say where they went on from.
+    /// Advances returning series to their remembered end if they got no newer sample, since the WAL does not record it.
     fn catch_up_with_ends(&mut self) {
         let Committer { shards, tenants, .. } = &self.committer;
         let index = self.core.head.index.read();
@@ -568,7 +572,7 @@ impl<'a> Rebuild<'a> {
         *self.core.committer.lock() = self.committer;
     }
 
-    /// The head is complete.
+    /// Completes the head and puts the committer back.
     pub(crate) fn finish(mut self) -> Rebuilt {
         for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
             // The WAL has no series of its tenant.
@@ -576,11 +580,11 @@ impl<'a> Rebuild<'a> {
             self.note_block(&local);
         }
         self.cuts = HashMap::new();
-        self.core.head.index.write().list();
+        self.core.head.index.write().build_postings();
         self.catch_up_with_ends();
         self.catch_up_with_blocks();
         for tenant in &mut self.committer.tenants {
-            // A tenant without blocks was never cut: its oldest samples say how far back it goes.
+            // The tenant's oldest uncut window shows how far back its data goes.
             if let Some((&first, _)) = tenant.windows.first_key_value() {
                 tenant.since = tenant.since.min(first);
             }
@@ -592,7 +596,7 @@ impl<'a> Rebuild<'a> {
     }
 }
 
-/// All of the time that they span: what was cut together lies together.
+/// Returns one cut that covers the chunks' whole time range, since a cut takes all of a series' samples in it.
 fn spans(chunks: &[ChunkRef]) -> Vec<Cut> {
     let from = chunks.iter().map(|chunk| chunk.min_time).min();
     let until = chunks.iter().map(|chunk| chunk.max_time).max();
@@ -600,7 +604,7 @@ fn spans(chunks: &[ChunkRef]) -> Vec<Cut> {
     from.zip(until).map(cut).into_iter().collect()
 }
 
-/// Sample by sample.
+/// Returns cuts that cover exactly the samples in `chunks`.
 fn exactly(block: &Block, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> {
     let mut samples = SampleBuffer::default();
     for reference in chunks {

@@ -23,29 +23,29 @@ use rayon::{iter::ParallelIterator as _, slice::ParallelSlice as _};
 use std::sync::Arc;
 use storage::chunk::{ENCODING_XOR, is_histogram};
 
-/// What became of a payload.
+/// The result of loading one payload.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
-    /// Samples put into the head.
+    /// Samples added to the head.
     pub(crate) samples: u64,
-    /// Samples of series that nothing is known of.
+    /// Samples dropped because their series record was lost.
     pub(crate) dropped: u64,
-    /// What does not make sense, and the bytes of the payload.
+    /// The payload's size and the error, if decoding failed.
     pub(crate) damage: Option<(u64, Damage)>,
-    /// Tenant, where a chunk begins if one does, and the time that samples span.
+    /// Pending tenant updates: the tenant, the start of a new chunk if any, and the samples' time range.
     notes: Vec<(u32, Option<Timestamp>, (Timestamp, Timestamp))>,
 }
 
 impl Restored {
-    /// Tells the tenants what came.
-    pub(crate) fn tell(&mut self, tenants: &mut [TenantState]) {
+    /// Applies the pending updates to the tenants' state.
+    pub(crate) fn update_tenants(&mut self, tenants: &mut [TenantState]) {
         for (tenant, chunk, span) in self.notes.drain(..) {
             note(&mut tenants[tenant as usize], chunk, span);
         }
     }
 }
 
-/// Puts what payloads hold into `shards`.
+/// Loads the series in `payloads` into `shards`.
 pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots: &Slots, cuts: &Cuts) -> Vec<Restored> {
     let restore = |payload: &Vec<u8>| {
         let (mut restored, mut last) = (Restored::default(), 0);
@@ -60,7 +60,7 @@ pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots:
         restored.damage = outcome.err().map(|damage| (payload.len() as u64, damage));
         restored
     };
-    // Several threads in one shard would only wait for one another.
+    // Group the payloads by shard, so that threads do not contend for a shard's lock.
     let shard = |payload: &Vec<u8>| {
         let first = Cursor::new(payload).uvarint().ok()?;
         slots.find(&mut 0, first).map(shard_of)
@@ -72,12 +72,12 @@ pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots:
 }
 
 impl Restored {
-    /// A series of an image: its chunks and its newest sample.
+    /// Restores a series' chunks and its newest sample.
     fn series(&mut self, shard: &mut Shard, slot: u32, cuts: &Cuts, series: &ImageSeries<'_>) {
         let place = place(slot);
         for chunk in &series.chunks {
-            // A block has a chunk as a whole: what came to it after the image was taken is in the block as well.
-            // Late samples came in any order, so they are compared with the blocks one by one in the end.
+            // A block contains whole chunks, including samples appended after the checkpoint. Out-of-order chunks are
+            // always restored, and compared with the blocks sample by sample at the end of replay.
             if chunk.state == ChunkState::Late || !is_cut(cuts.of(slot), chunk.max_time) {
                 self.samples += u64::from(chunk.samples);
                 self.chunk(shard, place, chunk, series.last_bits);
@@ -93,7 +93,7 @@ impl Restored {
         }
     }
 
-    /// `last_bits` are those of the newest float of the series.
+    /// Restores one chunk. `last_bits` is the series' newest float value.
     fn chunk(&mut self, shard: &mut Shard, place: usize, chunk: &ImageChunk<'_>, last_bits: u64) {
         let info = ChunkInfo {
             min_time: chunk.min_time,
@@ -122,7 +122,7 @@ impl Restored {
             .push((tenant, Some(chunk.min_time), (chunk.min_time, chunk.max_time)));
     }
 
-    /// Floats of a chunk that is not as an open one is: sample by sample.
+    /// Appends the samples of an open float chunk one by one, when it cannot be resumed directly.
     fn floats(&mut self, shard: &mut Shard, place: usize, data: &[u8]) {
         let mut samples = Vec::new();
         if let Err(error) = decode_samples(ENCODING_XOR, data, &mut samples) {

@@ -20,58 +20,58 @@ use crate::{
 use model::{label::Labels, metadata::Metadata, sample::Exemplar, tenant::Tenant};
 use std::collections::HashMap;
 
-/// What a record says.
+/// A decoded record.
 pub(crate) enum Step {
-    /// New series of a tenant with their numbers.
+    /// New series of a tenant, with their numbers.
     Series(Tenant, Vec<(u64, Labels)>),
-    /// Floats of known numbers.
+    /// In-order floats, by series number.
     Floats(FloatRuns),
     Histograms(Vec<HistogramEntry>),
     /// In-order samples, some with start timestamps.
     Started(Vec<LateEntry>),
     Metadata(Tenant, Vec<Metadata>),
     Exemplars(Vec<(u64, Exemplar)>),
-    /// Samples that were older than the newest of their series.
+    /// Out-of-order samples and backfill.
     Late(Vec<LateEntry>),
-    /// Samples that stand before it were taken back.
+    /// A deletion, which applies to the samples logged before it.
     Delete(Deletion),
-    /// A record of an image: payload with the state of series.
+    /// The undecoded payload of a checkpoint record with series state.
     ImageSeries(Vec<u8>),
-    /// A record of an image: what is left of series that ended.
+    /// A checkpoint record with the last samples of ended series.
     Ends(Tenant, Vec<End>),
-    /// So many samples depend on something that is lost.
+    /// The number of samples that cannot be decoded because an earlier record was lost.
     Dropped(u64),
-    /// The record makes no sense: its sequence number, its size.
+    /// An undecodable record: its sequence number, its size and the error.
     Damaged(u64, u64, Damage),
-    /// Nothing to do.
+    /// A record that needs no action.
     Nothing,
 }
 
-/// Turns records into steps, in order.
+/// Decodes records into steps, in order.
 #[derive(Default)]
 pub(crate) struct Decoder {
     values: Values,
-    /// Memory of steps that were taken: new memory for each record would cost more than decoding it.
-    spare: Vec<FloatRuns>,
+    /// Buffers of applied steps. Allocating one per record would cost more than decoding it.
+    free_buffers: Vec<FloatRuns>,
 }
 
 impl Decoder {
-    /// Begins a segment that stands on its own.
+    /// Resets the previous values, at the start of a segment that does not continue its predecessor.
     pub(crate) fn begin_epoch(&mut self) {
         self.values.pages.clear();
     }
 
-    /// Bytes of memory.
+    /// Returns the memory of the previous values in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.values.pages.len() * (size_of::<[u64; PAGE]>() + 32)
     }
 
-    /// Takes memory back that steps came in.
-    pub(crate) fn recycle(&mut self, spare: Vec<FloatRuns>) {
-        self.spare.extend(spare);
+    /// Takes back the buffers of applied steps.
+    pub(crate) fn recycle(&mut self, free_buffers: Vec<FloatRuns>) {
+        self.free_buffers.extend(free_buffers);
     }
 
-    /// What a record says.
+    /// Decodes a record, returning [`Step::Damaged`] if that fails.
     pub(crate) fn decode(&mut self, record: &Record<'_>) -> Step {
         let damaged = |damage| Step::Damaged(record.header.sequence, record.bytes().len() as u64, damage);
         self.try_decode(record).unwrap_or_else(damaged)
@@ -86,7 +86,7 @@ impl Decoder {
                 Step::Series(tenant, series)
             }
             RecordKind::Floats => {
-                let mut runs = self.spare.pop().unwrap_or_default();
+                let mut runs = self.free_buffers.pop().unwrap_or_default();
                 match floats::decode(payload, &mut self.values, &mut runs)? {
                     true => Step::Floats(runs),
                     false => Step::Dropped(runs.bits.len() as u64),
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn previous_values_come_in_runs_as_long_as_their_series_lie_together() {
+    fn previous_values_are_returned_in_runs_within_a_page() {
         let mut decoder = Decoder::default();
         let values = &mut decoder.values;
         for number in (10..20).chain([1 << 40]).chain(20..70) {

@@ -8,9 +8,9 @@ use crate::{
     codec::Damage,
     wal::{
         format::{FileKind, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
-        parity::{Mending, PAGE_BYTES, mending},
-        reader::{Records, Wounds},
-        writer::put_in_place,
+        parity::{RepairPlan, PAGE_BYTES, mending},
+        reader::{Records, DamageStats},
+        writer::write_atomically,
     },
 };
 use model::env::{Fs, Mapped};
@@ -19,17 +19,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A file of records before it is read.
+/// A segment or checkpoint to be replayed.
 pub(crate) struct Source {
     pub(crate) kind: FileKind,
     pub(crate) number: u64,
     pub(crate) path: PathBuf,
-    /// Its size.
+    /// The file's size in bytes.
     pub(crate) len: usize,
     pub(crate) header: Result<SegmentHeader, Damage>,
-    /// Whether one byte of its header was wrong.
+    /// Whether a corrupt byte in the header was repaired.
     pub(crate) is_mended: bool,
-    /// What could be read of it, when that is not all.
+    /// The contents to use instead of the file, if it was only partly readable or was repaired in memory.
     salvaged: Option<Mapped>,
 }
 
@@ -41,13 +41,13 @@ impl Source {
             tracing::error!(path = %path.display(), "cannot read the whole file; treating the rest as damaged");
         }
         if kind == FileKind::Image {
-            // An image of an earlier version has no parity.
+            // A checkpoint from an earlier version has no parity.
             if let Ok(parity) = fs.read(&dir.join(FileKind::Parity.file_name(number))) {
                 let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
                 match mend_image(fs, &path, &bytes, &parity)? {
-                    Mended::Nothing => {}
-                    Mended::OnDisk => salvaged = fs.salvage(&path)?,
-                    Mended::InMemory(image) => salvaged = Some(image),
+                    RepairOutcome::Nothing => {}
+                    RepairOutcome::OnDisk => salvaged = fs.salvage(&path)?,
+                    RepairOutcome::InMemory(image) => salvaged = Some(image),
                 }
             }
         }
@@ -68,7 +68,7 @@ impl Source {
         })
     }
 
-    /// Its bytes, as far as they were there when it was opened.
+    /// Maps the file. Fails if it has shrunk since it was opened.
     pub(crate) fn map(&self, fs: &dyn Fs) -> io::Result<Mapped> {
         let mapped = match &self.salvaged {
             Some(salvaged) => salvaged.clone(),
@@ -83,7 +83,7 @@ impl Source {
         }
     }
 
-    /// What an image says about itself; it stands in front.
+    /// Reads a checkpoint's summary, which is its first record.
     fn summary(&self, fs: &dyn Fs) -> io::Result<Option<ImageSummary>> {
         let bytes = self.map(fs)?;
         let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
@@ -91,29 +91,29 @@ impl Source {
         Ok(summary.and_then(|summary| ImageSummary::decode(summary.payload()).ok()))
     }
 
-    /// Whether all records of an image are there.
-    fn is_whole(&self, fs: &dyn Fs) -> io::Result<bool> {
+    /// Returns whether all records of a checkpoint are intact.
+    fn is_intact(&self, fs: &dyn Fs) -> io::Result<bool> {
         let bytes = self.map(fs)?;
         let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
         let count = records.by_ref().count();
-        Ok(count > 0 && records.wounds() == Wounds::default() && records.good_end() == bytes.len())
+        Ok(count > 0 && records.wounds() == DamageStats::default() && records.good_end() == bytes.len())
     }
 }
 
-/// What a start reads.
+/// The files that replay reads.
 pub(crate) struct Sources {
     pub(crate) image: Option<Source>,
-    /// What the image says about itself; nothing when there is none, or that part of it is lost.
+    /// The checkpoint's summary; the default if there is no checkpoint or its summary is lost.
     pub(crate) summary: ImageSummary,
-    /// Oldest first.
+    /// The segments, oldest first.
     pub(crate) segments: Vec<Source>,
-    /// From this number on no segment should be missing.
+    /// The segment number from which none should be missing.
     pub(crate) first: u64,
-    /// No file may get this number or one below it: something is there that is none of ours.
+    /// The highest file number whose name is occupied by a directory. New files must have higher numbers.
     pub(crate) taken: u64,
 }
 
-/// Numbers of the files in a folder, ascending.
+/// The numbers of the files in the WAL directory, ascending.
 #[derive(Default)]
 struct Found {
     segments: Vec<u64>,
@@ -147,28 +147,28 @@ impl Found {
         Ok(found)
     }
 
-    /// The number behind that of the last segment.
-    fn behind_last(&self) -> u64 {
+    /// Returns the number after that of the last segment.
+    fn next_segment(&self) -> u64 {
         self.segments.last().map_or(0, |last| last + 1)
     }
 
-    /// Whether all segments are there from `first` to the one before `end`.
+    /// Returns whether all segments in `first..end` exist.
     fn has_all(&self, first: u64, end: u64) -> bool {
         (first..end).all(|number| self.segments.binary_search(&number).is_ok())
     }
 }
 
-/// Finds the newest image that can be read and the segments that go with it.
+/// Finds the newest usable checkpoint and the segments that follow it.
 pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
     let found = Found::list(fs, dir)?;
     let mut image = None;
     for (position, &number) in found.images.iter().enumerate().rev() {
         let source = Source::open(fs, dir, FileKind::Image, number)?;
         let before = position.checked_sub(1).map_or(1, |older| found.images[older]);
-        let is_replaced_there = position > 0 || found.segments.first().is_some_and(|first| *first < number);
-        if is_replaced_there && !source.is_whole(fs)? {
+        let has_replaced_files = position > 0 || found.segments.first().is_some_and(|first| *first < number);
+        if has_replaced_files && !source.is_intact(fs)? {
             tracing::error!(path = %source.path.display(), "a head checkpoint is damaged; using the older files that it would have replaced");
-            if found.has_all(before, number.min(found.behind_last())) {
+            if found.has_all(before, number.min(found.next_segment())) {
                 continue;
             }
         } else {
@@ -178,7 +178,7 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
         break;
     }
     let summary = image.as_ref().map(|image| image.summary(fs)).transpose()?.flatten();
-    // An image that does not say what it stands for replaces nothing.
+    // A checkpoint without a summary replaces no segments.
     let first = image
         .as_ref()
         .filter(|_| summary.is_some())
@@ -194,10 +194,10 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
     })
 }
 
-/// Removes what the image with number `first` took the place of.
+/// Removes the files that checkpoint `first` replaces.
 fn remove_replaced(fs: &dyn Fs, dir: &Path, found: &Found, first: u64) -> io::Result<()> {
-    // The name of the image may be known only to the page cache, left by a process that was killed before its sync. It must be
-    // safe before what it replaces goes.
+    // The checkpoint's directory entry may not be durable if its writer was killed before the sync. Sync it before
+    // removing anything.
     fs.sync_dir(dir)?;
     for (kind, numbers) in [
         (FileKind::Segment, &found.segments),
@@ -211,34 +211,34 @@ fn remove_replaced(fs: &dyn Fs, dir: &Path, found: &Found, first: u64) -> io::Re
     Ok(())
 }
 
-/// What became of an image.
-enum Mended {
-    /// It is as it was.
+/// The outcome of repairing a checkpoint.
+enum RepairOutcome {
+    /// The file is unchanged.
     Nothing,
-    /// A mended one is in its place.
+    /// The file was replaced by a repaired one.
     OnDisk,
-    /// There was no space for the mended one.
+    /// The repaired contents, which could not be written to disk.
     InMemory(Mapped),
 }
 
-/// Makes pages of an image anew that are not as they were written.
-fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Result<Mended> {
+/// Rebuilds the corrupt pages of a checkpoint from its parity.
+fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Result<RepairOutcome> {
     let mending = match mending(bytes, parity) {
-        Ok(None) => return Ok(Mended::Nothing),
+        Ok(None) => return Ok(RepairOutcome::Nothing),
         Ok(Some(mending)) => mending,
         Err(damage) => {
             tracing::warn!(path = %path.display(), %damage, "cannot read the parity of the head checkpoint; the next checkpoint will have new parity");
-            return Ok(Mended::Nothing);
+            return Ok(RepairOutcome::Nothing);
         }
     };
     let (repaired, lost) = (mending.pages.len(), mending.lost);
     tracing::error!(path = %path.display(), repaired, lost, "pages of the head checkpoint were damaged");
     if repaired == 0 && mending.len == bytes.len() {
-        return Ok(Mended::Nothing);
+        return Ok(RepairOutcome::Nothing);
     }
-    let written = put_in_place(fs, path, |file| each_page(bytes, &mending, |page| file.append(page)));
+    let written = write_atomically(fs, path, |file| each_page(bytes, &mending, |page| file.append(page)));
     let Err(error) = written else {
-        return Ok(Mended::OnDisk);
+        return Ok(RepairOutcome::OnDisk);
     };
     tracing::error!(path = %path.display(), %error, "the head checkpoint was repaired in memory only");
     let mut whole = Vec::with_capacity(mending.len);
@@ -246,22 +246,22 @@ fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Resu
         whole.extend_from_slice(page);
         Ok(())
     })?;
-    Ok(Mended::InMemory(Mapped::new(whole)))
+    Ok(RepairOutcome::InMemory(Mapped::new(whole)))
 }
 
-/// Hands over the pages of the mended image, in order.
-fn each_page(bytes: &[u8], mending: &Mending, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+/// Passes the pages of the repaired checkpoint to `take`, in order.
+fn each_page(bytes: &[u8], mending: &RepairPlan, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     for begin in (0..mending.len).step_by(PAGE_BYTES) {
         let len = PAGE_BYTES.min(mending.len - begin);
         if let Some(mended) = mending.pages.get(&(begin / PAGE_BYTES)) {
             take(mended)?;
             continue;
         }
-        let there = bytes.get(begin..).unwrap_or_default();
-        let there = &there[..len.min(there.len())];
-        take(there)?;
-        // What is cut off and cannot be made anew is zeros.
-        take(&vec![0; len - there.len()])?;
+        let present = bytes.get(begin..).unwrap_or_default();
+        let present = &present[..len.min(present.len())];
+        take(present)?;
+        // Pad with zeros where truncated data cannot be rebuilt.
+        take(&vec![0; len - present.len()])?;
     }
     Ok(())
 }

@@ -13,17 +13,18 @@ use model::time::Timestamp;
 use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefMutIterator as _, ParallelIterator as _};
 use std::{collections::HashMap, sync::Arc};
 
-/// What a block has of a series: samples from one timestamp until another, both included.
+/// The samples of a series that a block contains: an inclusive time range and a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) from: Timestamp,
     pub(crate) until: Timestamp,
-    /// Only the samples that are so many milliseconds apart are in the block; with 1, everything that the log has of that time.
+    /// Only timestamps at multiples of this many milliseconds after `from` are in the block. With 1, the whole range
+    /// is.
     pub(crate) step: i64,
 }
 
 impl Cut {
-    /// The samples at ascending `times`, and no others.
+    /// Returns cuts that cover exactly the ascending `times`.
     pub(crate) fn exactly(times: &[Timestamp]) -> Vec<Self> {
         let mut cuts: Vec<Self> = Vec::new();
         for &at in times {
@@ -42,8 +43,8 @@ impl Cut {
         cuts
     }
 
-    /// The same for a block of which it is not known what it has in between: nothing counts as cut, but the series was there until then.
-    pub(crate) fn doubted(self) -> Self {
+    /// Returns a cut that covers no sample but keeps `until`, for a block whose exact contents are unknown.
+    pub(crate) fn end_only(self) -> Self {
         Self {
             from: Timestamp::MAX,
             ..self
@@ -55,12 +56,12 @@ impl Cut {
     }
 }
 
-/// Which samples are in blocks, by slot; only for series that have some there.
+/// The samples that are in blocks, by slot. Series without any have no entry.
 #[derive(Debug, Default)]
 pub(crate) struct Cuts(pub(crate) HashMap<u32, Vec<Cut>>);
 
 impl Cuts {
-    /// What is in blocks of the series in a slot.
+    /// Returns the cuts of the series in `slot`.
     #[inline]
     pub(crate) fn of(&self, slot: u32) -> &[Cut] {
         if self.0.is_empty() {
@@ -70,47 +71,48 @@ impl Cuts {
     }
 }
 
-/// Whether a sample is in a block.
+/// Returns whether the sample at `at` is in a block.
 pub(crate) fn is_cut(cuts: &[Cut], at: Timestamp) -> bool {
     cuts.iter().any(|cut| cut.has(at))
 }
 
-/// Values of a record whose series are known: of consecutive places at one time, or of one place at several times.
-struct Placed {
+/// A run of a record's values with resolved series: consecutive rows at one timestamp, or one row at several.
+struct ResolvedRun {
     place: u32,
     count: u32,
     at: Timestamp,
-    /// Which of the records.
+    /// The index of the record.
     record: u32,
-    /// Where its values lie.
+    /// The offset of the run's values in the record.
     from: u32,
-    /// Where its timestamps lie, when all are of one place.
+    /// The offset of the run's timestamps in the record, if the run belongs to one series.
     times: Option<u32>,
 }
 
-/// The floats of one shard.
+/// The queued floats of one shard.
 #[derive(Default)]
-struct Part {
-    runs: Vec<Placed>,
-    /// Samples that were put into the head.
+struct ShardQueue {
+    runs: Vec<ResolvedRun>,
+    /// Samples added to the head.
     put: u64,
-    /// Tenant, oldest and newest sample of each run of one tenant's series.
+    /// The tenant and the oldest and newest timestamp of each run of one tenant's series.
     spans: Vec<(u32, Timestamp, Timestamp)>,
-    /// Chunks that began, with their tenant.
+    /// The tenant and first timestamp of each new chunk.
     begun: Vec<(u32, Timestamp)>,
 }
 
-/// Floats on their way into the head. Its memory is used again and again.
+/// Floats queued for the head. The buffers are reused.
 #[derive(Default)]
 pub(crate) struct Floats {
-    /// By shard.
-    parts: Vec<Part>,
+    /// The queues, indexed by shard.
+    parts: Vec<ShardQueue>,
     records: Vec<FloatRuns>,
 }
 
 impl Floats {
-    /// Adds `count` values of a run of the record that [`Self::end_record`] ends, `skip` behind its first, which lies at `from`. They
-    /// belong to the series in a slot and, unless the run is of one series, in those behind it.
+    /// Queues `count` values of `run`, skipping its first `skip`. The run starts at offset `from` in the record that is
+    /// next passed to [`Self::end_record`]. The values belong to `slot` and, unless the run is of one series, the
+    /// following slots.
     pub(crate) fn add(&mut self, slot: u32, run: &FloatRun, from: u32, skip: u32, count: u32) {
         let (mut slot, mut skip, end) = (slot, skip, skip + count);
         while skip < end {
@@ -121,9 +123,9 @@ impl Floats {
             };
             let shard = shard_of(slot);
             if shard >= self.parts.len() {
-                self.parts.resize_with(shard + 1, Part::default);
+                self.parts.resize_with(shard + 1, ShardQueue::default);
             }
-            self.parts[shard].runs.push(Placed {
+            self.parts[shard].runs.push(ResolvedRun {
                 place: place(slot) as u32,
                 count,
                 at: run.at,
@@ -135,24 +137,24 @@ impl Floats {
         }
     }
 
-    /// Whether nothing was added.
+    /// Returns whether nothing is queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Takes over the record that runs were added of.
+    /// Takes ownership of the record whose runs were just added.
     pub(crate) fn end_record(&mut self, record: FloatRuns) {
         self.records.push(record);
     }
 
-    /// Puts everything that was added into `shards`; gives the number of samples that were not there before and in no block. Memory
-    /// that records came in goes to `spare`.
+    /// Applies all queued floats to `shards`. Returns the number that were neither in the head nor in a block. Moves
+    /// the records' buffers to `free_buffers`.
     pub(crate) fn put(
         &mut self,
         shards: &[Arc<Mutex<Shard>>],
         tenants: &mut [TenantState],
         cuts: &Cuts,
-        spare: &mut Vec<FloatRuns>,
+        free_buffers: &mut Vec<FloatRuns>,
     ) -> u64 {
         if self.records.is_empty() {
             return 0;
@@ -176,20 +178,20 @@ impl Floats {
                 tenants[tenant as usize].note_chunk(at);
             }
         }
-        spare.append(&mut self.records);
+        free_buffers.append(&mut self.records);
         put
     }
 }
 
-impl Part {
-    /// Puts all runs into the shard whose first slot is `first`.
+impl ShardQueue {
+    /// Applies all runs to the shard whose first slot is `first`.
     fn put(&mut self, records: &[FloatRuns], shard: &mut Shard, first: u32, cuts: &Cuts) {
         let runs = std::mem::take(&mut self.runs);
         for run in &runs {
             let record = &records[run.record as usize];
             let bits = &record.bits[run.from as usize..][..run.count as usize];
             match run.times {
-                None => self.row(shard, (run.place, run.at), bits, |place| cuts.of(first + place)),
+                None => self.put_across_series(shard, (run.place, run.at), bits, |place| cuts.of(first + place)),
                 Some(times) => {
                     let cuts = cuts.of(first + run.place);
                     for (&at, &bits) in record.times[times as usize..].iter().zip(bits) {
@@ -202,8 +204,8 @@ impl Part {
         self.runs.clear();
     }
 
-    /// Floats of one time, of the series at a place and of those behind it.
-    fn row<'c>(
+    /// Applies floats with one timestamp to consecutive rows.
+    fn put_across_series<'c>(
         &mut self,
         shard: &mut Shard,
         (first, at): (u32, Timestamp),
@@ -212,10 +214,10 @@ impl Part {
     ) {
         let mut noted = u32::MAX;
         for (place, &bits) in (first..).zip(bits) {
-            shard.prefetch_behind(place as usize);
+            shard.prefetch_ahead(place as usize);
             let cuts = cuts(place);
-            // Nearly all simply go on, and the tenant has heard of their time.
-            if cuts.is_empty() && shard.go_on_with(place as usize, at, bits) {
+            // Fast path: the sample continues its chunk. The timestamp is recorded once per tenant.
+            if cuts.is_empty() && shard.try_replay_fast(place as usize, at, bits) {
                 self.put += 1;
                 let tenant = shard.hot[place as usize].tenant;
                 if tenant != noted {
@@ -240,7 +242,7 @@ impl Part {
         }
     }
 
-    /// Notes a sample of a tenant.
+    /// Extends the tenant's time range with `at`.
     fn note(&mut self, tenant: u32, at: Timestamp) {
         match self.spans.last_mut().filter(|span| span.0 == tenant) {
             Some((_, oldest, newest)) => (*oldest, *newest) = (at.min(*oldest), at.max(*newest)),
@@ -249,21 +251,21 @@ impl Part {
     }
 }
 
-/// Puts a float into its series unless it is there already or in a block: `None` then, else whether a chunk began with it.
+/// Appends a float and returns whether it started a chunk, or `None` if it is already in the head or a block.
 #[inline]
 pub(crate) fn put_float(shard: &mut Shard, place: usize, at: Timestamp, bits: u64, cuts: &[Cut]) -> Option<bool> {
     if at <= shard.hot[place].last_at {
         return None;
     }
     if !cuts.is_empty() && is_cut(cuts, at) {
-        // The block has it; the series only remembers that it was there.
+        // The block has the sample, so only the series' newest timestamp and value are updated.
         shard.catch_up(place, at, Some(bits));
         return None;
     }
     Some(shard.append_float(place, at, bits))
 }
 
-/// Notes samples of a tenant: whether a chunk began with them, and what time they span.
+/// Records a tenant's new samples: their time range and the start of a new chunk, if any.
 #[inline]
 pub(crate) fn note(tenant: &mut TenantState, chunk: Option<Timestamp>, (oldest, newest): (Timestamp, Timestamp)) {
     tenant.oldest = tenant.oldest.min(oldest);
@@ -280,7 +282,7 @@ mod tests {
     use model::{tenant::Tenant, time::TimeRange};
 
     #[test]
-    fn exactly_the_samples_of_a_block_are_cut() {
+    fn exact_cuts_cover_only_the_given_timestamps() {
         let times = [3, 10, 20, 30, 31, 32, 50, 51, 53, 90];
         let cuts = Cut::exactly(&times);
         assert!(cuts.len() <= 5, "{cuts:?}");
@@ -290,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn each_series_gets_its_samples_in_order_whatever_shard_it_is_in() {
+    fn series_get_their_samples_in_order_in_every_shard() {
         let shards: Vec<_> = (0..3)
             .map(|_| Arc::new(Mutex::new(Shard::counting(Arc::default()))))
             .collect();
@@ -301,7 +303,7 @@ mod tests {
         }
         let tenant = |name: &str| TenantState::new(Tenant::new(name).unwrap(), 0, Default::default());
         let mut tenants = [tenant("even"), tenant("odd")];
-        // Everything of one series before 50 is in a block.
+        // One series has all its samples before 50 in a block.
         let cuts = Cuts(HashMap::from([(
             slots[7],
             vec![Cut {
@@ -310,10 +312,10 @@ mod tests {
                 step: 1,
             }],
         )]));
-        let (mut floats, mut put, mut spare) = (Floats::default(), 0, Vec::new());
-        for stretch in 0..10i64 {
-            // One stretch overlaps the one before.
-            for at in (stretch * 10).saturating_sub(5).max(1)..stretch * 10 + 10 {
+        let (mut floats, mut put, mut free_buffers) = (Floats::default(), 0, Vec::new());
+        for batch in 0..10i64 {
+            // Each batch overlaps the previous one.
+            for at in (batch * 10).saturating_sub(5).max(1)..batch * 10 + 10 {
                 let record = FloatRuns {
                     bits: vec![(at as f64).to_bits(); slots.len()],
                     ..FloatRuns::default()
@@ -329,7 +331,7 @@ mod tests {
                     .for_each(|(skip, &slot)| floats.add(slot, &run, 0, skip, 1));
                 floats.end_record(record);
             }
-            put += floats.put(&shards, &mut tenants, &cuts, &mut spare);
+            put += floats.put(&shards, &mut tenants, &cuts, &mut free_buffers);
         }
         assert_eq!(put, 99 * 60 - 49);
         for &slot in &slots {
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_go_on_in_the_next_shard_and_columns_stay_in_one_series() {
+    fn runs_cross_shards_and_columns_stay_in_one_series() {
         let shards: Vec<_> = (0..3)
             .map(|_| Arc::new(Mutex::new(Shard::counting(Arc::default()))))
             .collect();
@@ -358,8 +360,8 @@ mod tests {
             shards[shard_of(slot)].lock().insert(place(slot), hot);
         }
         let mut tenants = [TenantState::new(Tenant::new("one").unwrap(), 0, Default::default())];
-        let (mut floats, mut spare) = (Floats::default(), Vec::new());
-        let row = FloatRun {
+        let (mut floats, mut free_buffers) = (Floats::default(), Vec::new());
+        let scrape = FloatRun {
             first: 0,
             count: 9000,
             at: 10,
@@ -376,11 +378,14 @@ mod tests {
             times: vec![-1, 20, 30, 40],
             ..FloatRuns::default()
         };
-        floats.add(5, &row, 0, 0, 9000);
+        floats.add(5, &scrape, 0, 0, 9000);
         floats.add(4095, &column, 9000, 0, 3);
         floats.end_record(record);
-        assert_eq!(floats.put(&shards, &mut tenants, &Cuts::default(), &mut spare), 9003);
-        assert_eq!(spare.len(), 1);
+        assert_eq!(
+            floats.put(&shards, &mut tenants, &Cuts::default(), &mut free_buffers),
+            9003
+        );
+        assert_eq!(free_buffers.len(), 1);
         let newest = |slot: u32| {
             let shard = shards[shard_of(slot)].lock();
             (shard.hot[place(slot)].last_at, shard.hot[place(slot)].last_bits)

@@ -4,27 +4,27 @@
 use roaring::RoaringTreemap;
 use std::collections::HashMap;
 
-/// Numbers of a page: few pages, so that finding one among them stays in the cache when series come in any order.
+/// Numbers per page. Large enough that the page table stays cached when series arrive in any order.
 const PAGE: usize = 256;
 
-/// Stands for no entry.
+/// Sentinel for a missing entry.
 const NONE: u32 = u32::MAX;
 
-/// Small numbers by series number.
+/// A map from series number to `u32`.
 #[derive(Default)]
 pub(crate) struct Numbers {
     pages: HashMap<u64, Box<[u32; PAGE]>, foldhash::fast::FixedState>,
 }
 
 impl Numbers {
-    /// The entry of a number.
+    /// Returns the entry for `number`.
     #[inline]
     pub(crate) fn get(&self, number: u64) -> Option<u32> {
         let page = self.pages.get(&(number / PAGE as u64))?;
         Some(page[number as usize % PAGE]).filter(|entry| *entry != NONE)
     }
 
-    /// Sets the entry of a number; it must be below `u32::MAX`.
+    /// Sets the entry for `number`. `entry` must be below `u32::MAX`.
     pub(crate) fn set(&mut self, number: u64, entry: u32) {
         debug_assert!(entry != NONE);
         let page = self.pages.entry(number / PAGE as u64);
@@ -32,11 +32,11 @@ impl Numbers {
     }
 }
 
-/// Slots of series by number.
+/// A map from series number to slot.
 #[derive(Default)]
 pub(crate) struct Slots {
     by_number: Numbers,
-    /// By slot: the number that the series came under last.
+    /// By slot: the series' most recent number.
     numbers: Vec<u64>,
     /// The series that this replay leaves out.
     pub(crate) skipped: RoaringTreemap,
@@ -50,17 +50,18 @@ impl Slots {
         !self.skips_unknown && !self.skipped.contains(number)
     }
 
-    /// Bytes of memory.
+    /// Returns the memory in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.by_number.pages.len() * PAGE * size_of::<u32>() + self.numbers.capacity() * size_of::<u64>()
     }
 
-    /// Whether a number is known.
-    pub(crate) fn knows(&self, number: u64) -> bool {
+    /// Returns whether `number` has a slot.
+    pub(crate) fn contains(&self, number: u64) -> bool {
         self.by_number.get(number).is_some()
     }
 
-    /// The slot of a number. `last` is the slot that was found last: mostly the next number is in the next slot.
+    /// Returns the slot of `number`. `last` is the previous result; the slot after it is tried first, as it usually
+    /// matches.
     #[inline]
     pub(crate) fn find(&self, last: &mut u32, number: u64) -> Option<u32> {
         let next = last.wrapping_add(1);
@@ -72,20 +73,21 @@ impl Slots {
         Some(slot)
     }
 
-    /// The slot of `first`, and how many numbers from there on lie in that slot and those behind it; at most `count`.
+    /// Returns the slot of `first`, and how many consecutive numbers (at most `count`) map to consecutive slots from
+    /// there.
     pub(crate) fn find_run(&self, last: &mut u32, first: u64, count: u32) -> Option<(u32, u32)> {
         let slot = self.find(last, first)?;
-        let behind = self.numbers[slot as usize..].iter().take(count as usize);
-        let same = behind
+        let following = self.numbers[slot as usize..].iter().take(count as usize);
+        let same = following
             .zip(0..)
             .take_while(|(known, index)| **known == first.wrapping_add(*index));
-        // A series may have come back under another number.
+        // At least 1, because the slot may since have been given a newer number for the same series.
         let len = (same.count() as u32).max(1);
         *last = slot + len - 1;
         Some((slot, len))
     }
 
-    /// Notes that a number names the series in a slot.
+    /// Maps `number` to `slot`.
     pub(crate) fn add(&mut self, number: u64, slot: u32) {
         self.by_number.set(number, slot);
         if self.numbers.len() <= slot as usize {
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_come_back_wherever_numbers_lie() {
+    fn entries_are_found_for_dense_and_sparse_numbers() {
         let mut numbers = Numbers::default();
         let page = PAGE as u64;
         let all = [0, 1, page - 1, page, page + 1, 1 << 40, u64::MAX - 1, u64::MAX];
@@ -116,18 +118,18 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_numbers_are_runs_of_slots() {
+    fn consecutive_numbers_resolve_to_runs_of_slots() {
         let (mut slots, mut last) = (Slots::default(), 0);
         (0..100u32).for_each(|slot| slots.add(u64::from(slot) + 1000, slot));
         assert_eq!(slots.find_run(&mut last, 1010, 50), Some((10, 50)));
         assert_eq!(last, 59);
         assert_eq!(slots.find_run(&mut last, 1060, 50), Some((60, 40)));
         assert_eq!(slots.find_run(&mut last, 1100, 1), None);
-        // A series that came back: both numbers name its slot.
+        // A recreated series: both numbers map to its slot.
         slots.add(5000, 20);
         assert_eq!(slots.find_run(&mut last, 1010, 50), Some((10, 10)));
         assert_eq!(slots.find_run(&mut last, 1020, 40), Some((20, 1)));
         assert_eq!(slots.find_run(&mut last, 5000, 40), Some((20, 1)));
-        assert!(slots.knows(1020) && !slots.knows(7));
+        assert!(slots.contains(1020) && !slots.contains(7));
     }
 }

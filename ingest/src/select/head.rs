@@ -1,7 +1,7 @@
-//! Series of the head with their samples, found and copied batch by batch.
+//! Reads the head's series and their samples, batch by batch.
 //!
-//! The index is locked for a batch of series at a time, and then each shard for a few of them at a time. Who looks at nothing but
-//! newest samples gets what the hot state remembers, and no chunk is touched.
+//! The index is locked for one batch of series at a time, and each shard for a few series at a time. A query that needs
+//! only the newest samples is served from the hot state, without touching any chunk.
 
 mod inventory;
 
@@ -12,7 +12,7 @@ use crate::{
     head::{
         lookup::{Found, Selection},
         projection::Projection,
-        shard::{FETCHED, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, Shard, place, shard_of},
     },
     lock::Mutex,
     state::{Core, local_blocks::Pin},
@@ -31,7 +31,7 @@ use std::{collections::VecDeque, sync::Arc};
 use storage::chunk::{ChunkSamples, Chunks, encode_floats};
 use tokio::task::yield_now;
 
-/// What errors call this source.
+/// The name of this source in error messages.
 const ORIGIN: &str = "head";
 
 /// Memory of a series that waits to be sorted, besides the text of its labels. The queue may be half empty.
@@ -42,18 +42,18 @@ fn bytes_of<'f>(found: impl IntoIterator<Item = &'f Found>) -> usize {
     found.into_iter().map(bytes).sum()
 }
 
-/// Series of the head that match, resolved bit by bit so that the index is never locked for long.
+/// The matching series of the head, resolved incrementally so that the index is never locked for long.
 struct HeadScan {
     core: Arc<Core>,
     selection: Selection,
     candidates: std::vec::IntoIter<u32>,
     projection: Projection,
-    /// Covers the candidates.
+    /// The memory reservation for `candidates`.
     hold: Hold,
 }
 
 impl HeadScan {
-    /// The next series, at most `most`; empty at the end.
+    /// Returns up to `most` further series; none at the end.
     fn next(&mut self, most: usize) -> Vec<Found> {
         loop {
             let rest = self.candidates.as_slice();
@@ -73,7 +73,7 @@ impl HeadScan {
     }
 }
 
-/// What is needed of each series.
+/// What the request needs of each series.
 #[derive(Clone)]
 struct Wanted {
     range: TimeRange,
@@ -82,25 +82,25 @@ struct Wanted {
     origin: Arc<str>,
 }
 
-/// Series of the head with their samples.
+/// A stream of the head's series with their samples.
 pub(super) struct HeadSeries {
     core: Arc<Core>,
     scan: HeadScan,
     wanted: Wanted,
-    /// Everything, sorted, when order matters; else what the scan gave last.
+    /// All series in label order for a sorted read; otherwise the scan's latest batch.
     found: VecDeque<Found>,
-    /// Covers `found` when it is everything.
+    /// The memory reservation for `found` in a sorted read.
     sorting: Hold,
-    /// Series that come next.
+    /// The next series to return.
     pub(super) ready: VecDeque<Series>,
-    /// What tells those apart, if that is asked for.
+    /// The identities of the series in `ready`, if requested.
     identities: Vec<Identity>,
-    /// Until everything is copied.
+    /// Keeps the head from dropping samples until all are copied.
     pin: Arc<Pin>,
 }
 
 impl HeadSeries {
-    /// The series of a tenant that match, by labels if `sorted`, else in no particular order.
+    /// Selects a tenant's matching series, in label order if `sorted`.
     pub(super) async fn new(
         core: &Arc<Core>,
         tenant: &Tenant,
@@ -109,10 +109,10 @@ impl HeadSeries {
         sorted: bool,
     ) -> Result<Self, SelectError> {
         let names = request.hints.labels.clone().filter(|_| !sorted);
-        let mut series = Self::showing(core, tenant, request, pin, Projection::new(names)).await?;
+        let mut series = Self::with_projection(core, tenant, request, pin, Projection::new(names)).await?;
         if sorted {
             loop {
-                let more = series.scan.next(series.wanted.together());
+                let more = series.scan.next(series.wanted.batch_size());
                 if more.is_empty() {
                     break;
                 }
@@ -131,17 +131,17 @@ impl HeadSeries {
         found.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
     }
 
-    /// Forgets series that lie behind the limit of a question, now and then, so that no more than twice as many are held.
+    /// Periodically drops the series beyond the query's `limit`, so that at most about twice that many are held.
     fn keep_first(&mut self, limit: usize) {
         if limit == 0 || self.found.len() < limit.saturating_mul(2).saturating_add(BATCH_SERIES) {
             return;
         }
-        // Those that will not be given out must not take the places of others.
+        // Series without samples in the range will not be returned, so they must not count towards the limit.
         let (core, range) = (&self.core, self.wanted.range);
         let has_samples = |found: &Found| {
             let (place, shard) = (place(found.slot), core.head.shard(found.slot));
             shard.is_some_and(|shard| {
-                let shard = shard.lock_behind();
+                let shard = shard.lock_fair();
                 shard.series(place, found.number).is_some() && shard.has_samples(place, range)
             })
         };
@@ -151,7 +151,7 @@ impl HeadSeries {
         self.sorting.shrink(self.sorting.bytes() - bytes_of(&self.found));
     }
 
-    /// The series of a tenant that match, in no particular order, with identities made with `key`.
+    /// Selects a tenant's matching series, unordered, with identities computed with `key`.
     pub(super) async fn identified(
         core: &Arc<Core>,
         tenant: &Tenant,
@@ -160,17 +160,17 @@ impl HeadSeries {
         key: u64,
     ) -> Result<Self, SelectError> {
         let projection = Projection::new(request.hints.labels.clone()).identifying(Some(key));
-        Self::showing(core, tenant, request, pin, projection).await
+        Self::with_projection(core, tenant, request, pin, projection).await
     }
 
-    async fn showing(
+    async fn with_projection(
         core: &Arc<Core>,
         tenant: &Tenant,
         request: &SelectRequest,
         pin: &Arc<Pin>,
         projection: Projection,
     ) -> Result<Self, SelectError> {
-        // What the head holds is in no block.
+        // The empty block id stands for the head.
         let selection = match request.asks_block("") {
             true => core.head.search_bounded(tenant, &request.matchers).await?,
             false => Selection::default(),
@@ -199,34 +199,34 @@ impl HeadSeries {
         })
     }
 
-    /// How many series may still be found at most.
+    /// Returns an upper bound on the remaining series.
     pub(super) fn series_max(&self) -> usize {
         self.scan.candidates.len() + self.found.len()
     }
 
-    /// Takes the series that come next, some hundreds, with their identities; none at the end.
+    /// Takes the next batch of series with their identities; empty at the end.
     pub(super) fn take_identified(&mut self) -> impl Iterator<Item = (Identity, Series)> + use<> {
         self.fill();
         let ready = std::mem::take(&mut self.ready);
         std::mem::take(&mut self.identities).into_iter().zip(ready)
     }
 
-    /// Takes the series that come next, some hundreds; none at the end.
+    /// Takes the next batch of series; empty at the end.
     pub(super) fn take(&mut self) -> VecDeque<Series> {
         self.fill();
         std::mem::take(&mut self.ready)
     }
 
-    /// Makes sure that the next series is in `ready`, unless there is none.
+    /// Refills `ready` if it is empty and series remain.
     pub(super) fn fill(&mut self) {
         while self.ready.is_empty() {
             if self.found.is_empty() {
-                self.found = self.scan.next(self.wanted.together()).into();
+                self.found = self.scan.next(self.wanted.batch_size()).into();
             }
             if self.found.is_empty() {
                 return;
             }
-            let count = self.found.len().min(self.wanted.together());
+            let count = self.found.len().min(self.wanted.batch_size());
             if self.sorting.bytes() > 0 {
                 // The queue keeps its capacity.
                 self.sorting
@@ -254,33 +254,34 @@ impl HeadSeries {
 }
 
 impl Wanted {
-    /// How many series make a batch: more where no chunk is copied, so that each takes about as long.
-    fn together(&self) -> usize {
+    /// Returns the batch size. It is larger when no chunks are copied, so that batches take about the same time.
+    fn batch_size(&self) -> usize {
         match self.labels_only || self.newest_only {
             true => 4 * BATCH_SERIES,
             false => BATCH_SERIES,
         }
     }
 
-    /// Hands over those of some series in a shard that have samples. Commits may come in between, a few series at a time.
+    /// Passes the series of one shard that have samples to `take`. Releases the lock every few series to let commits
+    /// in.
     fn visit(
         &self,
         shard: &Mutex<Shard>,
         mut found: impl Iterator<Item = Found>,
         mut take: impl FnMut(Identity, Series),
     ) {
-        let (mut near, mut scratch) = (Vec::with_capacity(FETCHED), Vec::new());
+        let (mut group, mut scratch) = (Vec::with_capacity(PREFETCH_SERIES), Vec::new());
         loop {
-            near.extend(found.by_ref().take(FETCHED));
-            if near.is_empty() {
+            group.extend(found.by_ref().take(PREFETCH_SERIES));
+            if group.is_empty() {
                 return;
             }
             give_way();
-            let shard = shard.lock_behind();
-            near.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
-            let ranges = self.fetch(&shard, &near);
-            let open = copy_open(&shard, &near, &ranges, &mut scratch);
-            for ((found, range), open) in near.drain(..).zip(&ranges).zip(open) {
+            let shard = shard.lock_fair();
+            group.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
+            let ranges = self.prefetch_ranges(&shard, &group);
+            let open = copy_open(&shard, &group, &ranges, &mut scratch);
+            for ((found, range), open) in group.drain(..).zip(&ranges).zip(open) {
                 if let Some(samples) = self.samples(&shard, place(found.slot), *range, open) {
                     take(
                         found.identity,
@@ -294,11 +295,11 @@ impl Wanted {
         }
     }
 
-    /// Tells for some series of which time their chunks are needed, if any are, and has them fetched: the lists of all series first, then
-    /// what those point to, so that the waits for memory happen at the same time.
-    fn fetch(&self, shard: &Shard, near: &[Found]) -> [Option<TimeRange>; FETCHED] {
-        let mut ranges = [None; FETCHED];
-        let places = near.iter().map(|found| place(found.slot));
+    /// Returns the time range of the chunks needed from each series, if any, and prefetches them: first all chunk
+    /// lists, then the chunks, so that the cache misses overlap.
+    fn prefetch_ranges(&self, shard: &Shard, group: &[Found]) -> [Option<TimeRange>; PREFETCH_SERIES] {
+        let mut ranges = [None; PREFETCH_SERIES];
+        let places = group.iter().map(|found| place(found.slot));
         for (place, range) in places.clone().zip(&mut ranges) {
             if !self.labels_only && self.newest(shard, place).is_none() {
                 shard.prefetch_in(place, self.range);
@@ -318,12 +319,13 @@ impl Wanted {
         ranges
     }
 
-    /// The newest sample of a series, if no other is asked for.
+    /// Returns the series' newest float, if the request needs only that.
     fn newest(&self, shard: &Shard, place: usize) -> Option<(Timestamp, f64)> {
         shard.newest_float(place, self.range).filter(|_| self.newest_only)
     }
 
-    /// The samples of a series: its chunks in `needed`, of which `open` is the open one. `None` when it has none in the range.
+    /// Returns a series' samples: its chunks in `needed`, where `open` holds the bytes of the open one. Returns `None`
+    /// if it has no samples in the range.
     fn samples(&self, shard: &Shard, place: usize, needed: Option<TimeRange>, open: Bytes) -> Option<Box<dyn Samples>> {
         if let Some((at, value)) = self.newest(shard, place) {
             return Some(Box::new(Newest { at, value }));
@@ -339,17 +341,16 @@ impl Wanted {
     }
 }
 
-/// The open chunks of some series that reach into their ranges, put together in `scratch`. They lie in one piece of memory, which costs
-/// less than one for each.
+/// Copies the open chunks that overlap each series' range into one shared allocation, by way of `scratch`.
 fn copy_open(
     shard: &Shard,
-    near: &[Found],
+    group: &[Found],
     ranges: &[Option<TimeRange>],
     scratch: &mut Vec<u8>,
 ) -> impl Iterator<Item = Bytes> + use<> {
     scratch.clear();
-    let mut ends = [0; FETCHED];
-    for ((found, range), end) in near.iter().zip(ranges).zip(&mut ends) {
+    let mut ends = [0; PREFETCH_SERIES];
+    for ((found, range), end) in group.iter().zip(ranges).zip(&mut ends) {
         if let Some(range) = range {
             shard.copy_open_in(place(found.slot), *range, scratch);
         }
@@ -357,10 +358,10 @@ fn copy_open(
     }
     let (all, mut begin) = (Bytes::copy_from_slice(scratch), 0);
     let slice = move |end| all.slice(std::mem::replace(&mut begin, end)..end);
-    ends.into_iter().take(near.len()).map(slice)
+    ends.into_iter().take(group.len()).map(slice)
 }
 
-/// The newest sample of a series.
+/// The newest sample of a series, as its only sample.
 struct Newest {
     at: Timestamp,
     value: f64,

@@ -1,7 +1,8 @@
-//! Head and local blocks as one answer without order: parts of a series find each other by its identity.
+//! Joins the head and local blocks into one unordered result, matching the parts of a series by its identity.
 //!
-//! No labels are put together that the question does not look at, and nothing is sorted, so that a question costs about the same
-//! whether what it asks for was cut or not. Series of blocks are held until the head's have passed, then come those of blocks alone.
+//! Labels that the query does not need are never built and nothing is sorted, so a query costs about the same before
+//! and after a cut. The blocks' series are held in a table while the head's are streamed; those found only in blocks
+//! follow.
 
 use super::{
     BATCH_SERIES, damaged,
@@ -21,17 +22,17 @@ use storage::merge::{
 use tokio::task::yield_now;
 use ulid::Ulid;
 
-/// Series of head and blocks, each once.
+/// A stream of the series of the head and the blocks, each returned once.
 pub(super) struct IdentityJoin {
     head: HeadSeries,
-    /// Blocks that were not put into the table yet.
+    /// Blocks that are not yet loaded into the table.
     blocks: Vec<Box<dyn IdentifiedSet>>,
     table: JoinTable,
     account: Option<Arc<dyn Account>>,
-    /// Names of the blocks that are looked into.
+    /// The ids of the blocks being read.
     ulids: Vec<Ulid>,
     warnings: Vec<String>,
-    /// Series that may still come.
+    /// The number of series that the limit still allows.
     left: usize,
     /// Whether the request is for all series, as inventories require.
     is_whole: bool,
@@ -46,7 +47,7 @@ impl IdentityJoin {
         key: u64,
         mut warnings: Vec<String>,
     ) -> Result<Self, SelectError> {
-        // A limit counts joined series, and which of a block's go into them is not known before.
+        // The limit applies to joined series, so it cannot be pushed down to the blocks.
         let inner = SelectRequest {
             limit: 0,
             ..request.clone()
@@ -77,12 +78,13 @@ impl IdentityJoin {
         })
     }
 
-    /// How many series the table will hold at most.
+    /// Returns an upper bound on the series that the blocks will add to the table.
     pub(super) fn table_max(&self) -> usize {
         self.blocks.iter().map(|block| block.series_max()).sum()
     }
 
-    /// Puts all series of the blocks into the table. A block that breaks off leaves what it gave, and a warning.
+    /// Loads all series of the blocks into the table. A block that fails contributes the series read so far and a
+    /// warning.
     async fn fill_table(&mut self) -> Result<(), SelectError> {
         for mut block in std::mem::take(&mut self.blocks) {
             while let Some(batch) = block.next().await {
@@ -110,7 +112,7 @@ impl IdentityJoin {
             return Ok(Vec::new());
         }
         if let Err(error) = self.fill_table().await {
-            // Nothing comes after an error.
+            // An error ends the stream.
             self.left = 0;
             return Err(error);
         }

@@ -13,37 +13,37 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 /// Values that are counted under one lock of the index.
 const STEP: usize = 4096;
 
-/// Something that series have, and how many.
+/// An entry of a top-N list in [`HeadStats`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cardinality {
-    /// How many, or how many bytes.
+    /// The number of series, values or bytes.
     pub count: u64,
     /// A metric name, a label name, or `name=value`.
     pub name: String,
 }
 
-/// The head in numbers, for one tenant.
+/// Statistics of one tenant's data in the head.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadStats {
-    /// Series.
+    /// The number of series.
     pub series: u64,
-    /// Chunks, open ones included.
+    /// The number of chunks, including open ones.
     pub chunks: u64,
-    /// Distinct pairs of label name and value.
+    /// The number of distinct label name-value pairs.
     pub label_pairs: u64,
-    /// Oldest and newest timestamp of the samples in memory.
+    /// The oldest and newest timestamp of the samples in memory.
     pub time: Option<(Timestamp, Timestamp)>,
-    /// Metric names with the most series.
+    /// The metric names with the most series.
     pub series_by_metric: Vec<Cardinality>,
-    /// Label names with the most values.
+    /// The label names with the most values.
     pub values_by_label: Vec<Cardinality>,
-    /// Label names that take the most bytes in all series, with their values.
+    /// The label names that take the most bytes, summed over all series and including their values.
     pub bytes_by_label: Vec<Cardinality>,
-    /// Label pairs with the most series.
+    /// The label pairs with the most series.
     pub series_by_pair: Vec<Cardinality>,
 }
 
-/// The first `limit` of many, largest first.
+/// Keeps the `limit` entries with the largest counts.
 struct Top {
     limit: usize,
     heap: BinaryHeap<Reverse<(u64, Reverse<String>)>>,
@@ -59,7 +59,7 @@ impl Top {
 
     fn offer(&mut self, count: u64, name: impl FnOnce() -> String) {
         let smallest = self.heap.peek().map(|Reverse((count, _))| *count);
-        // The name is only made for what has a chance.
+        // Build the name only for entries that may enter the list.
         if self.limit == 0 || (self.heap.len() >= self.limit && smallest.is_some_and(|smallest| count < smallest)) {
             return;
         }
@@ -77,7 +77,7 @@ impl Top {
     }
 }
 
-/// Numbers of a tenant, with lists of at most `limit`.
+/// Returns a tenant's statistics, with at most `limit` entries per list.
 pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
     let mut stats = HeadStats::default();
     let Some(id) = core.head.index.read().tenant_id(tenant) else {
@@ -126,7 +126,7 @@ fn count_labels(head: &Head, tenant: usize, limit: usize, stats: &mut HeadStats)
             let postings = &index.tenants()[tenant].postings;
             for &(value, series) in step.iter().filter(|(value, _)| postings.occurs((name, *value), None)) {
                 let value = index.text(value);
-                // As Prometheus reckons: name, value and two bytes in each series.
+                // Counted as Prometheus does: name, value and two bytes per series.
                 size += series * (text.len() + value.len() + 2) as u64;
                 pairs.offer(series, || format!("{text}={value}"));
                 if text == METRIC_NAME {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_come_first_and_equal_ones_by_name() {
+    fn top_list_sorts_by_count_then_by_name() {
         let mut top = Top::new(3);
         for (count, name) in [(1, "a"), (5, "c"), (5, "b"), (2, "d"), (5, "e"), (0, "f")] {
             top.offer(count, || name.to_owned());

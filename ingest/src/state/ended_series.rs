@@ -16,13 +16,13 @@ use model::{
 use std::{cmp::Reverse, sync::Arc};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// In the place of a value that only a block can tell. A float that has these very bits is looked up there as well.
+/// Stands for a value that only a block knows. A float with exactly these bits is also looked up there.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Ends in one record of an image, which has some 240 KiB then.
+/// Ends per checkpoint record, which is then about 240 KiB.
 const RECORD_ENDS: usize = 8192;
 
-/// A hash that tells series of all tenants apart. Images hold it, so it must stay what it is.
+/// Returns a hash that identifies a series across all tenants. It is stored in checkpoints and must not change.
 pub(crate) fn identity(tenant: &Tenant, labels: &Labels) -> u128 {
     let mut bytes = Vec::with_capacity(labels.text_len() + 8 * labels.len() + 64);
     let mut put = |text: &str| {
@@ -37,7 +37,7 @@ pub(crate) fn identity(tenant: &Tenant, labels: &Labels) -> u128 {
     xxh3_128(&bytes)
 }
 
-/// The newest sample of a series that left the head.
+/// The last sample of a series that was dropped from the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct End {
     identity: u128,
@@ -46,28 +46,30 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// Of the series with this [`identity`].
+    /// Returns the end of the series with this [`identity`].
     pub(crate) fn new(identity: u128, at: Timestamp, bits: Option<u64>) -> Self {
         let bits = bits.unwrap_or(UNKNOWN);
         Self { identity, at, bits }
     }
 
-    /// Those of the float; `None` for a histogram, and where it may have been deleted.
+    /// Returns the float's bits, or `None` if the sample is a histogram or may have been deleted.
     pub(crate) fn bits(&self) -> Option<u64> {
         (self.bits != UNKNOWN).then_some(self.bits)
     }
 }
 
-/// The ends of one tenant. Clones share them. An end stays when its series comes back, whose newest sample is never older.
+/// The ends of one tenant's series, shared between clones. An end is kept when its series returns, which is harmless
+/// because the series' newest sample is never older.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ends {
-    /// By identity, one of each.
+    /// Sorted by identity, without duplicates.
     sorted: Arc<Vec<End>>,
     newest: Option<Timestamp>,
 }
 
 impl Ends {
-    /// These and `more`, without those before `oldest`. Of two ends of a series the newer counts, or else the one in `more`.
+    /// Returns these ends merged with `more`, without those before `oldest`. Of two ends of a series the newer wins,
+    /// and `more` wins a tie.
     pub(crate) fn with(&self, mut more: Vec<End>, oldest: Timestamp) -> Self {
         more.extend_from_slice(&self.sorted);
         more.retain(|end| end.at >= oldest);
@@ -80,31 +82,32 @@ impl Ends {
         }
     }
 
-    /// Adds those of a record; records come in the order of [`Self::encode`].
+    /// Appends the ends of a checkpoint record. Records must come in the order of [`Self::encode`].
     pub(crate) fn restore(&mut self, ends: &[End]) {
         self.newest = self.newest.max(ends.iter().map(|end| end.at).max());
         Arc::make_mut(&mut self.sorted).extend_from_slice(ends);
     }
 
-    /// When the last of them is: newer samples have nothing to do with any.
+    /// Returns the newest timestamp of any end. Newer samples need no lookup.
     pub(crate) fn newest(&self) -> Option<Timestamp> {
         self.newest
     }
 
-    /// The end of the series with this [`identity`].
+    /// Returns the end of the series with this [`identity`].
     pub(crate) fn find(&self, identity: u128) -> Option<End> {
-        let place = self.sorted.binary_search_by_key(&identity, |end| end.identity);
-        place.ok().map(|place| self.sorted[place])
+        let position = self.sorted.binary_search_by_key(&identity, |end| end.identity);
+        position.ok().map(|position| self.sorted[position])
     }
 
-    /// Forgets the values of a time in which samples were deleted: a hash does not tell whether its series was meant.
-    pub(crate) fn doubt(&mut self, range: TimeRange) {
+    /// Forgets the values of all ends in a deleted `range`, since hashes cannot be matched against the deletion's
+    /// selectors.
+    pub(crate) fn forget_values(&mut self, range: TimeRange) {
         let ends = Arc::make_mut(&mut self.sorted).iter_mut();
         ends.filter(|end| range.contains(end.at))
             .for_each(|end| end.bits = UNKNOWN);
     }
 
-    /// Payloads of the records that hold them.
+    /// Encodes the ends as checkpoint record payloads.
     pub(crate) fn encode(&self, tenant: &Tenant) -> impl Iterator<Item = Vec<u8>> {
         self.sorted.chunks(RECORD_ENDS).map(move |ends| {
             let mut out = Vec::with_capacity(size_of_val(ends));
@@ -118,13 +121,13 @@ impl Ends {
         })
     }
 
-    /// Bytes that they take.
+    /// Returns the memory in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.sorted.capacity() * size_of::<End>()
     }
 }
 
-/// Reads a payload of [`Ends::encode`].
+/// Decodes a payload from [`Ends::encode`].
 pub(crate) fn decode_ends(payload: &[u8]) -> Result<(Tenant, Vec<End>), Damage> {
     let mut cursor = Cursor::new(payload);
     let tenant = read_tenant(&mut cursor)?;
@@ -144,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_end_of_a_series_counts_until_it_is_too_old() {
+    fn newest_end_of_a_series_wins_and_old_ends_expire() {
         let end = |identity, at| End::new(identity, at, Some(7));
         let first = Ends::default().with(vec![end(3, 30), end(1, 10), end(2, 20)], 0);
         let second = first.with(vec![end(2, 40), End::new(3, 30, None)], 11);
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_come_back_from_several_records() {
+    fn ends_round_trip_through_several_records() {
         let all = (0..20_000).map(|number| End::new(!u128::from(number), number as i64 - 5, Some(number)));
         let (ends, mut read) = (Ends::default().with(all.collect(), -5), Ends::default());
         for payload in ends.encode(&Tenant::default()) {
@@ -167,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_is_what_the_format_says() {
+    fn identity_hash_matches_the_stored_format() {
         let (tenant, labels) = (Tenant::new("t").unwrap(), Labels::new([("a", "bc")]).unwrap());
         assert_eq!(
             identity(&tenant, &labels),

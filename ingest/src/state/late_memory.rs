@@ -136,7 +136,7 @@ impl LateMemory {
     pub(crate) fn recount(&self, head: &Head) {
         let mut by_id = BTreeMap::<u32, usize>::new();
         for shard in head.shards() {
-            shard.lock_behind().count_late(&mut by_id);
+            shard.lock_fair().count_late(&mut by_id);
         }
         let index = head.index.read();
         let named = |(id, bytes): (u32, usize)| Some((index.tenants().get(id as usize)?.tenant.clone(), bytes));

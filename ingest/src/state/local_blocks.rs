@@ -45,16 +45,16 @@ use ulid::Ulid;
 
 const SHIPPED_FILE: &str = "shipped.json";
 
-/// What is remembered about shipped blocks that are still local.
+/// The contents of `shipped.json`: the state of uploaded blocks that are still local.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct ShippedFile {
     version: u32,
-    /// When each was found complete in the bucket.
+    /// The time at which each block was confirmed complete in the bucket.
     blocks: BTreeMap<Ulid, Timestamp>,
-    /// Those with [`BlockState::superseded`].
+    /// The blocks with [`BlockState::superseded`] set.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     superseded: BTreeSet<Ulid>,
-    /// Those with [`BlockState::stands_in`].
+    /// The blocks with [`BlockState::stands_in`] set.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     stand_ins: BTreeSet<Ulid>,
     /// See [`LocalBlocks::dropped_until`].
@@ -62,46 +62,46 @@ struct ShippedFile {
     dropped_until: Option<Timestamp>,
 }
 
-/// A block of this node.
+/// A block on this node's disk.
 pub(crate) struct LocalBlock {
-    /// Marks the chunks of the head that are in the block.
+    /// The mark on the head's chunks that were written to this block.
     pub(crate) mark: u32,
     pub(crate) ulid: Ulid,
     pub(crate) tenant: Tenant,
     pub(crate) block: LazyBlock,
-    /// How many blocks had been added when it was, itself included.
+    /// The block's 1-based sequence number, in the order in which blocks were added.
     pub(crate) added: u64,
     state: Mutex<BlockState>,
     /// Counts the block while it is listed and not uploaded.
     unshipped: Gauge,
 }
 
-/// What changes about a block.
+/// The mutable state of a local block.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BlockState {
-    /// When it was found complete in the bucket.
+    /// When the block was confirmed complete in the bucket.
     pub(crate) shipped: Option<Timestamp>,
-    /// Whether the head holds its samples no more.
+    /// Whether the head has dropped the block's samples.
     pub(crate) forgotten: bool,
-    /// Whether an image was written without its samples; only then the block may be deleted.
+    /// Whether a checkpoint without the block's samples was written. Only then may the block be deleted.
     pub(crate) absorbed: bool,
-    /// Failed uploads in a row, and why the last one failed.
+    /// The number of consecutive failed uploads, and the reason for the last.
     pub(crate) failures: u32,
     pub(crate) reason: Option<String>,
-    /// No upload is tried before this moment of the monotonic clock.
+    /// The monotonic time before which no upload is attempted.
     pub(crate) not_before: std::time::Duration,
-    /// Whether it is read from the bucket alone.
-    pub(crate) elsewhere: bool,
+    /// Whether queries skip the local copy and read the block from the bucket only.
+    pub(crate) bucket_only: bool,
     /// Whether the uploaded block was seen marked for deletion, or replaced by a compactor. It is never uploaded again.
     pub(crate) superseded: bool,
     /// Whether it is a rewrite of an uploaded block, and `shipped` and `superseded` describe that one.
     pub(crate) stands_in: bool,
     /// Whether an earlier process may have uploaded it, and the bucket was not asked about that yet.
     pub(crate) inherited: bool,
-    /// Whether every byte was compared since the start, or written since.
+    /// Whether this process has written the block or verified all of its checksums.
     pub(crate) verified: bool,
-    /// Whether it is damaged and the next start takes its samples from the log, so that it must not be uploaded.
-    pub(crate) awaits_start: bool,
+    /// Whether the block is damaged and must not be uploaded, because the next start recovers its samples from the WAL.
+    pub(crate) awaits_restart: bool,
     /// Whether this process has begun to upload it.
     pub(crate) attempted: bool,
     /// Whether an upload showed that it can never be uploaded, for `reason`.
@@ -115,19 +115,20 @@ impl BlockState {
         self.listed && self.shipped.is_none()
     }
 
-    /// Whether neither the bucket nor the log has its samples.
+    /// Returns whether neither the bucket nor the WAL has the block's samples.
     pub(crate) fn is_only_copy(&self) -> bool {
         self.absorbed && self.shipped.is_none()
     }
 
-    /// Whether the log has its samples, and neither the head nor the bucket.
+    /// Returns whether the WAL has the block's samples, but neither the head nor the bucket does.
     pub(crate) fn is_in_log_only(&self) -> bool {
         self.forgotten && !self.absorbed && self.shipped.is_none()
     }
 }
 
 impl LocalBlock {
-    /// The block for queries. They look for damage where there may be some, which takes time, and do without what is damaged.
+    /// Returns the block for queries. If it is unverified or damaged, reads check for damage, which is slower, and skip
+    /// damaged parts.
     pub(crate) fn readable(&self) -> LazyBlock {
         match self.state.lock().verified && !self.block.is_damaged() {
             true => self.block.clone(),
@@ -155,28 +156,28 @@ impl LocalBlock {
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
 
-    /// Leaves a block that was uploaded `before` some moment to the bucket's readers if the local copy is damaged, is
-    /// superseded, or has other labels than today's, so that its samples would count twice.
+    /// Hides a block uploaded by the time `before` from local queries, if the local copy is damaged, is superseded, or
+    /// has outdated labels that would make its samples count twice.
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
-        let was = state.elsewhere;
+        let was = state.bucket_only;
         let relabelled = !self.block.meta().has_labels(labels);
         let is_wanted = relabelled || state.superseded || self.block.is_damaged();
-        state.elsewhere = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
+        state.bucket_only = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
     }
 
-    /// Reads the block from end to end and compares every checksum. What is found wrong is remembered. The outer error
-    /// says nothing about the block: the process lacks what it takes to open it.
+    /// Reads the whole block, verifies every checksum and records any damage. The outer error means that the process
+    /// lacks the resources or permission to open the block, not that the block is damaged.
     pub(crate) fn verify(&self) -> io::Result<Result<(), String>> {
-        let looked = match self.block.open() {
-            Err(BlockError::Io(error)) if is_of_the_process(&error) => return Err(error),
+        let result = match self.block.open() {
+            Err(BlockError::Io(error)) if is_process_error(&error) => return Err(error),
             Err(error) => Err(error.to_string()),
-            Ok(block) => Self::look(&block),
+            Ok(block) => Self::verify_chunks(&block),
         };
-        Ok(looked.inspect_err(|reason| self.block.suspect(reason)))
+        Ok(result.inspect_err(|reason| self.block.suspect(reason)))
     }
 
-    fn look(block: &Block) -> Result<(), String> {
+    fn verify_chunks(block: &Block) -> Result<(), String> {
         let index = block.index();
         let mut scan = Scan::new(index, &[], TimeRange::ALL, false).map_err(|error| error.to_string())?;
         let mut chunks = 0;
@@ -191,12 +192,12 @@ impl LocalBlock {
             }
         }
         match block.meta().stats.num_chunks {
-            promised if promised == chunks => Ok(()),
-            promised => Err(format!("found {chunks} of {promised} chunks")),
+            expected if expected == chunks => Ok(()),
+            expected => Err(format!("found {chunks} of {expected} chunks")),
         }
     }
 
-    /// The span of the block, both ends included.
+    /// Returns the block's inclusive time range.
     pub(crate) fn range(&self) -> TimeRange {
         let meta = self.block.meta();
         TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1))
@@ -207,7 +208,7 @@ impl LocalBlock {
     }
 }
 
-/// Why a block cannot be used.
+/// The reason why a block cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error(transparent)]
@@ -222,8 +223,8 @@ impl From<OpenError> for String {
     }
 }
 
-/// Whether an error tells of what the process lacks, not of a file.
-pub(crate) fn is_of_the_process(error: &io::Error) -> bool {
+/// Returns whether an error is due to the process (memory, permissions) rather than to a damaged file.
+pub(crate) fn is_process_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::OutOfMemory | io::ErrorKind::PermissionDenied
@@ -264,7 +265,7 @@ impl Listed {
     }
 }
 
-/// All blocks of this node.
+/// All blocks on this node's disk.
 pub(crate) struct LocalBlocks {
     fs: Arc<dyn Fs>,
     folder: PathBuf,
@@ -273,29 +274,30 @@ pub(crate) struct LocalBlocks {
     unshipped: Gauge,
     /// Held while `shipped.json` is written.
     saving: Mutex<()>,
-    /// Blocks added so far. Changes under the lock of `blocks`.
+    /// The number of blocks added so far. Changed only under the lock of `blocks`.
     added: AtomicU64,
     /// Where blocks were added. Without it, a data version would return to an earlier one when they are removed.
     additions: Mutex<BTreeMap<Tenant, Changes>>,
     readers: Arc<Readers>,
-    /// The last mark that was given out.
+    /// The most recently allocated mark.
     last_mark: Mutex<u32>,
-    /// Whether a block was set aside of which only the write-ahead log has the samples.
+    /// Whether a block was quarantined whose samples are otherwise only in the WAL.
     needs_log: AtomicBool,
     dropped_until: Mutex<Option<Timestamp>>,
     pub(crate) quarantine: Quarantine,
 }
 
 impl LocalBlocks {
-    /// Opens the blocks in `folder`, made when missing. What a crash left half done goes; a block that cannot be read is set aside.
+    /// Opens the blocks in `folder`, creating it if necessary. Removes incomplete blocks and quarantines unreadable
+    /// ones.
     pub(crate) fn open(env: &Env, folder: PathBuf, unshipped: Gauge, quarantined: Gauge) -> io::Result<Self> {
         let fs = Arc::clone(&env.fs);
         fs.create_dir(&folder)?;
         for name in remove_leftovers(&*fs, &folder)? {
             tracing::info!(name, "removed an incomplete block");
         }
-        // A process that was killed may have left names that only the page cache knows. What is built on these blocks, such as an
-        // image without their samples, must not outlive them.
+        // A killed process may have left directory entries that are not durable. Sync them before anything depends on
+        // these blocks, such as a checkpoint without their samples.
         fs.sync_dir(&folder)?;
         let blocks = Self {
             open: OpenBlocks::new(Arc::clone(&fs), folder.clone(), Arc::clone(env.memory())),
@@ -319,8 +321,8 @@ impl LocalBlocks {
                 continue;
             };
             match blocks.load(ulid) {
-                // The block is not at fault, and others would follow it.
-                Err(OpenError::Block(BlockError::Io(error))) if is_of_the_process(&error) => return Err(error),
+                // The block is not at fault, and quarantining it would be followed by all the others.
+                Err(OpenError::Block(BlockError::Io(error))) if is_process_error(&error) => return Err(error),
                 Ok((block, tenant)) => {
                     let opened = blocks.add(blocks.next_mark(), block, tenant);
                     opened.change(|state| {
@@ -336,7 +338,7 @@ impl LocalBlocks {
                     if !shipped.blocks.contains_key(&ulid) {
                         blocks.quarantine.mark_lost(ulid);
                     }
-                    blocks.set_aside(ulid, &error.to_string());
+                    blocks.quarantine_block(ulid, &error.to_string());
                 }
             }
         }
@@ -348,24 +350,25 @@ impl LocalBlocks {
         Ok(blocks)
     }
 
-    /// Where the blocks lie.
+    /// Returns the directory that contains the blocks.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The folder of a block.
+    /// Returns the directory of a block.
     pub(crate) fn dir(&self, ulid: Ulid) -> PathBuf {
         self.folder.join(ulid.to_string())
     }
 
-    /// Opens a block and finds whose it is.
+    /// Opens a block and determines its tenant.
     pub(crate) fn open_block(&self, ulid: Ulid) -> Result<(Block, Tenant), OpenError> {
         let block = Block::open(&*self.fs, &self.dir(ulid))?;
         let tenant = tenant_of(block.meta()).ok_or(OpenError::NoTenant)?;
         Ok((block, tenant))
     }
 
-    /// Finds what a block is. It is opened only if it can stay open; otherwise its verification finds any damage.
+    /// Loads a block's metadata. The block is opened only if it can stay open; otherwise its verification finds any
+    /// damage.
     fn load(&self, ulid: Ulid) -> Result<(LazyBlock, Tenant), OpenError> {
         if !self.open.is_full() {
             let (block, tenant) = self.open_block(ulid)?;
@@ -398,14 +401,14 @@ impl LocalBlocks {
         self.added.load(Ordering::Relaxed) as u32
     }
 
-    /// A mark for the next block.
+    /// Allocates a mark for the next block.
     pub(crate) fn next_mark(&self) -> u32 {
         let mut last = self.last_mark.lock();
         *last += 1;
         *last
     }
 
-    /// Makes a block queryable whose chunks bear `mark`.
+    /// Makes a block queryable. `mark` is the mark of its chunks in the head.
     pub(crate) fn add_marked(&self, mark: u32, block: Block, tenant: Tenant) -> Arc<LocalBlock> {
         self.add(mark, LazyBlock::opened(&self.open, block), tenant)
     }
@@ -437,7 +440,7 @@ impl LocalBlocks {
         Some(ranges.iter().map(|range| changes.version(range.max)).collect())
     }
 
-    /// All blocks, oldest first.
+    /// Returns all blocks, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<LocalBlock>> {
         self.blocks.read().all.values().cloned().collect()
     }
@@ -447,12 +450,12 @@ impl LocalBlocks {
         self.blocks.read().all.len()
     }
 
-    /// The blocks of a tenant that reach into `range`, oldest first.
+    /// Returns a tenant's blocks that overlap `range`, oldest first.
     pub(crate) fn of(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
         self.blocks.read().of(tenant, range)
     }
 
-    /// Those of them that label queries read: not the superseded ones that are left to the bucket.
+    /// Returns the blocks that label queries read: those of [`Self::of`], except superseded ones left to the bucket.
     pub(crate) fn served(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
         let mut found = self.of(tenant, range);
         found.retain(|local| {
@@ -460,7 +463,7 @@ impl LocalBlocks {
                 *local.state.lock(),
                 BlockState {
                     superseded: true,
-                    elsewhere: true,
+                    bucket_only: true,
                     ..
                 }
             )
@@ -468,22 +471,23 @@ impl LocalBlocks {
         found
     }
 
-    /// The same for one who copies from the head afterwards: it forgets nothing that only other blocks hold until the pin is dropped.
+    /// Returns the blocks for a query that also reads the head. Until the pin is dropped, the head keeps the samples of
+    /// blocks added later.
     pub(crate) fn read(&self, tenant: &Tenant, range: TimeRange) -> (Vec<Arc<LocalBlock>>, Arc<Pin>) {
         let blocks = self.blocks.read();
         let pin = self.readers.pin(self.added.load(Ordering::Relaxed));
         let mut found = blocks.of(tenant, range);
-        found.retain(|local| !local.state.lock().elsewhere);
+        found.retain(|local| !local.state.lock().bucket_only);
         (found, Arc::new(pin))
     }
 
-    /// Whether everybody who reads from the head knows this block.
+    /// Returns whether every current reader of the head started after `block` was added.
     pub(crate) fn is_known_to_readers(&self, block: &LocalBlock) -> bool {
         self.readers.all_know(block.added)
     }
 
-    /// Writes down which blocks are in the bucket. What is not written down in time costs a look into the bucket; what is written of blocks
-    /// that are gone does no harm.
+    /// Saves the list of uploaded blocks. A missing entry costs only a check of the bucket, and an entry for a deleted
+    /// block is harmless.
     pub(crate) fn save_shipped(&self) -> io::Result<()> {
         let _saving = self.saving.lock();
         let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped?));
@@ -512,8 +516,8 @@ impl LocalBlocks {
         *dropped_until = until.max(*dropped_until);
     }
 
-    /// Lets `new` take the place of a block that it was made of, or nothing when nothing is left of it. If something was `lost`, in words, the
-    /// old one is set aside: a part of it may be mended by hand.
+    /// Replaces `old` with its rewrite `new`, or just removes it if there is none. If `lost` describes lost samples,
+    /// the old block is quarantined instead of deleted, for manual recovery.
     pub(crate) fn replace(&self, old: &LocalBlock, new: Option<Block>, lost: Option<&str>) -> io::Result<()> {
         let successor = new.map(|block| {
             let state = BlockState {
@@ -521,7 +525,7 @@ impl LocalBlocks {
                 reason: None,
                 not_before: std::time::Duration::ZERO,
                 verified: true,
-                awaits_start: false,
+                awaits_restart: false,
                 listed: false,
                 ..old.state()
             };
@@ -543,21 +547,21 @@ impl LocalBlocks {
         drop(blocks);
         match lost {
             Some(reason) => {
-                self.set_aside(old.ulid, reason);
+                self.quarantine_block(old.ulid, reason);
                 Ok(())
             }
             None => remove_block(&*self.fs, &self.folder, old.ulid),
         }
     }
 
-    /// Removes blocks that others were made of; a crash came before they were gone.
+    /// Removes blocks that were rewritten but not yet deleted before a crash.
     fn remove_parents(&self) -> io::Result<()> {
         let blocks = self.all();
         let parents = blocks.iter().flat_map(|local| &local.block.meta().parents);
         let parents: BTreeSet<Ulid> = parents.copied().collect();
         for local in blocks.iter().filter(|local| parents.contains(&local.ulid)) {
             if self.quarantine.load(local.ulid) {
-                self.set_aside(local.ulid, "the block was rewritten without its damaged samples");
+                self.quarantine_block(local.ulid, "the block was rewritten without its damaged samples");
                 continue;
             }
             tracing::info!(ulid = %local.ulid, "removed a block that was replaced by a rewrite");
@@ -567,8 +571,8 @@ impl LocalBlocks {
         Ok(())
     }
 
-    /// Deletes a block that is in the bucket. It leaves the list last: as long as the disk has it, it must be noted as shipped, or the next
-    /// start sends it again. Who reads it meanwhile has its files mapped.
+    /// Deletes an uploaded block. It is unlisted last: while it is on disk, it must stay recorded as uploaded, or the
+    /// next start uploads it again. Concurrent readers keep its files mapped.
     pub(crate) fn remove(&self, block: &LocalBlock) -> io::Result<()> {
         let _open = block.block.open();
         remove_block(&*self.fs, &self.folder, block.ulid)?;
@@ -576,8 +580,8 @@ impl LocalBlocks {
         Ok(())
     }
 
-    /// Moves a block that cannot be used out of the way, with the reason beside it.
-    pub(crate) fn set_aside(&self, ulid: Ulid, reason: &str) {
+    /// Moves an unusable block to quarantine and stores the reason with it.
+    pub(crate) fn quarantine_block(&self, ulid: Ulid, reason: &str) {
         tracing::error!(%ulid, reason, "quarantining an unusable local block");
         let listed = self
             .blocks
@@ -596,13 +600,13 @@ impl LocalBlocks {
         self.quarantine.add(ulid, reason);
     }
 
-    /// From now on the write-ahead log is kept as it is: the next start reads from it what a block had that was set aside.
+    /// Stops WAL truncation, so that the next start can recover the samples of a damaged block from it.
     pub(crate) fn keep_log(&self) {
         self.needs_log.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`Self::keep_log`] was called.
-    pub(crate) fn need_log(&self) -> bool {
+    /// Returns whether [`Self::keep_log`] was called.
+    pub(crate) fn must_keep_log(&self) -> bool {
         self.needs_log.load(Ordering::Relaxed)
     }
 
@@ -618,7 +622,7 @@ impl LocalBlocks {
 
     fn read_shipped(&self) -> io::Result<ShippedFile> {
         match self.fs.read(&self.folder.join(SHIPPED_FILE)) {
-            // A file that cannot be understood costs a look into the bucket for each block, no more.
+            // An unparsable file costs only a check of the bucket for each block.
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ShippedFile::default()),
             Err(error) => Err(error),
@@ -626,19 +630,19 @@ impl LocalBlocks {
     }
 }
 
-/// Whether a block is among the `absorbed`. An image may know it by the name that it had before it was written anew.
+/// Returns whether a block is in `absorbed`. A checkpoint may list it under the id it had before a rewrite.
 pub(crate) fn is_absorbed(meta: &Summary, absorbed: &HashSet<Ulid>) -> bool {
     let parents = meta.parents.iter().copied();
     meta.is_restored || parents.chain([meta.ulid]).any(|ulid| absorbed.contains(&ulid))
 }
 
-/// Whose block it is.
+/// Returns the tenant of a block, from its external labels.
 pub(crate) fn tenant_of(meta: &BlockMeta) -> Option<Tenant> {
     let id = meta.thanos.as_ref()?.labels.get(TENANT_LABEL)?;
     Tenant::new(id).ok()
 }
 
-/// The samples that `blocks` hold of one series in `range`.
+/// Reads the samples of one series in `range` from `blocks`.
 pub(crate) async fn read_series(
     blocks: &[Arc<LocalBlock>],
     labels: &Labels,

@@ -7,14 +7,14 @@ use model::env::Env;
 use std::path::Path;
 use storage::file;
 
-/// The file with the name, in the folder of the node.
+/// The file in the data directory that stores the label value.
 const NAME_FILE: &str = "replica";
 
-/// Longer ones were not written here.
+/// A longer value was not written by this code and is replaced.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The name that the node in `dir` has, or has from now on. Where it cannot be written down the next start makes up another one: a full disk
-/// must not keep a node from starting.
+/// Returns the value stored in `dir`, generating one if there is none. If it cannot be saved, the next start generates
+/// another: a full disk must not prevent startup.
 pub(crate) fn name(env: &Env, dir: &Path) -> String {
     let kept = env.fs.read(&dir.join(NAME_FILE)).ok();
     let kept = kept.and_then(|bytes| String::from_utf8(bytes).ok());

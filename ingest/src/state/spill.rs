@@ -1,7 +1,7 @@
-//! Moves complete chunks from the heap to memory-mapped files.
+//! Moves sealed chunks from the heap to memory-mapped files.
 //!
-//! The files are only pageable memory: the WAL and the checkpoint hold the same data, so they are never synced, and
-//! chunks stay on the heap if a write fails. Each file is unlinked once mapped, and start-up removes leftovers. Every
+//! The files are only pageable memory: the WAL and the checkpoint hold the same data, so they need not be durable, and
+//! chunks stay on the heap if a write fails. Each file is unlinked once mapped, and startup removes leftovers. Every
 //! chunk read from one is checksummed, so disk corruption is an error and never a wrong result.
 
 use super::{Core, new_ulid};
@@ -15,22 +15,22 @@ use std::{
 };
 use storage::disk::incremental_sync::Paced;
 
-/// A file is about this large at most; more pieces get several.
+/// The maximum size of a spill file. More pieces are split across several files.
 const FILE_BYTES: usize = 128 << 20;
 
-/// A piece on its way.
+/// A piece that is being spilled.
 struct Moving {
     shard: Arc<Mutex<Shard>>,
     number: u32,
     bytes: Bytes,
 }
 
-/// Where the files lie.
+/// Returns the directory of the spill files.
 fn folder(core: &Core) -> PathBuf {
     core.settings.dir.join("chunks")
 }
 
-/// Removes what an earlier process left.
+/// Removes the spill files of an earlier process.
 pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     match fs.remove_dir(&dir.join("chunks")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -38,7 +38,8 @@ pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves full pieces to files, when they are worth it. What cannot be moved stays in memory until the next try.
+/// Moves full pieces to files once they total `spill_bytes`. Pieces that cannot be moved stay on the heap until the
+/// next call.
 pub(crate) fn spill(core: &Core) {
     let _spilling = core.spilling.lock();
     let mut moving = Vec::new();
@@ -57,7 +58,7 @@ pub(crate) fn spill(core: &Core) {
     if moving.iter().map(|piece| piece.bytes.len()).sum::<usize>() < core.settings.spill_bytes.max(1) {
         return;
     }
-    // Taken from the end, so that the memory of what is moved is free at once.
+    // Take groups from the end, so that each group's memory is freed as soon as it is moved.
     while !moving.is_empty() {
         let mut size = 0;
         let fits = |piece: &&Moving| {
@@ -80,7 +81,7 @@ fn move_group(core: &Core, group: Vec<Moving>) -> io::Result<()> {
     fs.create_dir(&folder)?;
     let path = folder.join(format!("{}.chunks", new_ulid(core)));
     let mapped = write(fs, &path, &group).and_then(|()| fs.map(&path));
-    // The mapping outlives the name, and nobody needs it.
+    // The mapping outlives the directory entry.
     let removed = fs.remove_file(&path);
     let whole = Bytes::from_owner(mapped?);
     removed?;
@@ -101,7 +102,8 @@ fn move_group(core: &Core, group: Vec<Moving>) -> io::Result<()> {
 }
 
 fn write(fs: &dyn Fs, path: &Path, group: &[Moving]) -> io::Result<()> {
-    // Synced, though nobody needs it: the kernel would write it all at once some seconds later, and the log would wait for that.
+    // Sync incrementally, although durability is not needed. Otherwise the kernel writes everything in one burst later,
+    // which stalls the WAL.
     let mut file = Paced::new(fs.create(path)?);
     group.iter().try_for_each(|piece| file.append(&piece.bytes))
 }

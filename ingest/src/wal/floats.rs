@@ -1,9 +1,9 @@
 //! Float records: the samples of one push, in about three bytes each.
 //!
-//! A steady scrape repeats itself: its series follow one another in number, share a timestamp, and differ little from the
-//! values before. So numbers and timestamps are written as runs, and each value as what changed since the previous value of
-//! its series in this segment. docs/wal-format.md draws the record. The writer is fed by the commit, sample by sample; the reader is
-//! replay, which hands in the previous values as it has rebuilt them.
+//! In a steady scrape, series numbers are consecutive, timestamps are equal and values change little. Numbers and
+//! timestamps are therefore run-length encoded, and each value is encoded against its series' previous value in the
+//! segment. The commit feeds the encoder sample by sample; replay decodes with the previous values that it has rebuilt.
+//! See `docs/wal-format.md` for the layout.
 
 mod read;
 
@@ -12,29 +12,31 @@ pub(crate) use read::{Bases, FloatRun, FloatRuns, decode};
 use crate::codec::{put_uvarint, put_varint};
 use model::time::Timestamp;
 
-/// The value did not change.
+/// The code for an unchanged value.
 const CODE_SAME: u8 = 0;
-/// Codes 37 to 40: both values are integers; their difference follows in 1 to 4 bytes.
+/// Codes 37 to 40: both values are integers, and their difference follows in 1 to 4 bytes.
 const CODE_STEP: u8 = 37;
-/// Codes from 64 on: both values are integers, and the code itself is the difference plus [`CODE_SMALL_ZERO`].
+/// Codes from 64 up: both values are integers, and the code is their difference plus [`CODE_SMALL_ZERO`].
 const CODE_SMALL: u8 = 64;
-/// The code that would stand for a difference of 0. Counters mostly go up, so there is more room above it.
+/// The code that corresponds to a difference of 0. Counters mostly increase, so more codes lie above it.
 const CODE_SMALL_ZERO: i64 = 96;
 
-/// Integers beyond are not told from other floats; [`as_integer`] says how they are.
+/// Integers of larger magnitude are encoded like other floats; see [`as_integer`].
 const INTEGER_MAX: i64 = 1 << 51;
 
-/// Codes 1 to 36: changed bytes. The first code of those that have so many zero bytes in front of them; how many they are is added.
+/// Codes 1 to 36: the non-zero bytes of the XOR with the previous value follow. The code is this table's entry for the
+/// number of leading zero bytes, plus the number of bytes that follow, minus 1.
 const XOR_BASE: [u8; 8] = [1, 9, 16, 22, 27, 31, 34, 36];
 
-/// Bytes that one value takes at most: the code and eight bytes.
+/// The maximum size of an encoded value: the code and eight bytes.
 const VALUE_BYTES_MAX: usize = 9;
 
 const FLAG_JUMP: u64 = 1;
 const FLAG_TIME: u64 = 2;
 const FLAG_COLUMN: u64 = 4;
 
-/// Mixes the previous value of a sample into the check over a record. Who decodes with other previous values gets another result.
+/// Mixes a sample's previous value into the record's check value, so that decoding with wrong previous values is
+/// detected.
 #[inline(always)]
 fn mix(check: u64, base: u64) -> u64 {
     (check.rotate_left(23) ^ base).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -44,20 +46,20 @@ fn fold(check: u64) -> u32 {
     (check ^ check >> 32) as u32
 }
 
-/// Samples of consecutive series at one time, or of one series at several times: a column. The default is a run of nothing.
+/// A run of samples: consecutive series at one timestamp, or one series at several (a column). The default is empty.
 #[derive(Debug, Clone, Copy, Default)]
 struct Run {
-    /// Number of the first series.
+    /// The number of the first series.
     first: u64,
-    /// Number behind that of the last series.
+    /// The number after that of the last series.
     next: u64,
-    /// Whether it goes on with the next series.
+    /// Whether the run can be extended with the next series.
     is_open: bool,
-    /// Samples of a column; 0 when it is none.
+    /// The number of samples if the run is a column; otherwise 0.
     column: u64,
-    /// Timestamp of the first sample.
+    /// The timestamp of the first sample.
     begin: Timestamp,
-    /// Timestamp and step of the last sample.
+    /// The timestamp of the last sample, and its delta from the one before.
     at: Timestamp,
     step: i64,
 }
@@ -72,32 +74,32 @@ impl Run {
     }
 }
 
-/// Memory that an encoder needs, kept from record to record.
+/// The encoder's buffers, reused between records.
 #[derive(Debug, Default)]
 pub(crate) struct FloatsScratch {
     runs: Vec<u8>,
-    /// Times of the column that is being written, behind its first.
+    /// The encoded timestamps of the current column, after its first.
     times: Vec<u8>,
 }
 
-/// Writes one float record.
+/// Encodes one float record.
 pub(crate) struct FloatsEncoder<'a> {
     out: &'a mut Vec<u8>,
     scratch: &'a mut FloatsScratch,
-    /// Where the payload begins in `out`, and where the next value goes.
+    /// The offsets in `out` of the payload's start and of the next value.
     begin: usize,
     position: usize,
     check: u64,
     run: Run,
-    /// Number behind the last one of the previous run, and its last timestamp.
+    /// The series number after the previous run, and that run's last timestamp.
     expected: u64,
     last_at: Timestamp,
-    /// Samples of finished runs.
+    /// The number of samples in finished runs.
     samples: u64,
 }
 
 impl<'a> FloatsEncoder<'a> {
-    /// Begins a payload at the end of `out`.
+    /// Starts a payload at the end of `out`.
     pub(crate) fn new(out: &'a mut Vec<u8>, scratch: &'a mut FloatsScratch) -> Self {
         let begin = out.len();
         out.resize(begin + 4, 0);
@@ -116,16 +118,16 @@ impl<'a> FloatsEncoder<'a> {
         }
     }
 
-    /// Number of samples so far.
+    /// Returns the number of samples so far.
     pub(crate) fn samples(&self) -> u64 {
         self.samples + self.run.samples()
     }
 
-    /// Adds a sample. `base` are the bits of the series' previous value in this segment, 0 when this is the first.
+    /// Adds a sample. `base` is the series' previous value in this segment, or 0 for its first.
     #[inline(always)]
     pub(crate) fn push(&mut self, number: u64, at: Timestamp, bits: u64, base: u64) {
         self.check = mix(self.check, base);
-        // Nearly every sample is that of the next series at the same time, and nothing else is asked or noted of it.
+        // Fast path: the next series at the same timestamp.
         if number == self.run.next && at == self.run.at && self.run.is_open {
             self.run.next = number.wrapping_add(1);
         } else {
@@ -134,7 +136,7 @@ impl<'a> FloatsEncoder<'a> {
         self.put_value(bits, base);
     }
 
-    /// A sample that does not simply go on: it begins a run, or makes the current one a column.
+    /// Handles a sample that does not extend the run across series: extends a column, or starts a new run.
     fn begin_run(&mut self, number: u64, at: Timestamp) {
         let run = &mut self.run;
         if number == run.first && run.samples() > 0 && (run.column > 0 || run.samples() == 1) {
@@ -186,17 +188,17 @@ impl<'a> FloatsEncoder<'a> {
 
     #[inline(always)]
     fn put_value(&mut self, bits: u64, base: u64) {
-        // Room is made in large steps: growing sample by sample would cost more than the sample. One look tells whether there is some.
-        let place = match place_at(self.out, self.position) {
-            Some(place) => place,
+        // The buffer grows in large steps, so each sample costs only one bounds check.
+        let buffer = match value_buffer(self.out, self.position) {
+            Some(buffer) => buffer,
             None => {
                 grow(self.out, self.position);
-                place_at(self.out, self.position).expect("room was just made")
+                value_buffer(self.out, self.position).expect("room was just made")
             }
         };
         let xor = bits ^ base;
         if xor == 0 {
-            place[0] = CODE_SAME;
+            buffer[0] = CODE_SAME;
             self.position += 1;
             return;
         }
@@ -204,16 +206,16 @@ impl<'a> FloatsEncoder<'a> {
         if let Some(small) = step.map(|step| step + CODE_SMALL_ZERO)
             && (i64::from(CODE_SMALL)..256).contains(&small)
         {
-            place[0] = small as u8;
+            buffer[0] = small as u8;
             self.position += 1;
             return;
         }
-        let front = xor.leading_zeros() / 8;
-        let behind = xor.trailing_zeros() / 8;
-        let changed = 8 - front - behind;
+        let leading = xor.leading_zeros() / 8;
+        let trailing = xor.trailing_zeros() / 8;
+        let changed = 8 - leading - trailing;
         let (mut code, mut word, mut len) = (
-            XOR_BASE[front as usize & 7] + changed as u8 - 1,
-            xor >> (behind * 8),
+            XOR_BASE[leading as usize & 7] + changed as u8 - 1,
+            xor >> (trailing * 8),
             changed as usize,
         );
         if let Some(step) = step {
@@ -222,13 +224,13 @@ impl<'a> FloatsEncoder<'a> {
                 (code, word, len) = (CODE_STEP + step_len as u8 - 1, step as u64, step_len);
             }
         }
-        // Nine bytes are written whatever the length: a store of a fixed width is cheaper than a copy of a variable one.
-        place[0] = code;
-        place[1..].copy_from_slice(&word.to_le_bytes());
+        // Always write nine bytes: a fixed-width store is cheaper than a variable-length copy.
+        buffer[0] = code;
+        buffer[1..].copy_from_slice(&word.to_le_bytes());
         self.position += 1 + len;
     }
 
-    /// Ends the payload.
+    /// Completes the payload.
     pub(crate) fn finish(mut self) {
         self.finish_run();
         self.out.truncate(self.position);
@@ -239,9 +241,9 @@ impl<'a> FloatsEncoder<'a> {
     }
 }
 
-/// Where a value goes; `None` when there is no room for the longest.
+/// Returns the buffer for the value at `position`, or `None` if the longest value would not fit.
 #[inline(always)]
-fn place_at(out: &mut [u8], position: usize) -> Option<&mut [u8; VALUE_BYTES_MAX]> {
+fn value_buffer(out: &mut [u8], position: usize) -> Option<&mut [u8; VALUE_BYTES_MAX]> {
     out.get_mut(position..)?.first_chunk_mut()
 }
 
@@ -250,24 +252,24 @@ fn grow(out: &mut Vec<u8>, position: usize) {
     out.resize(position + 512 * VALUE_BYTES_MAX, 0);
 }
 
-/// The integer that a float is, when its bits are those that the integer gives.
+/// Returns the float's integer value, if converting that back gives the same bits.
 #[inline(always)]
 fn as_integer(bits: u64) -> Option<i64> {
-    /// Around this number floats are as far from each other as integers. So what is added to it is rounded to an integer, and its bits
-    /// count on by that. It takes half the instructions of a cast and back.
-    const AMONG_INTEGERS: f64 = 1.5 * (1u64 << 52) as f64;
-    let sum = f64::from_bits(bits) + AMONG_INTEGERS;
-    let integer = sum.to_bits().wrapping_sub(AMONG_INTEGERS.to_bits()) as i64;
-    let is_integer = (sum - AMONG_INTEGERS).to_bits() == bits && (-INTEGER_MAX..INTEGER_MAX).contains(&integer);
+    /// Near this number, floats are spaced exactly 1 apart. Adding it rounds to an integer that can be read from the
+    /// low bits, with half the instructions of a cast and back.
+    const ROUNDING_BIAS: f64 = 1.5 * (1u64 << 52) as f64;
+    let sum = f64::from_bits(bits) + ROUNDING_BIAS;
+    let integer = sum.to_bits().wrapping_sub(ROUNDING_BIAS.to_bits()) as i64;
+    let is_integer = (sum - ROUNDING_BIAS).to_bits() == bits && (-INTEGER_MAX..INTEGER_MAX).contains(&integer);
     is_integer.then_some(integer)
 }
 
-/// Bytes that a signed number needs.
+/// Returns the number of bytes that a signed integer needs.
 #[inline(always)]
 fn step_bytes(step: i64) -> usize {
-    let spread = (step ^ (step >> 63)) as u64;
+    let magnitude = (step ^ (step >> 63)) as u64;
     // One bit more than the magnitude, for the sign.
-    ((65 - spread.leading_zeros()) as usize).div_ceil(8)
+    ((65 - magnitude.leading_zeros()) as usize).div_ceil(8)
 }
 
 #[cfg(test)]
@@ -317,7 +319,7 @@ mod tests {
         );
         runs.prop_map(|runs| {
             let expand = |(number, at, values, column): (u64, i64, Vec<u64>, bool)| {
-                let place = move |(index, bits): (usize, u64)| match column {
+                let entry = move |(index, bits): (usize, u64)| match column {
                     true => FloatEntry {
                         number,
                         at: at.wrapping_add(index as i64 * 15_000),
@@ -329,7 +331,7 @@ mod tests {
                         bits,
                     },
                 };
-                values.into_iter().enumerate().map(place).collect::<Vec<_>>()
+                values.into_iter().enumerate().map(entry).collect::<Vec<_>>()
             };
             runs.into_iter().flat_map(expand).collect()
         })
@@ -337,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back_one_after_the_other(first in any_samples(), second in any_samples()) {
+        fn consecutive_records_round_trip(first in any_samples(), second in any_samples()) {
             let (mut written, mut read) = (Table::default(), Table::default());
             for samples in [first, second] {
                 let payload = encode(&samples, &mut written);
@@ -348,7 +350,7 @@ mod tests {
         }
 
         #[test]
-        fn another_previous_value_is_noticed(samples in any_samples(), which in any::<prop::sample::Index>(), bits in 1..u64::MAX) {
+        fn wrong_previous_value_is_detected(samples in any_samples(), which in any::<prop::sample::Index>(), bits in 1..u64::MAX) {
             prop_assume!(!samples.is_empty());
             let payload = encode(&samples, &mut Table::default());
             let mut wrong = Table::default();
@@ -357,19 +359,19 @@ mod tests {
         }
 
         #[test]
-        fn damaged_payloads_never_panic(samples in any_samples(), place in any::<usize>(), error in 1..=255u8) {
+        fn damaged_payloads_never_panic(samples in any_samples(), index in any::<usize>(), error in 1..=255u8) {
             let mut payload = encode(&samples, &mut Table::default());
             for end in 0..payload.len() {
                 let _ = decode(&payload[..end], &mut Table::default(), &mut FloatRuns::default());
             }
-            let place = place % payload.len();
-            payload[place] ^= error;
+            let index = index % payload.len();
+            payload[index] ^= error;
             let _ = decode(&payload, &mut Table::default(), &mut FloatRuns::default());
         }
     }
 
     #[test]
-    fn steady_scrapes_take_little() {
+    fn steady_scrape_takes_under_two_bytes_per_sample() {
         let mut bases = Table::default();
         let scrape = |time: i64| -> Vec<FloatEntry> {
             let value = |number: u64| {
@@ -393,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_samples_of_a_series_share_their_run() {
+    fn samples_of_one_series_share_a_run() {
         let samples: Vec<_> = (0..10)
             .map(|index| FloatEntry {
                 number: 9,

@@ -1,40 +1,40 @@
-//! How segments and records are framed; docs/wal-format.md draws it. The writer makes frames with it, the reader checks them with it.
+//! The framing of segments and records, shared by the writer and the reader. See `docs/wal-format.md` for the layout.
 
 use crate::codec::{Cursor, Damage};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Begins every segment. The last byte is the version of the format.
+/// The magic bytes of a segment. The last byte is the format version.
 const SEGMENT_MAGIC: [u8; 8] = *b"NTHXWAL1";
 
-/// Begins every head image.
+/// The magic bytes of a checkpoint.
 const IMAGE_MAGIC: [u8; 8] = *b"NTHXIMG1";
 
-/// Begins the parity of every head image.
+/// The magic bytes of a checkpoint's parity file.
 const PARITY_MAGIC: [u8; 8] = *b"NTHXPAR1";
 
-/// Bytes in front of the first record of a segment or image.
+/// The size of the header of a segment or checkpoint.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 40;
 
-/// Bytes in front of each record's payload.
+/// The size of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 24;
 
-/// The largest payload that is believed. A batch is bounded far below by whoever decompressed it.
+/// A larger payload length is treated as corruption. Request size limits keep real batches far below it.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
-/// Largest distance to the durable position that a record header can state.
+/// The largest lag that a record header can hold.
 const LAG_MAX: u64 = 0xff_ffff;
 
-/// What a file of the log is.
+/// The kind of a file in the WAL directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Segment,
     Image,
-    /// What the image of the same number is mended by; it holds no records.
+    /// The parity for repairing the checkpoint of the same number. It holds no records.
     Parity,
 }
 
 impl FileKind {
-    /// What files of this kind begin with.
+    /// Returns the magic bytes at the start of such a file.
     pub(crate) fn magic(self) -> [u8; 8] {
         match self {
             FileKind::Segment => SEGMENT_MAGIC,
@@ -51,12 +51,12 @@ impl FileKind {
         }
     }
 
-    /// Name of the file with this number.
+    /// Returns the name of the file with this number.
     pub(crate) fn file_name(self, number: u64) -> String {
         format!("{number:08}{}", self.extension())
     }
 
-    /// The number in a file name, if it is one of ours.
+    /// Parses the number from a file name of this kind.
     pub(crate) fn number_of(self, name: &str) -> Option<u64> {
         let digits = name.strip_suffix(self.extension())?;
         let plain = digits.len() >= 8 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -64,17 +64,17 @@ impl FileKind {
     }
 }
 
-/// What stands at the front of a segment.
+/// The header of a segment or checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// Number of the segment, also in its name. An image has the number of the first segment that it does not cover.
+    /// The file's number, as in its name. A checkpoint has the number of the first segment that it does not cover.
     pub(crate) number: u64,
-    /// Sequence number that its first record has.
+    /// The sequence number of the first record.
     pub(crate) first_sequence: u64,
-    /// Where the segment before it ends: what stands there behind this length was never acknowledged or stands here again.
+    /// The valid length of the previous segment. Anything beyond it was never acknowledged or is repeated in this one.
     pub(crate) previous_end: u64,
-    /// Whether values refer to those of the segment before. It happens when a write failed and what waited in memory went
-    /// to a new segment; all others stand on their own.
+    /// Whether floats are encoded against values in the previous segment. This happens when a write failed and the
+    /// pending records moved to a new segment. All other segments are self-contained.
     pub(crate) continues: bool,
 }
 
@@ -109,34 +109,33 @@ impl SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// The header that `bytes` began with before one byte of it was changed; `None` when the damage is another. The name of the file has
-    /// its `number`.
+    /// Repairs a header with one corrupt byte, or returns `None` for other damage. `number` comes from the file name.
     pub(crate) fn mend(kind: FileKind, number: u64, bytes: &[u8]) -> Option<Self> {
         let mut header: [u8; SEGMENT_HEADER_BYTES] = *bytes.first_chunk()?;
-        for place in 0..SEGMENT_HEADER_BYTES {
-            let was = header[place];
+        for index in 0..SEGMENT_HEADER_BYTES {
+            let was = header[index];
             for byte in 0..=u8::MAX {
-                header[place] = byte;
-                // There are 10,000 tries, so one may match by chance, but not with the right number as well.
+                header[index] = byte;
+                // One of the 10,000 candidates may match the checksum by chance, but hardly the number as well.
                 if let Ok(found) = Self::decode(kind, &header)
                     && found.number == number
                 {
                     return Some(found);
                 }
             }
-            header[place] = was;
+            header[index] = was;
         }
         None
     }
 }
 
-/// What a record holds. Numbers are part of the format and never used for something else.
+/// The kind of a record. The values are part of the format and are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum RecordKind {
     /// New series: tenant, numbers, labels.
     Series = 1,
-    /// Floats behind the newest sample of their series.
+    /// In-order floats.
     Floats = 2,
     /// Metadata of metric families.
     Metadata = 3,
@@ -144,19 +143,19 @@ pub(crate) enum RecordKind {
     Histograms = 4,
     /// Exemplars.
     Exemplars = 5,
-    /// Deletions of time ranges of series.
+    /// A deletion by selectors and time range.
     Tombstones = 6,
-    /// Samples older than the newest of their series.
+    /// Out-of-order samples and backfill.
     OutOfOrder = 7,
     /// [`Self::Floats`] and their start timestamps.
     StartedFloats = 8,
     /// Histograms with start timestamps, encoded like [`Self::OutOfOrder`].
     StartedHistograms = 9,
-    /// Image only: what the image stands for.
+    /// Checkpoint only: the summary.
     ImageSummary = 32,
-    /// Image only: the state of series and their chunks.
+    /// Checkpoint only: the state and chunks of series.
     ImageSeries = 33,
-    /// Image only: the newest samples of series that left the head.
+    /// Checkpoint only: the last samples of series that were dropped from the head.
     ImageEnds = 34,
 }
 
@@ -180,20 +179,20 @@ impl RecordKind {
     }
 }
 
-/// What stands in front of a record's payload, its two checksums apart.
+/// A record's header, without its two checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) payload_len: u32,
-    /// Counts the records through all segments.
+    /// The record's number, counted across all segments.
     pub(crate) sequence: u64,
     pub(crate) kind: RecordKind,
-    /// How many records before this one were not yet known to be durable when it was made, 0xffffff for "that many or
-    /// more". Everything at or below `sequence - lag` was on the disk.
+    /// The distance to the last record known to be durable when this one was encoded: everything up to `sequence - lag`
+    /// was on disk. `0xffffff` means that far or further.
     pub(crate) lag: u32,
 }
 
 impl RecordHeader {
-    /// The header of a record, for a lag that is cut to what fits.
+    /// Returns a record header, saturating the lag.
     pub(crate) fn new(payload_len: usize, sequence: u64, kind: RecordKind, durable: u64) -> Self {
         let lag = sequence.saturating_sub(durable).min(LAG_MAX) as u32;
         Self {
@@ -204,7 +203,7 @@ impl RecordHeader {
         }
     }
 
-    /// The last sequence number that this record proves to be durable.
+    /// Returns the highest sequence number that this record proves to be durable.
     pub(crate) fn proves_durable(&self) -> u64 {
         if u64::from(self.lag) == LAG_MAX {
             0
@@ -213,7 +212,7 @@ impl RecordHeader {
         }
     }
 
-    /// Header and checksums for `payload`.
+    /// Encodes the header with the checksums for `payload`.
     pub(crate) fn encode(&self, payload: &[u8]) -> [u8; RECORD_HEADER_BYTES] {
         let mut out = [0; RECORD_HEADER_BYTES];
         out[0..4].copy_from_slice(&self.payload_len.to_le_bytes());
@@ -227,7 +226,7 @@ impl RecordHeader {
         out
     }
 
-    /// Reads the fields without looking at the checksums; `None` when they cannot be those of a record.
+    /// Decodes the fields without verifying the checksums. Returns `None` if they are invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut cursor = Cursor::new(bytes.get(..16)?);
         let payload_len = cursor.u32().ok()?;
@@ -246,30 +245,30 @@ impl RecordHeader {
     }
 }
 
-/// A hash beside the CRC, by which a repair is confirmed.
+/// Computes the second checksum, which is independent of the CRC and confirms repairs.
 pub(crate) fn second_check(head: &[u8], payload: &[u8]) -> u32 {
     (xxh3_64(payload) ^ xxh3_64(head).rotate_left(32)) as u32
 }
 
-/// Whether `record` (header and payload, nothing behind) matches its CRC.
+/// Returns whether `record` (exactly header and payload) matches its CRC.
 pub(crate) fn crc_matches(record: &[u8]) -> bool {
     stored(record, 16) == Some(computed_crc(record))
 }
 
-/// Whether `record` matches its second checksum.
+/// Returns whether `record` matches its second checksum.
 pub(crate) fn second_matches(record: &[u8]) -> bool {
     record.len() >= RECORD_HEADER_BYTES
         && stored(record, 20) == Some(second_check(&record[..16], &record[RECORD_HEADER_BYTES..]))
 }
 
-/// The CRC that `record`, at least a header long, should have.
+/// Computes the CRC of `record`, which must be at least a header long.
 pub(crate) fn computed_crc(record: &[u8]) -> u32 {
     let head = record.get(..16).unwrap_or_default();
     let payload = record.get(RECORD_HEADER_BYTES..).unwrap_or_default();
     crc32c::crc32c_append(crc32c::crc32c(head), payload)
 }
 
-/// The number that `record` holds at `offset` of its header.
+/// Reads the `u32` at `offset` in the record's header.
 pub(crate) fn stored(record: &[u8], offset: usize) -> Option<u32> {
     let bytes = record.get(offset..offset + 4)?;
     Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
@@ -280,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_come_back_and_flips_are_seen() {
+    fn segment_header_round_trips_and_repairs_one_bit_flip() {
         let header = SegmentHeader {
             number: 7,
             first_sequence: 100,
@@ -302,17 +301,17 @@ mod tests {
     }
 
     #[test]
-    fn a_record_header_states_what_is_durable() {
+    fn record_header_encodes_the_durable_position() {
         let header = RecordHeader::new(10, 1000, RecordKind::Floats, 990);
         assert_eq!(header.proves_durable(), 990);
         let decoded = RecordHeader::decode(&header.encode(&[0; 10])).unwrap();
         assert_eq!(decoded, header);
-        let far = RecordHeader::new(10, u64::MAX, RecordKind::Floats, 5);
-        assert_eq!(far.proves_durable(), 0);
+        let saturated = RecordHeader::new(10, u64::MAX, RecordKind::Floats, 5);
+        assert_eq!(saturated.proves_durable(), 0);
     }
 
     #[test]
-    fn names_are_recognised() {
+    fn file_names_are_formatted_and_parsed() {
         assert_eq!(FileKind::Segment.file_name(12), "00000012.wal");
         assert_eq!(FileKind::Segment.number_of("00000012.wal"), Some(12));
         assert_eq!(FileKind::Segment.number_of("123456789.wal"), Some(123_456_789));

@@ -1,4 +1,5 @@
-//! Histogram records: each histogram whole, since they are few and large. docs/wal-format.md draws the record.
+//! Histogram records. Each histogram is encoded in full, since they are few and large. See `docs/wal-format.md` for the
+//! layout.
 
 use crate::codec::{Cursor, Damage, put_uvarint, put_varint};
 use model::{
@@ -7,10 +8,10 @@ use model::{
 };
 
 const FLAG_INTEGER: u8 = 1;
-/// Counts are whole numbers and written as such.
+/// All counts are whole numbers and are encoded as varints.
 const FLAG_WHOLE: u8 = 2;
 
-/// Whole numbers above are not all floats.
+/// Above this, not every whole number is representable as a float.
 const WHOLE_MAX: f64 = (1u64 << 53) as f64;
 
 /// A histogram in a record.
@@ -21,14 +22,14 @@ pub(crate) struct HistogramEntry {
     pub(crate) histogram: Histogram,
 }
 
-/// Adds a histogram of series `number` to the payload of a histogram record.
+/// Appends a histogram of series `number` to a histogram record's payload.
 pub(crate) fn put_histogram(out: &mut Vec<u8>, number: u64, at: Timestamp, histogram: &Histogram) {
     put_uvarint(out, number);
     put_varint(out, at);
     put_histogram_body(out, histogram);
 }
 
-/// Adds a histogram without saying whose it is.
+/// Appends a histogram without its series number and timestamp.
 pub(crate) fn put_histogram_body(out: &mut Vec<u8>, histogram: &Histogram) {
     let counts = || histogram.positive_buckets.iter().chain(&histogram.negative_buckets);
     let is_whole =
@@ -75,7 +76,7 @@ fn put_count(out: &mut Vec<u8>, count: f64, whole: bool) {
     }
 }
 
-/// Reads the payload of a histogram record.
+/// Decodes the payload of a histogram record.
 pub(crate) fn decode_histograms(payload: &[u8]) -> Result<Vec<HistogramEntry>, Damage> {
     let mut cursor = Cursor::new(payload);
     let mut all = Vec::new();
@@ -91,7 +92,7 @@ pub(crate) fn decode_histograms(payload: &[u8]) -> Result<Vec<HistogramEntry>, D
     Ok(all)
 }
 
-/// Reads a histogram that does not say whose it is.
+/// Decodes a histogram written by [`put_histogram_body`].
 pub(crate) fn read_histogram(cursor: &mut Cursor<'_>) -> Result<Histogram, Damage> {
     let flags = cursor.u8()?;
     let whole = flags & FLAG_WHOLE != 0;
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histograms_come_back() {
+    fn histograms_round_trip() {
         let integer = Histogram {
             integer: true,
             reset_hint: ResetHint::NotReset,

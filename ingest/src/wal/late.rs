@@ -1,6 +1,6 @@
-//! Out-of-order records: samples that were older than the newest of their series. docs/wal-format.md draws the record.
+//! Out-of-order records: samples older than the newest of their series. See `docs/wal-format.md` for the layout.
 //!
-//! Each sample stands for itself, so damage elsewhere in the log never costs one of them.
+//! Values are encoded in full rather than against previous ones, so damage to other sample records never affects them.
 
 use super::histograms::{put_histogram_body, read_histogram};
 use crate::{
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 const KIND_FLOAT: u8 = 0;
 const KIND_HISTOGRAM: u8 = 1;
-/// A start timestamp, before one of the others.
+/// A start timestamp, which precedes a float or histogram.
 const KIND_START: u8 = 2;
 
 /// A sample in a record.
@@ -23,7 +23,7 @@ pub(crate) struct LateEntry {
     pub(crate) value: LateValue,
 }
 
-/// Writes the payload of one record.
+/// Encodes the payload of one record.
 #[derive(Debug, Default)]
 pub(crate) struct LateEncoder {
     payload: Vec<u8>,
@@ -55,18 +55,18 @@ impl LateEncoder {
         }
     }
 
-    /// Samples so far.
+    /// Returns the number of samples so far.
     pub(crate) fn samples(&self) -> u64 {
         self.samples
     }
 
-    /// The payload so far.
+    /// Returns the payload so far.
     pub(crate) fn payload(&self) -> &[u8] {
         &self.payload
     }
 }
 
-/// Reads the payload of a record.
+/// Decodes the payload of an out-of-order record.
 pub(crate) fn decode_late(payload: &[u8]) -> Result<Vec<LateEntry>, Damage> {
     let mut cursor = Cursor::new(payload);
     let (mut all, mut number, mut at) = (Vec::new(), 0u64, 0i64);
@@ -94,7 +94,7 @@ mod tests {
     use model::histogram::Histogram;
 
     #[test]
-    fn late_samples_come_back_and_cut_ones_do_not() {
+    fn samples_round_trip_and_truncation_never_panics() {
         let mut encoder = LateEncoder::default();
         let histogram = Histogram {
             integer: true,

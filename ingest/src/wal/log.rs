@@ -1,6 +1,6 @@
-//! The near end of the WAL: records are encoded here, in memory, in the order in which they count.
+//! The in-memory side of the WAL, where records are encoded in commit order.
 //!
-//! The commit owns it through one lock. What was encoded waits in parts until the commit hands it over.
+//! A commit holds it under one lock. Encoded records are buffered in parts until the commit submits them.
 
 use super::{
     floats::{FloatsEncoder, FloatsScratch},
@@ -10,40 +10,40 @@ use super::{
 /// Encoded records that belong to one segment.
 #[derive(Debug, Default)]
 pub(crate) struct Part {
-    /// Whether a new segment begins with this part.
-    pub(crate) fresh: bool,
+    /// Whether this part starts a new segment.
+    pub(crate) starts_segment: bool,
     pub(crate) bytes: Vec<u8>,
-    /// Sequence number of the first record; for an empty part the one that the next record will have.
+    /// The sequence number of the first record; for an empty part, that of the next record.
     pub(crate) first_sequence: u64,
-    /// Sequence number of the last record, or of the last one before an empty part.
+    /// The sequence number of the last record; for an empty part, that of the preceding record.
     pub(crate) last_sequence: u64,
 }
 
-/// Encodes records.
+/// Encodes records into memory buffers.
 #[derive(Debug)]
 pub(crate) struct Log {
-    /// Number of the last record.
+    /// The sequence number of the last record.
     sequence: u64,
-    /// Counts the segments that stand on their own. A series refers to its previous value only when that was written in
-    /// the same epoch.
+    /// Incremented for each self-contained segment. A float is encoded against its series' previous value only if that
+    /// was logged in the same epoch.
     epoch: u32,
     /// Bytes encoded for the current segment.
     segment_bytes: u64,
     segment_bytes_max: u64,
-    /// What was not taken yet; records are added to the last part.
+    /// The parts not yet submitted. Records are appended to the last.
     parts: Vec<Part>,
     /// Bytes in `parts`.
     pending_bytes: usize,
-    /// A buffer that comes back from the writer, to be used again.
-    spare: Vec<u8>,
+    /// A buffer returned by the writer, for reuse.
+    free_buffer: Vec<u8>,
     scratch: FloatsScratch,
 }
 
-/// Buffers above are not kept for use again.
-const SPARE_BYTES_MAX: usize = 8 << 20;
+/// Larger buffers are not kept for reuse.
+const FREE_BUFFER_BYTES_MAX: usize = 8 << 20;
 
 impl Log {
-    /// A log whose first record has the number behind `sequence` and begins a segment.
+    /// Returns a log whose first record has number `sequence + 1` and starts a segment.
     pub(crate) fn new(sequence: u64, segment_bytes_max: u64) -> Self {
         let mut log = Self {
             sequence,
@@ -52,46 +52,46 @@ impl Log {
             segment_bytes_max,
             parts: Vec::new(),
             pending_bytes: 0,
-            spare: Vec::new(),
+            free_buffer: Vec::new(),
             scratch: FloatsScratch::default(),
         };
         log.roll();
         log
     }
 
-    /// Number of the last record.
+    /// Returns the sequence number of the last record.
     pub(crate) fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// The current epoch, from 1.
+    /// Returns the current epoch, which starts at 1.
     pub(crate) fn epoch(&self) -> u32 {
         self.epoch
     }
 
-    /// Bytes that were not taken yet.
+    /// Returns the bytes not yet submitted.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending_bytes
     }
 
-    /// Begins a new segment, which stands on its own.
+    /// Starts a new, self-contained segment.
     pub(crate) fn roll(&mut self) {
         self.epoch += 1;
         self.segment_bytes = 0;
         self.push_part(true);
     }
 
-    fn push_part(&mut self, fresh: bool) {
+    fn push_part(&mut self, starts_segment: bool) {
         let (first_sequence, last_sequence) = (self.sequence + 1, self.sequence);
         self.parts.push(Part {
-            fresh,
-            bytes: std::mem::take(&mut self.spare),
+            starts_segment,
+            bytes: std::mem::take(&mut self.free_buffer),
             first_sequence,
             last_sequence,
         });
     }
 
-    /// Makes room for records of one commit: begins a new segment when the current one is full.
+    /// Prepares for the records of one commit, starting a new segment if the current one is full.
     pub(crate) fn prepare(&mut self) {
         if self.segment_bytes >= self.segment_bytes_max {
             self.roll();
@@ -100,7 +100,7 @@ impl Log {
         }
     }
 
-    /// Adds a record with the payload that `write` adds to the buffer. [`Self::prepare`] comes first.
+    /// Adds a record whose payload `write` appends to the buffer. Call [`Self::prepare`] first.
     pub(crate) fn record(&mut self, kind: RecordKind, durable: u64, write: impl FnOnce(&mut Vec<u8>)) {
         let begin = self.begin();
         if let Some(part) = self.parts.last_mut() {
@@ -109,7 +109,7 @@ impl Log {
         self.end(begin, kind, durable);
     }
 
-    /// Reserves the header of a record and tells where the record begins.
+    /// Reserves a record's header and returns the record's offset.
     pub(crate) fn begin(&mut self) -> usize {
         self.prepare_part();
         let Some(part) = self.parts.last_mut() else { return 0 };
@@ -124,21 +124,21 @@ impl Log {
         }
     }
 
-    /// The encoder for the float record that was begun.
+    /// Returns the encoder for the float record opened by [`Self::begin`].
     pub(crate) fn floats(&mut self) -> FloatsEncoder<'_> {
         self.prepare_part();
         let part = self.parts.last_mut().expect("a part was just made");
         FloatsEncoder::new(&mut part.bytes, &mut self.scratch)
     }
 
-    /// Adds bytes to the record that was begun.
+    /// Appends bytes to the record opened by [`Self::begin`].
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
         if let Some(part) = self.parts.last_mut() {
             part.bytes.extend_from_slice(bytes);
         }
     }
 
-    /// Completes the record that was begun at `begin`.
+    /// Completes the record at offset `begin`.
     pub(crate) fn end(&mut self, begin: usize, kind: RecordKind, durable: u64) {
         let Some(part) = self.parts.last_mut() else { return };
         let (front, payload) = part.bytes.split_at_mut(begin + RECORD_HEADER_BYTES);
@@ -151,29 +151,29 @@ impl Log {
         self.pending_bytes += added;
     }
 
-    /// Drops the record that was begun at `begin`.
+    /// Discards the record at offset `begin`.
     pub(crate) fn abandon(&mut self, begin: usize) {
         if let Some(part) = self.parts.last_mut() {
             part.bytes.truncate(begin);
         }
     }
 
-    /// Hands over everything that was encoded.
+    /// Takes all encoded records.
     pub(crate) fn take(&mut self) -> Vec<Part> {
         self.pending_bytes = 0;
         std::mem::take(&mut self.parts)
     }
 
-    /// Gives a buffer back for use again.
+    /// Accepts a buffer for reuse.
     pub(crate) fn recycle(&mut self, buffer: Vec<u8>) {
-        keep_larger(&mut self.spare, buffer);
+        keep_larger(&mut self.free_buffer, buffer);
     }
 }
 
-/// Makes a buffer the spare one, empty, if it is larger than that and not too large.
-pub(super) fn keep_larger(spare: &mut Vec<u8>, mut buffer: Vec<u8>) {
-    if spare.capacity() < buffer.capacity() && buffer.capacity() <= SPARE_BYTES_MAX {
+/// Clears `buffer` and keeps it as `free_buffer`, if it is larger than the current one and not too large.
+pub(super) fn keep_larger(free_buffer: &mut Vec<u8>, mut buffer: Vec<u8>) {
+    if free_buffer.capacity() < buffer.capacity() && buffer.capacity() <= FREE_BUFFER_BYTES_MAX {
         buffer.clear();
-        *spare = buffer;
+        *free_buffer = buffer;
     }
 }

@@ -1,8 +1,8 @@
-//! The write-ahead log: what was accepted is here before anybody hears of it.
+//! The write-ahead log (WAL), which stores every accepted write before it is acknowledged.
 //!
-//! Two ends. Commits encode records in memory through [`Wal::log`] and [submit](Wal::submit) them; one background task takes what
-//! has gathered, writes it with one sync, and releases everybody who waited for it in [`Wal::wait`] (group commit). The format is our own;
-//! docs/wal-format.md draws it.
+//! Commits encode records in memory through [`Wal::log`] and [submit](Wal::submit) them. One background task writes
+//! everything pending with one fsync and wakes the callers of [`Wal::wait`] (group commit). The format is Narthex's
+//! own; see `docs/wal-format.md`.
 
 pub(crate) mod floats;
 pub(crate) mod format;
@@ -34,32 +34,32 @@ use std::{
 use tokio::sync::{Notify, oneshot, watch};
 use writer::{SegmentInfo, Writer};
 
-/// Pause before the first try to resume after a failure; it doubles up to [`RESUME_PAUSE_MAX`].
+/// The pause before the first retry after a failure. It doubles up to [`RESUME_PAUSE_MAX`].
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// So often a thread writes before it looks whether the WAL is to be closed.
+/// Maximum consecutive writes on the blocking thread before the task checks for shutdown.
 const WRITES_IN_A_ROW_MAX: usize = 64;
 
-/// Who waits for the log to grow hears of it in steps of so many bytes, not of each write.
+/// [`Wal::grown_by`] is notified once per this many bytes, not on every write.
 const GROWTH_STEP: u64 = 1 << 20;
 
 const IDLE: u64 = u64::MAX;
 
-/// How far the WAL got.
+/// The writer's progress and health.
 #[derive(Debug, Clone, Default)]
 struct Status {
-    /// The last record that may be acknowledged under the policy.
+    /// The last record that may be acknowledged under the sync policy.
     acknowledged: u64,
-    /// Why nothing can be acknowledged at the moment.
+    /// The error that currently prevents acknowledgements.
     failure: Option<Arc<str>>,
-    /// Whether the writer has ended for good.
+    /// Whether the writer has stopped permanently.
     ended: bool,
 }
 
 impl Status {
-    /// What is told to who waits for a record; `None` while that is open.
-    fn answer(&self, sequence: u64) -> Option<Result<(), Arc<str>>> {
+    /// Returns the outcome for a waiter on record `sequence`, or `None` while it is pending.
+    fn outcome(&self, sequence: u64) -> Option<Result<(), Arc<str>>> {
         if self.acknowledged >= sequence {
             return Some(Ok(()));
         }
@@ -68,44 +68,44 @@ impl Status {
     }
 }
 
-/// A push that waits for a record.
+/// A push that waits for a record to be acknowledged.
 struct Waiter {
     sequence: u64,
-    answer: oneshot::Sender<Result<(), Arc<str>>>,
+    outcome: oneshot::Sender<Result<(), Arc<str>>>,
 }
 
-/// The WAL of one data folder.
+/// The WAL of one data directory.
 pub(crate) struct Wal {
     log: Mutex<Log>,
     outbox: Mutex<Outbox>,
     policy: SyncPolicy,
-    /// The last record that is on the disk for certain.
+    /// The last record known to be on disk.
     durable: AtomicU64,
     /// The last record that the replay found.
     replayed: u64,
     /// When the running write began, in milliseconds of the monotonic clock; [`IDLE`] if there is none.
     writing_since: AtomicU64,
-    /// Bytes taken from the outbox that the disk does not have for certain.
+    /// Bytes taken from the outbox that are not yet known to be on disk.
     unsettled_bytes: AtomicUsize,
-    /// Bytes in the outbox, for who must not wait for its lock.
+    /// Bytes in the outbox, readable without its lock.
     pending_bytes: AtomicUsize,
     status: watch::Sender<Status>,
-    /// Each is woken once, with its answer. If they watched the status, every sync would also wake those who wait for the next one, and
-    /// each of these would take the processor from the writer.
+    /// Each waiter is woken once, with its outcome. If waiters watched `status`, every fsync would also wake those
+    /// waiting for the next one, and they would take CPU time from the writer.
     waiters: Mutex<Vec<Waiter>>,
-    /// Bytes written since the start, told in steps of [`GROWTH_STEP`].
+    /// Bytes written since the start. Watchers are notified once per [`GROWTH_STEP`].
     written_bytes: watch::Sender<u64>,
-    /// Rings when there is something to write.
-    bell: Notify,
+    /// Wakes the writer when there is something to write, or on close.
+    wakeup: Notify,
     closing: AtomicBool,
     writer: Mutex<Writer>,
-    /// Segments on the disk, oldest first.
+    /// The segments on disk, oldest first.
     segments: Mutex<Vec<SegmentInfo>>,
     metrics: Arc<Metrics>,
 }
 
 impl Wal {
-    /// A WAL that goes on behind what replay found; records up to `durable` are on the disk.
+    /// Returns a WAL that continues after the replayed records. Those up to `durable` are on disk.
     pub(crate) fn new(
         mut log: Log,
         writer: Writer,
@@ -119,7 +119,7 @@ impl Wal {
             acknowledged: durable,
             ..Status::default()
         };
-        // The first segment is begun before anything is committed.
+        // Queue the first segment before anything is committed.
         let mut outbox = Outbox::default();
         outbox.fill(&mut log);
         Arc::new(Self {
@@ -134,7 +134,7 @@ impl Wal {
             status: watch::Sender::new(status),
             waiters: Mutex::default(),
             written_bytes: watch::Sender::new(0),
-            bell: Notify::new(),
+            wakeup: Notify::new(),
             closing: AtomicBool::new(false),
             writer: Mutex::new(writer),
             segments: Mutex::new(segments),
@@ -142,12 +142,12 @@ impl Wal {
         })
     }
 
-    /// The near end; the commit holds it while it encodes.
+    /// Locks the in-memory log, which a commit holds while it encodes.
     pub(crate) fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock()
     }
 
-    /// The last record that is on the disk for certain.
+    /// Returns the last record known to be on disk.
     pub(crate) fn durable(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
     }
@@ -163,7 +163,7 @@ impl Wal {
         (since != IDLE).then(|| Duration::from_millis(since))
     }
 
-    /// Gives the writer the records in the log, if there are any. Whoever encoded some does so before the log is let go.
+    /// Passes the log's pending records to the writer. Must be called after encoding, before the log is unlocked.
     pub(crate) fn submit(&self, log: &mut Log) {
         if log.pending_bytes() > 0 {
             self.fill_outbox(log);
@@ -175,10 +175,10 @@ impl Wal {
         outbox.fill(log);
         self.pending_bytes.store(outbox.bytes(), Ordering::Relaxed);
         drop(outbox);
-        self.bell.notify_one();
+        self.wakeup.notify_one();
     }
 
-    /// Drops what was submitted and tells its bytes, for measurements without a disk.
+    /// Discards the submitted records and returns their size, for benchmarks without a disk.
     #[cfg(test)]
     pub(crate) fn discard(&self) -> usize {
         let mut outbox = self.outbox.lock();
@@ -187,7 +187,7 @@ impl Wal {
         bytes
     }
 
-    /// Moves what was submitted to the writer; tells whether that has anything that is not safe.
+    /// Moves the submitted records to the writer. Returns whether it has anything to write or sync.
     fn empty_outbox(&self) -> bool {
         let (mut writer, mut outbox) = (self.writer.lock(), self.outbox.lock());
         writer.add(outbox.take());
@@ -196,7 +196,7 @@ impl Wal {
         writer.is_dirty()
     }
 
-    /// Why nothing can be acknowledged at the moment.
+    /// Returns the error that currently prevents acknowledgements.
     pub(crate) fn failure(&self) -> Option<Arc<str>> {
         let status = self.status.borrow();
         if status.ended {
@@ -206,52 +206,52 @@ impl Wal {
         }
     }
 
-    /// Bytes that wait for the disk.
+    /// Returns the bytes waiting to be written or synced.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.pending_bytes.load(Ordering::Relaxed) + self.unsettled_bytes.load(Ordering::Relaxed)
     }
 
-    /// Completes when everything up to record `sequence` may be acknowledged; with an error when the WAL fails before.
+    /// Completes when all records up to `sequence` may be acknowledged, or with an error if the WAL fails first.
     pub(crate) async fn wait(&self, sequence: u64) -> Result<(), Arc<str>> {
-        let answered = {
-            // Looked at under the lock, so that no change comes between the look and the place in the list.
+        let receiver = {
+            // Check the status under the lock, so that no change is missed before the waiter is registered.
             let mut waiters = self.waiters.lock();
-            if let Some(answer) = self.status.borrow().answer(sequence) {
-                return answer;
+            if let Some(outcome) = self.status.borrow().outcome(sequence) {
+                return outcome;
             }
             if waiters.len() == waiters.capacity() {
-                // While a disk hangs, senders give up and come again.
-                waiters.retain(|waiter| !waiter.answer.is_closed());
+                // Prune abandoned waiters: while a disk hangs, clients time out and retry.
+                waiters.retain(|waiter| !waiter.outcome.is_closed());
             }
-            let (answer, answered) = oneshot::channel();
-            waiters.push(Waiter { sequence, answer });
-            answered
+            let (outcome, receiver) = oneshot::channel();
+            waiters.push(Waiter { sequence, outcome });
+            receiver
         };
-        answered
+        receiver
             .await
             .unwrap_or_else(|_| Err("the ingester has stopped".into()))
     }
 
-    /// Changes the status, and answers those who waited for that, in the order in which they came.
+    /// Updates the status and wakes the waiters whose outcome is now known, in arrival order.
     fn publish(&self, change: impl FnOnce(&mut Status)) {
         self.status.send_modify(change);
         let status = self.status.borrow().clone();
-        let is_due = |waiter: &mut Waiter| status.answer(waiter.sequence).is_some();
+        let is_due = |waiter: &mut Waiter| status.outcome(waiter.sequence).is_some();
         let due: Vec<Waiter> = self.waiters.lock().extract_if(.., is_due).collect();
         for waiter in due {
-            if let Some(answer) = status.answer(waiter.sequence) {
-                // Its sender may have given up.
-                let _ = waiter.answer.send(answer);
+            if let Some(outcome) = status.outcome(waiter.sequence) {
+                // The waiter may have been cancelled.
+                let _ = waiter.outcome.send(outcome);
             }
         }
     }
 
-    /// Completes when everything up to record `sequence` is on the disk for certain; with an error when the WAL fails before. For a policy
-    /// that syncs.
+    /// Completes when all records up to `sequence` are on disk, or with an error if the WAL fails first. Not for
+    /// [`SyncPolicy::Never`].
     pub(crate) async fn wait_durable(&self, sequence: u64) -> Result<(), Arc<str>> {
         let mut status = self.status.subscribe();
         loop {
-            // The status changes behind what is durable, so nothing is missed in between.
+            // `status` is updated after `durable`, so no change is missed between these reads.
             let current = status.borrow_and_update().clone();
             if self.durable() >= sequence {
                 return Ok(());
@@ -266,25 +266,25 @@ impl Wal {
         }
     }
 
-    /// Bytes of all segments on the disk.
+    /// Returns the total size of the segments on disk.
     pub(crate) fn bytes(&self) -> u64 {
         self.segments.lock().iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Completes when about so many bytes more have been written.
+    /// Completes when about `bytes` more have been written.
     pub(crate) async fn grown_by(&self, bytes: u64) {
         let mut written = self.written_bytes.subscribe();
         let enough = written.borrow().saturating_add(bytes);
-        // An error means that the WAL is gone, and with it who waits.
+        // An error means that the WAL was dropped.
         let _ = written.wait_for(|written| *written >= enough).await;
     }
 
-    /// Takes segments below `number` off the list; the caller deletes them.
+    /// Removes the segments below `number` from the list. The caller deletes their files.
     pub(crate) fn retire_segments(&self, number: u64) {
         self.segments.lock().retain(|segment| segment.number >= number);
     }
 
-    /// Begins a new segment and gives its number once it exists.
+    /// Starts a new segment and returns its number once the file exists.
     pub(crate) async fn roll(&self) -> Result<u64, Arc<str>> {
         let first_sequence = {
             let mut log = self.log.lock();
@@ -294,7 +294,7 @@ impl Wal {
         };
         let mut status = self.status.subscribe();
         loop {
-            // The status changes behind the list of segments, so nothing is missed in between.
+            // `status` is updated after `segments`, so no change is missed between these reads.
             let current = status.borrow_and_update().clone();
             if let Some(segment) = self
                 .segments
@@ -314,20 +314,20 @@ impl Wal {
         }
     }
 
-    /// Asks the writer to write what there is and to end.
+    /// Asks the writer to write what is pending and stop.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Release);
-        self.bell.notify_one();
+        self.wakeup.notify_one();
     }
 
-    /// Completes when the writer has ended.
+    /// Completes when the writer has stopped.
     pub(crate) async fn closed(&self) {
-        // An error means that the writer is gone as well.
+        // An error also means that the writer has stopped.
         let _ = self.status.subscribe().wait_for(|status| status.ended).await;
     }
 
-    /// Writes until closed. Runs as a task of its own; the blocking part goes where blocking hurts nobody, so that a simulation,
-    /// which has no threads, can run the very same code.
+    /// Writes until closed. Spawned as a task that hands blocking I/O to `Env`, so that the single-threaded simulation
+    /// runs the same code.
     pub(crate) async fn run(self: Arc<Self>, env: Env) {
         let mut pause = RESUME_PAUSE;
         let mut last_sync = env.clock.monotonic();
@@ -342,7 +342,7 @@ impl Wal {
                 break;
             }
             if self.status.borrow().failure.is_some() {
-                self.rest(&env, pause).await;
+                self.back_off(&env, pause).await;
                 pause = (pause * 2).min(RESUME_PAUSE_MAX);
                 continue;
             }
@@ -362,47 +362,47 @@ impl Wal {
         }
     }
 
-    /// Sleeps, unless the WAL is closed meanwhile.
-    async fn rest(&self, env: &Env, pause: Duration) {
+    /// Sleeps for `pause`, or until the WAL is closed.
+    async fn back_off(&self, env: &Env, pause: Duration) {
         let mut slept = env.clock.sleep(pause);
         while !self.closing.load(Ordering::Acquire) {
-            match future::select(slept, Box::pin(self.bell.notified())).await {
+            match future::select(slept, Box::pin(self.wakeup.notified())).await {
                 Either::Left(_) => return,
                 Either::Right((_, rest)) => slept = rest,
             }
         }
     }
 
-    /// Waits for something to write, or for the next sync that is due.
+    /// Waits for something to write, or until the next sync is due.
     async fn idle(&self, env: &Env, last_sync: Duration) {
-        let rung = self.bell.notified();
+        let woken = self.wakeup.notified();
         match self.policy {
             SyncPolicy::Interval(interval) if self.writer.lock().is_dirty() => {
                 let left = (last_sync + interval).saturating_sub(env.clock.monotonic());
-                future::select(env.clock.sleep(left), Box::pin(rung)).await;
+                future::select(env.clock.sleep(left), Box::pin(woken)).await;
             }
-            _ => rung.await,
+            _ => woken.await,
         }
     }
 
-    /// Writes what has gathered; tells whether there was anything.
+    /// Writes what is pending. Returns whether the loop should continue without waiting.
     async fn step(self: &Arc<Self>, env: &Env, sync: bool) -> bool {
         let retrying = self.status.borrow().failure.is_some();
         if !self.empty_outbox() && !retrying {
             return false;
         }
         let (wal, clock) = (Arc::clone(self), Arc::clone(&env.clock));
-        let work = move || wal.write_what_comes(sync, &*clock);
+        let work = move || wal.write_pending(sync, &*clock);
         self.writing_since
             .store(env.clock.monotonic().as_millis() as u64, Ordering::Relaxed);
         env.spawn.blocking("wal", Box::new(work)).await;
-        // With an interval, parts that wait for their sync are no reason to spin.
+        // With a sync interval, records that only await their sync must not cause a busy loop.
         self.policy == SyncPolicy::EveryWrite || self.pending_bytes.load(Ordering::Relaxed) > 0
     }
 
-    /// The blocking part of a step. While it wrote, others have committed and wait for the next write; going back to the task for it,
-    /// and from there to a thread again, would wake two threads for each sync of a busy node.
-    fn write_what_comes(&self, sync: bool, clock: &dyn Clock) {
+    /// The blocking part of a step. Keeps writing while new commits arrive, because returning to the task after each
+    /// fsync would wake two threads per sync on a busy node.
+    fn write_pending(&self, sync: bool, clock: &dyn Clock) {
         for _ in 0..WRITES_IN_A_ROW_MAX {
             let begin = clock.monotonic();
             self.writing_since.store(begin.as_millis() as u64, Ordering::Relaxed);
@@ -410,7 +410,7 @@ impl Wal {
             self.writing_since.store(IDLE, Ordering::Relaxed);
             let taken = (clock.monotonic() - begin).as_secs_f64();
             self.metrics.wal_sync_seconds.observe(taken);
-            // An interval has its time, and after a failure there is a pause.
+            // Other policies sync on their own schedule, and a failure is followed by a pause.
             if self.policy != SyncPolicy::EveryWrite || self.status.borrow().failure.is_some() {
                 return;
             }
@@ -420,12 +420,12 @@ impl Wal {
         }
     }
 
-    /// Writes what was taken from the outbox.
+    /// Writes the records taken from the outbox and publishes the result.
     fn write(&self, sync: bool) {
         let mut writer = self.writer.lock();
         let (progress, result) = writer.step(sync);
         let changed = writer.take_changed().into_iter().chain(writer.current());
-        note_changed(&mut self.segments.lock(), changed);
+        update_segments(&mut self.segments.lock(), changed);
         let unsettled = writer.unsettled_bytes();
         drop(writer);
         self.unsettled_bytes.store(unsettled, Ordering::Relaxed);
@@ -449,7 +449,7 @@ impl Wal {
             SyncPolicy::EveryWrite => settled,
             SyncPolicy::Interval(_) | SyncPolicy::Never => progress.written.or(settled),
         };
-        let failure: Option<Arc<str>> = result.err().map(|error| self.tell_failure(&error));
+        let failure: Option<Arc<str>> = result.err().map(|error| self.report_failure(&error));
         self.metrics.wal_healthy.set(i64::from(failure.is_none()));
         self.publish(|status| {
             if status.failure.is_some() && failure.is_none() {
@@ -462,7 +462,7 @@ impl Wal {
         progress.buffers.into_iter().for_each(|buffer| outbox.recycle(buffer));
     }
 
-    fn tell_failure(&self, error: &std::io::Error) -> Arc<str> {
+    fn report_failure(&self, error: &std::io::Error) -> Arc<str> {
         self.metrics.wal_failures.inc();
         let full = error.kind() == std::io::ErrorKind::StorageFull;
         let text = if full {
@@ -477,12 +477,12 @@ impl Wal {
     }
 }
 
-/// Brings a list of segments, ascending by number, up to date. One that was retired meanwhile does not come back.
-fn note_changed(segments: &mut Vec<SegmentInfo>, changed: impl IntoIterator<Item = SegmentInfo>) {
+/// Updates a list of segments that is sorted by number. A segment retired in the meantime is not added again.
+fn update_segments(segments: &mut Vec<SegmentInfo>, changed: impl IntoIterator<Item = SegmentInfo>) {
     for segment in changed {
         match segments.binary_search_by_key(&segment.number, |known| known.number) {
-            Ok(place) => segments[place] = segment,
-            Err(place) if place == segments.len() => segments.push(segment),
+            Ok(index) => segments[index] = segment,
+            Err(index) if index == segments.len() => segments.push(segment),
             Err(_) => {}
         }
     }

@@ -1,24 +1,24 @@
-//! Between the two ends of the WAL: records of complete commits, until the writer takes them.
+//! Holds the records of completed commits until the writer takes them.
 //!
-//! A commit holds the log for as long as it takes, with thousands of new series for milliseconds, and the next one has it before a thread
-//! has woken. A writer that took from there would stand in line with them while the disk is idle.
+//! A commit can hold the log for milliseconds, and the next commit takes it before a waiting thread wakes. A writer
+//! that read from the log directly would queue behind commits while the disk is idle.
 
 use super::log::{Log, Part, keep_larger};
 
-/// What waits for the writer.
+/// The records waiting for the writer.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// One for each segment, so that many commits are one write.
+    /// One part per segment, so that many commits become one write.
     parts: Vec<Part>,
-    /// A buffer on its way back from the writer to the log.
-    spare: Vec<u8>,
+    /// A buffer being returned from the writer to the log.
+    free_buffer: Vec<u8>,
 }
 
 impl Outbox {
-    /// Takes everything out of the log.
+    /// Moves all pending records out of `log`.
     pub(super) fn fill(&mut self, log: &mut Log) {
         for part in log.take() {
-            match self.parts.last_mut().filter(|_| !part.fresh) {
+            match self.parts.last_mut().filter(|_| !part.starts_segment) {
                 Some(last) => {
                     last.bytes.extend_from_slice(&part.bytes);
                     last.last_sequence = part.last_sequence;
@@ -26,24 +26,24 @@ impl Outbox {
                 }
                 None => {
                     self.parts.push(part);
-                    log.recycle(std::mem::take(&mut self.spare));
+                    log.recycle(std::mem::take(&mut self.free_buffer));
                 }
             }
         }
     }
 
-    /// Bytes that wait.
+    /// Returns the bytes waiting.
     pub(super) fn bytes(&self) -> usize {
         self.parts.iter().map(|part| part.bytes.len()).sum()
     }
 
-    /// Hands over everything that waits.
+    /// Takes all waiting records.
     pub(super) fn take(&mut self) -> Vec<Part> {
         std::mem::take(&mut self.parts)
     }
 
-    /// Gives a buffer back for use again.
+    /// Accepts a buffer for reuse.
     pub(super) fn recycle(&mut self, buffer: Vec<u8>) {
-        keep_larger(&mut self.spare, buffer);
+        keep_larger(&mut self.free_buffer, buffer);
     }
 }

@@ -1,35 +1,36 @@
-//! By what an image is mended that the disk did not keep whole.
+//! Parity for repairing a damaged checkpoint.
 //!
-//! Segments name a series once, when it is new, and give only its number later. When an image takes the place of old segments, it is the
-//! only file that says which series a number means. So a hole in it would cost not only what lies there but also what came later, in files
-//! that are whole. Beside each image lies a small file with a checksum for each page of it, and with parity: pages of which each is the
-//! exclusive or of many pages of the image, every 256th. As long as no two wrong pages belong to the same one, all can be made anew.
-//! A hole that touches up to 256 pages, about a mebibyte, is such a damage wherever it lies.
+//! Segments log a series' labels once and later use only its number. Once a checkpoint replaces old segments, it is the
+//! only file that maps those numbers to series, so damage to it would also lose later samples in intact segments.
+//!
+//! Each checkpoint therefore has a small companion file with a checksum per page and up to 256 parity pages, each the
+//! XOR of every 256th page. Damaged pages can be rebuilt as long as no two share a parity page, which covers any
+//! contiguous damage of up to 256 pages (1 MiB).
 
 use super::format::FileKind;
 use crate::codec::{Cursor, Damage};
 use rayon::prelude::*;
 use std::collections::BTreeMap;
 
-/// Bytes of a page: what file systems and disks lose at a time.
+/// The page size: the unit in which file systems and disks lose data.
 pub(crate) const PAGE_BYTES: usize = 4096;
 
-/// Pages of parity at most.
+/// The maximum number of parity pages.
 const GROUPS_MAX: usize = 256;
 
-/// Checksums and parity of a file that is being written.
+/// Accumulates the checksums and parity of a file as it is written.
 #[derive(Default)]
 pub(crate) struct Parity {
     len: u64,
     sums: Vec<u32>,
-    /// Of the page that is not full yet.
+    /// The checksum of the current, incomplete page.
     sum: u32,
     groups: Vec<u8>,
 }
 
 impl Parity {
-    /// Takes what comes next in the file.
-    pub(crate) fn take(&mut self, mut bytes: &[u8]) {
+    /// Adds the file's next bytes.
+    pub(crate) fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let at = (self.len % PAGE_BYTES as u64) as usize;
             let group = (self.len / PAGE_BYTES as u64) as usize % GROUPS_MAX * PAGE_BYTES;
@@ -47,7 +48,7 @@ impl Parity {
         }
     }
 
-    /// The file that goes beside the one that was taken.
+    /// Returns the contents of the parity file.
     pub(crate) fn encode(mut self) -> Vec<u8> {
         if !self.len.is_multiple_of(PAGE_BYTES as u64) {
             self.sums.push(self.sum);
@@ -64,19 +65,19 @@ impl Parity {
     }
 }
 
-/// What is to be done about a damaged file.
+/// The repairs for a damaged file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mending {
-    /// Its length when it was whole.
+pub(crate) struct RepairPlan {
+    /// The file's original length.
     pub(crate) len: usize,
-    /// Pages as they were, by number.
+    /// The rebuilt pages, by page number.
     pub(crate) pages: BTreeMap<usize, Vec<u8>>,
-    /// How many more are wrong and cannot be made anew.
+    /// The number of damaged pages that cannot be rebuilt.
     pub(crate) lost: usize,
 }
 
-/// How `data` is mended by the file that was made with it; `None` when nothing is wrong with it.
-pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<Mending>, Damage> {
+/// Computes the repairs for `data` from its parity file. Returns `None` if `data` is intact.
+pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<RepairPlan>, Damage> {
     let mut cursor = Cursor::new(parity);
     if cursor.array::<8>()? != FileKind::Parity.magic() {
         return Err(Damage("not a parity file of a known version"));
@@ -98,21 +99,21 @@ pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<Mending>, Dam
         let end = ((number + 1) * PAGE_BYTES).min(len).min(data.len());
         data.get(number * PAGE_BYTES..end).unwrap_or_default()
     };
-    let is_whole = |number: usize| {
+    let is_intact = |number: usize| {
         let whole = page(number).len() == PAGE_BYTES.min(len - number * PAGE_BYTES);
         whole && crc32c::crc32c(page(number)) == u32::from_le_bytes(sums[number])
     };
     let wrong = (0..count)
         .into_par_iter()
         .with_min_len(256)
-        .filter(|&number| !is_whole(number));
+        .filter(|&number| !is_intact(number));
     let wrong: Vec<usize> = wrong.collect();
     if wrong.is_empty() && data.len() == len {
         return Ok(None);
     }
-    let mut mending = Mending {
+    let mut mending = RepairPlan {
         len,
-        ..Mending::default()
+        ..RepairPlan::default()
     };
     let mut wrong_of = [0usize; GROUPS_MAX];
     wrong.iter().for_each(|number| wrong_of[number % GROUPS_MAX] += 1);
@@ -120,22 +121,22 @@ pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<Mending>, Dam
         let group = number % GROUPS_MAX;
         let parity = groups.get(group * PAGE_BYTES..(group + 1) * PAGE_BYTES);
         let parity = parity.filter(|_| wrong_of[group] == 1);
-        let made = parity.map(|parity| {
-            let mut made = parity.to_vec();
+        let rebuilt = parity.map(|parity| {
+            let mut rebuilt = parity.to_vec();
             let others = (group..count).step_by(GROUPS_MAX).filter(|&other| other != number);
-            others.for_each(|other| xor(&mut made, page(other)));
-            made.truncate(len - number * PAGE_BYTES);
-            made
+            others.for_each(|other| xor(&mut rebuilt, page(other)));
+            rebuilt.truncate(len - number * PAGE_BYTES);
+            rebuilt
         });
-        match made.filter(|made| crc32c::crc32c(made) == u32::from_le_bytes(sums[number])) {
-            Some(made) => drop(mending.pages.insert(number, made)),
+        match rebuilt.filter(|rebuilt| crc32c::crc32c(rebuilt) == u32::from_le_bytes(sums[number])) {
+            Some(rebuilt) => drop(mending.pages.insert(number, rebuilt)),
             None => mending.lost += 1,
         }
     }
     Ok(Some(mending))
 }
 
-/// Puts the exclusive or of both in the place of the first.
+/// XORs `bytes` into `into`.
 fn xor(into: &mut [u8], bytes: &[u8]) {
     into.iter_mut().zip(bytes).for_each(|(into, byte)| *into ^= byte);
 }
@@ -155,11 +156,11 @@ mod tests {
 
     fn parity_of(data: &[u8]) -> Vec<u8> {
         let mut parity = Parity::default();
-        data.chunks(1000).for_each(|part| parity.take(part));
+        data.chunks(1000).for_each(|part| parity.update(part));
         parity.encode()
     }
 
-    /// The file after all that can be done, and how many pages are lost.
+    /// Returns the repaired file and the number of lost pages.
     fn mended(data: &[u8], parity: &[u8]) -> (Vec<u8>, usize) {
         let Some(mending) = mending(data, parity).unwrap() else {
             return (data.to_vec(), 0);
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_of_a_mebibyte_is_filled_wherever_it_is() {
+    fn one_mebibyte_of_damage_is_repaired_at_any_offset() {
         let data = noise(3 * GROUPS_MAX * PAGE_BYTES + 777);
         let parity = parity_of(&data);
         assert_eq!(mending(&data, &parity), Ok(None));
@@ -183,7 +184,7 @@ mod tests {
             broken[begin..end].fill(0);
             assert!(mended(&broken, &parity) == (data.clone(), 0), "from {begin}");
         }
-        // Two wrong pages of one group are lost, and cost no other.
+        // Two damaged pages of one group are lost, but other groups are still repaired.
         let mut broken = data.clone();
         for page in [7, 7 + GROUPS_MAX, 100] {
             broken[page * PAGE_BYTES] ^= 1;
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_file_is_there_twice() {
+    fn small_file_is_fully_recoverable_from_its_parity() {
         for len in [0, 1, PAGE_BYTES - 1, PAGE_BYTES, 10 * PAGE_BYTES + 5] {
             let data = noise(len);
             let parity = parity_of(&data);
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_parity_changes_nothing() {
+    fn damaged_parity_never_yields_a_wrong_repair() {
         let data = noise(5 * PAGE_BYTES);
         let parity = parity_of(&data);
         let mut broken = data.clone();

@@ -1,7 +1,7 @@
-//! What the records other than floats hold: new series, metadata, exemplars. docs/wal-format.md draws them.
+//! The payloads of series, metadata and exemplar records. See `docs/wal-format.md` for the layout.
 //!
-//! Each record names its tenant itself, so none depends on another one. Decoders believe nothing: a length is checked before
-//! memory is taken, a text before it becomes a label.
+//! Series and metadata records name their tenant, so they do not depend on other records. Decoders trust nothing:
+//! lengths are checked before allocating, and strings before they become labels.
 
 use crate::codec::{Cursor, Damage, put_bytes, put_uvarint, put_varint};
 use model::{
@@ -11,24 +11,24 @@ use model::{
     tenant::Tenant,
 };
 
-/// The pair is the one at the same place of the series before.
+/// The label equals the previous series' label at the same position.
 const PAIR_SAME: u8 = 0;
-/// The name is the one at the same place of the series before; the value follows.
+/// The name equals the previous series' name at the same position; the value follows.
 const PAIR_VALUE: u8 = 1;
-/// Name and value follow.
+/// Both name and value follow.
 const PAIR_FULL: u8 = 2;
 
-/// Adds a tenant.
+/// Appends a tenant id.
 pub(crate) fn put_tenant(out: &mut Vec<u8>, tenant: &Tenant) {
     put_bytes(out, tenant.as_str().as_bytes());
 }
 
-/// Reads a tenant.
+/// Reads a tenant id.
 pub(crate) fn read_tenant(cursor: &mut Cursor<'_>) -> Result<Tenant, Damage> {
     Tenant::new(cursor.text()?).map_err(|_| Damage("a tenant id is not valid"))
 }
 
-/// Writes label sets, each as what differs from the one before: series of one target share most of their labels.
+/// Encodes each label set as its difference from the previous one, since series of one target share most labels.
 #[derive(Debug, Default)]
 pub(crate) struct LabelsWriter {
     before: Option<Labels>,
@@ -60,7 +60,7 @@ impl LabelsWriter {
     }
 }
 
-/// Reads what a [`LabelsWriter`] wrote.
+/// Decodes the output of a [`LabelsWriter`].
 #[derive(Debug, Default)]
 pub(crate) struct LabelsReader {
     before: Option<Labels>,
@@ -89,7 +89,7 @@ impl LabelsReader {
                 PAIR_FULL => (cursor.bytes()?, cursor.bytes()?),
                 _ => return Err(Damage("a label has an unknown encoding")),
             };
-            // Sorted, as they are written; the first name is compared with the empty one.
+            // Names must ascend strictly. The first is compared with the empty string.
             if name <= &self.text[last_name.clone()] || value.is_empty() {
                 return Err(Damage("a label set is not valid"));
             }
@@ -105,7 +105,7 @@ impl LabelsReader {
     }
 }
 
-/// Writes the payload of a series record from labels, as [`SymbolsEncoder`] does from symbols.
+/// Encodes a series record from labels, as a reference for testing [`SymbolsEncoder`].
 #[cfg(test)]
 pub(crate) struct SeriesEncoder {
     labels: LabelsWriter,
@@ -129,7 +129,7 @@ impl SeriesEncoder {
     }
 }
 
-/// Writes the payload of a series record from the symbols of its labels, so that no text is compared.
+/// Encodes a series record from label symbols, so that no strings are compared.
 pub(crate) struct SymbolsEncoder {
     before: Vec<(u32, u32)>,
     expected: u64,
@@ -144,12 +144,12 @@ impl SymbolsEncoder {
         }
     }
 
-    /// From now on symbols may stand for other texts than before.
+    /// Forgets the previous series. Must be called when symbols may have been reused.
     pub(crate) fn forget(&mut self) {
         self.before.clear();
     }
 
-    /// Adds a series; `text` gives the text of a symbol.
+    /// Appends a series. `text` returns the text of a symbol.
     pub(crate) fn push<'t>(
         &mut self,
         out: &mut Vec<u8>,
@@ -179,7 +179,7 @@ impl SymbolsEncoder {
     }
 }
 
-/// Reads the payload of a series record and hands over each series; gives their tenant.
+/// Decodes a series record, calls `visit` for each series, and returns their tenant.
 pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(&Tenant, u64, Labels)) -> Result<Tenant, Damage> {
     let mut cursor = Cursor::new(payload);
     let tenant = read_tenant(&mut cursor)?;
@@ -192,7 +192,7 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(&Tenant, u64, 
     Ok(tenant)
 }
 
-/// Adds the payload of a metadata record.
+/// Appends the payload of a metadata record.
 pub(crate) fn encode_metadata<'a>(out: &mut Vec<u8>, tenant: &Tenant, all: impl Iterator<Item = &'a Metadata>) {
     put_tenant(out, tenant);
     for metadata in all {
@@ -203,7 +203,7 @@ pub(crate) fn encode_metadata<'a>(out: &mut Vec<u8>, tenant: &Tenant, all: impl 
     }
 }
 
-/// Reads the payload of a metadata record.
+/// Decodes the payload of a metadata record.
 pub(crate) fn decode_metadata(payload: &[u8]) -> Result<(Tenant, Vec<Metadata>), Damage> {
     let mut cursor = Cursor::new(payload);
     let tenant = read_tenant(&mut cursor)?;
@@ -219,7 +219,7 @@ pub(crate) fn decode_metadata(payload: &[u8]) -> Result<(Tenant, Vec<Metadata>),
     Ok((tenant, all))
 }
 
-/// The number of a type on the wire, which stands for it here as well.
+/// Returns the metric type's code, which is the same as in remote write.
 fn metric_type_code(kind: MetricType) -> u8 {
     match kind {
         MetricType::Unknown => 0,
@@ -233,7 +233,7 @@ fn metric_type_code(kind: MetricType) -> u8 {
     }
 }
 
-/// Adds an exemplar of series `number` to the payload of an exemplar record.
+/// Appends an exemplar of series `number` to an exemplar record's payload.
 pub(crate) fn put_exemplar(out: &mut Vec<u8>, number: u64, exemplar: &Exemplar) {
     put_uvarint(out, number);
     put_varint(out, exemplar.at);
@@ -241,7 +241,7 @@ pub(crate) fn put_exemplar(out: &mut Vec<u8>, number: u64, exemplar: &Exemplar) 
     LabelsWriter::default().put(out, &exemplar.labels);
 }
 
-/// Reads the payload of an exemplar record.
+/// Decodes the payload of an exemplar record.
 pub(crate) fn decode_exemplars(payload: &[u8]) -> Result<Vec<(u64, Exemplar)>, Damage> {
     let mut cursor = Cursor::new(payload);
     let mut all = Vec::new();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn series_come_back_and_repeat_little() {
+    fn series_round_trip_and_shared_labels_are_compressed() {
         let tenant = Tenant::new("team").unwrap();
         let all: Vec<_> = (0..100u64)
             .map(|index| {
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_and_exemplars_come_back() {
+    fn metadata_and_exemplars_round_trip() {
         let (tenant, mut out) = (Tenant::default(), Vec::new());
         let kinds = [
             MetricType::Unknown,

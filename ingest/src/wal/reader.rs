@@ -1,8 +1,8 @@
-//! Walks the records of a segment or image, over damage if there is some.
+//! Iterates over the records of a segment or checkpoint, tolerating damage.
 //!
-//! Behind the last record there may be zeros that no record went over yet. Three things can be wrong. The file may end inside a record:
-//! a write that a crash tore, which nobody was told of. One byte of a record may be wrong: it is mended. More may be wrong: the walk goes
-//! on at the next record that is whole, and what lies between is reported.
+//! Preallocated zeros may follow the last record. Three kinds of damage are handled. A file that ends inside a record
+//! has a torn write, which was never acknowledged. A record with one corrupt byte is repaired. After larger damage,
+//! reading resumes at the next intact record and the gap is reported.
 
 use super::{
     format::{RECORD_HEADER_BYTES, RecordHeader, crc_matches},
@@ -10,25 +10,25 @@ use super::{
 };
 use std::borrow::Cow;
 
-/// How far behind the last sequence number the next record may be; a larger step is not believed when searching.
+/// The largest plausible jump between consecutive sequence numbers. A record beyond it is treated as corrupt.
 const SEQUENCE_STEP_MAX: u64 = 1 << 24;
 
-/// What a walk met besides good records.
+/// Counts of the damage found while reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Wounds {
-    /// Records of which one byte was wrong.
+pub(crate) struct DamageStats {
+    /// Records with one corrupt byte, which were repaired.
     pub(crate) mended: u64,
-    /// Places where records were lost.
+    /// Gaps in which records were lost.
     pub(crate) gaps: u64,
-    /// Bytes lost there.
+    /// Bytes lost in those gaps.
     pub(crate) gap_bytes: u64,
-    /// Bytes of a torn write at the end.
+    /// Bytes of a torn write at the end of the file.
     pub(crate) torn_bytes: u64,
 }
 
-impl Wounds {
-    /// Adds those of another walk.
-    pub(crate) fn add(&mut self, other: Wounds) {
+impl DamageStats {
+    /// Adds the counts of `other`.
+    pub(crate) fn add(&mut self, other: DamageStats) {
         self.mended += other.mended;
         self.gaps += other.gaps;
         self.gap_bytes += other.gap_bytes;
@@ -36,28 +36,28 @@ impl Wounds {
     }
 }
 
-/// A record that matches its checksums.
+/// A record that passed verification.
 #[derive(Debug, Clone)]
 pub(crate) struct Record<'a> {
     pub(crate) header: RecordHeader,
-    /// The whole record; borrowed from the file unless it was mended.
+    /// Header and payload, borrowed from the file unless the record was repaired.
     bytes: Cow<'a, [u8]>,
-    /// Where it lies in the file.
+    /// The record's offset in the file.
     pub(crate) offset: usize,
 }
 
 impl Record<'_> {
-    /// What the record holds.
+    /// Returns the payload.
     pub(crate) fn payload(&self) -> &[u8] {
         &self.bytes[RECORD_HEADER_BYTES..]
     }
 
-    /// Header and payload.
+    /// Returns header and payload.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Header and payload, when they are not what the file holds.
+    /// Returns header and payload if the record was repaired and so differs from the file.
     pub(crate) fn mended(&self) -> Option<Vec<u8>> {
         match &self.bytes {
             Cow::Borrowed(_) => None,
@@ -66,21 +66,21 @@ impl Record<'_> {
     }
 }
 
-/// Bytes that are compared with checksums in search of a record, while nothing tells which numbers are plausible.
+/// Maximum bytes checksummed in the search for a record when no sequence number is known.
 const SEARCHED_BYTES_MAX: usize = 1 << 30;
 
-/// Sequence number of the first whole record at or behind `offset`, for who knows nothing about what must come there. It gives up when
-/// that takes too long.
+/// Returns the sequence number of the first intact record at or after `offset`, for a file whose header is lost. Gives
+/// up if the search becomes too expensive.
 pub(crate) fn first_sequence(bytes: &[u8], offset: usize) -> Option<u64> {
     let mut left = SEARCHED_BYTES_MAX;
     for offset in offset..bytes.len() {
         let Some(header) = RecordHeader::decode(&bytes[offset..]) else {
             continue;
         };
-        if whole_record(bytes, offset).is_some() {
+        if intact_record(bytes, offset).is_some() {
             return Some(header.sequence);
         }
-        // One that would reach beyond the end was not compared with anything.
+        // A candidate that extends past the end of the file was not checksummed.
         let len = header.payload_len as usize;
         if len <= bytes.len() - offset {
             left = left.checked_sub(len)?;
@@ -89,86 +89,87 @@ pub(crate) fn first_sequence(bytes: &[u8], offset: usize) -> Option<u64> {
     None
 }
 
-/// Header and end of the record at `offset` if it is whole.
-fn whole_record(bytes: &[u8], offset: usize) -> Option<(RecordHeader, usize)> {
+/// Returns the header and end offset of the record at `offset`, if it is intact.
+fn intact_record(bytes: &[u8], offset: usize) -> Option<(RecordHeader, usize)> {
     let header = RecordHeader::decode(bytes.get(offset..)?)?;
     let end = offset + RECORD_HEADER_BYTES + header.payload_len as usize;
     crc_matches(bytes.get(offset..end)?).then_some((header, end))
 }
 
-/// Where a walk is.
+/// A saved position of a [`Records`] iterator.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     offset: usize,
     last_sequence: u64,
-    wounds: Wounds,
+    wounds: DamageStats,
 }
 
-/// The records of one file in order.
+/// An iterator over the records of one file.
 pub(crate) struct Records<'a> {
     bytes: &'a [u8],
     offset: usize,
-    /// Sequence number of the record before; what comes must be greater.
+    /// The previous record's sequence number. The next must be greater.
     last_sequence: u64,
-    wounds: Wounds,
-    /// Zeros at the end, over which no record went.
+    wounds: DamageStats,
+    /// The number of preallocated zero bytes at the end.
     unused: usize,
 }
 
 impl<'a> Records<'a> {
-    /// Walks `bytes` from `offset` (behind the header of the file); records have sequence numbers behind `last_sequence`.
+    /// Reads `bytes` from `offset`, the end of the file header. Sequence numbers must be greater than `last_sequence`.
     pub(crate) fn new(bytes: &'a [u8], offset: usize, last_sequence: u64) -> Self {
         Self {
             bytes,
             offset: offset.min(bytes.len()),
             last_sequence,
-            wounds: Wounds::default(),
+            wounds: DamageStats::default(),
             unused: 0,
         }
     }
 
-    /// Where the walk is.
-    pub(crate) fn place(&self) -> Place {
-        Place {
+    /// Returns the current position, for [`Self::resume`].
+    pub(crate) fn position(&self) -> Position {
+        Position {
             offset: self.offset,
             last_sequence: self.last_sequence,
             wounds: self.wounds,
         }
     }
 
-    /// Goes on where another walk of the same bytes was.
-    pub(crate) fn resume(bytes: &'a [u8], place: Place) -> Self {
+    /// Resumes from the position of another iterator over the same bytes.
+    pub(crate) fn resume(bytes: &'a [u8], position: Position) -> Self {
         Self {
-            wounds: place.wounds,
-            ..Self::new(bytes, place.offset, place.last_sequence)
+            wounds: position.wounds,
+            ..Self::new(bytes, position.offset, position.last_sequence)
         }
     }
 
-    /// What was wrong so far; complete after the last record.
-    pub(crate) fn wounds(&self) -> Wounds {
+    /// Returns the damage found so far, which is complete after the last record.
+    pub(crate) fn wounds(&self) -> DamageStats {
         self.wounds
     }
 
-    /// Where the last good record ends.
+    /// Returns the end offset of the last good record, once iteration has finished.
     pub(crate) fn good_end(&self) -> usize {
         self.bytes.len() - self.unused - self.wounds.torn_bytes as usize
     }
 
-    /// Where the next record begins.
+    /// Returns the offset of the next record.
     pub(crate) fn offset(&self) -> usize {
         self.offset
     }
 
-    /// Goes on behind whatever is wrong at `offset`.
+    /// Repairs or skips the invalid data at `offset`, and returns the next record.
     fn recover(&mut self) -> Option<Record<'a>> {
         let begin = self.offset;
         let rest = &self.bytes[begin..];
-        let Some(solid) = rest.iter().rposition(|byte| *byte != 0) else {
+        let Some(last_nonzero) = rest.iter().rposition(|byte| *byte != 0) else {
             return self.end(begin);
         };
         let next = self.find_next(begin + 1);
-        // Without a record behind it, only a record that fills the file up to the zeros may be mended; anything else is a torn write.
-        let fills = |end: &usize| *end > begin + solid;
+        // With no record after it, repair only a record that extends to the trailing zeros. Anything else is a torn
+        // write.
+        let fills = |end: &usize| *end > begin + last_nonzero;
         if let Some(end) = next.or_else(|| self.claimed_end(begin).filter(fills))
             && let Some(mended) = repair::mend(&self.bytes[begin..end])
             && let Some(header) = RecordHeader::decode(&mended).filter(|header| self.follows(header))
@@ -184,28 +185,28 @@ impl<'a> Records<'a> {
                 self.next()
             }
             None => {
-                self.wounds.torn_bytes += solid as u64 + 1;
-                self.end(begin + solid + 1)
+                self.wounds.torn_bytes += last_nonzero as u64 + 1;
+                self.end(begin + last_nonzero + 1)
             }
         }
     }
 
-    /// Ends the walk: from `unused` on there are only zeros.
+    /// Ends the iteration. Only zeros follow offset `unused`.
     fn end(&mut self, unused: usize) -> Option<Record<'a>> {
         self.unused = self.bytes.len() - unused;
         self.offset = self.bytes.len();
         None
     }
 
-    /// Where the next whole record at or behind `from` begins.
+    /// Returns the offset of the next intact record at or after `from`.
     fn find_next(&self, from: usize) -> Option<usize> {
-        // Mostly the length of the damaged record is right, and then exactly one number is missing.
+        // Usually the damaged record's length is correct, and exactly one sequence number is skipped.
         let follows = |end: &usize| {
-            self.whole_record_at(*end)
+            self.intact_record_at(*end)
                 .is_some_and(|(header, _)| header.sequence == self.last_sequence + 2)
         };
         let claimed = self.claimed_end(self.offset).filter(follows);
-        claimed.or_else(|| (from..self.bytes.len()).find(|&offset| self.whole_record_at(offset).is_some()))
+        claimed.or_else(|| (from..self.bytes.len()).find(|&offset| self.intact_record_at(offset).is_some()))
     }
 
     fn claimed_end(&self, offset: usize) -> Option<usize> {
@@ -213,11 +214,12 @@ impl<'a> Records<'a> {
         Some(offset + RECORD_HEADER_BYTES + header.payload_len as usize).filter(|&end| end <= self.bytes.len())
     }
 
-    /// Header and end of the record at `offset` if it is whole and its number plausible.
-    fn whole_record_at(&self, offset: usize) -> Option<(RecordHeader, usize)> {
+    /// Returns the header and end offset of the record at `offset`, if it is intact and its sequence number is
+    /// plausible.
+    fn intact_record_at(&self, offset: usize) -> Option<(RecordHeader, usize)> {
         let header = RecordHeader::decode(self.bytes.get(offset..)?)?;
         match self.follows(&header) {
-            true => whole_record(self.bytes, offset),
+            true => intact_record(self.bytes, offset),
             false => None,
         }
     }
@@ -244,7 +246,7 @@ impl<'a> Iterator for Records<'a> {
         if self.offset >= self.bytes.len() {
             return None;
         }
-        match self.whole_record_at(self.offset) {
+        match self.intact_record_at(self.offset) {
             Some((header, end)) => {
                 let begin = self.offset;
                 Some(self.accept(begin, end, header, Cow::Borrowed(&self.bytes[begin..end])))
@@ -271,7 +273,7 @@ mod tests {
         (bytes, offsets)
     }
 
-    fn walk(bytes: &[u8]) -> (Vec<(u64, Vec<u8>)>, Wounds) {
+    fn walk(bytes: &[u8]) -> (Vec<(u64, Vec<u8>)>, DamageStats) {
         let mut records = Records::new(bytes, 0, 0);
         let found = records
             .by_ref()
@@ -286,32 +288,32 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_file_cut_anywhere_gives_the_records_before_the_cut(payloads in payloads()) {
+        fn truncated_file_yields_all_complete_records(payloads in payloads()) {
             let (bytes, mut offsets) = file(&payloads);
             offsets.push(bytes.len());
             for cut in 0..=bytes.len() {
                 let whole = offsets.iter().filter(|&&offset| offset <= cut).count() - 1;
                 let (found, wounds) = walk(&bytes[..cut]);
                 prop_assert_eq!(found.len(), whole);
-                // Zeros at the end could be those that go ahead of the records.
+                // Trailing zeros are indistinguishable from preallocation.
                 let torn = &bytes[offsets[whole]..cut];
-                let solid = torn.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-                prop_assert_eq!(wounds.torn_bytes as usize, solid);
+                let torn_len = torn.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+                prop_assert_eq!(wounds.torn_bytes as usize, torn_len);
                 prop_assert_eq!((wounds.gaps, wounds.mended), (0, 0));
             }
         }
 
         #[test]
-        fn zeros_behind_the_records_are_no_damage(payloads in payloads(), zeros in 0..100usize, place in any::<usize>(), error in 1..=255u8) {
+        fn trailing_zeros_are_not_reported_as_damage(payloads in payloads(), zeros in 0..100usize, index in any::<usize>(), error in 1..=255u8) {
             let (mut bytes, offsets) = file(&payloads);
             let end = bytes.len();
             bytes.resize(end + zeros, 0);
             let mut records = Records::new(&bytes, 0, 0);
             prop_assert_eq!(records.by_ref().count(), payloads.len());
-            prop_assert_eq!((records.wounds(), records.good_end()), (Wounds::default(), end));
-            // Torn in the middle of the last one, of which nothing may be missing if it ends with zeros.
+            prop_assert_eq!((records.wounds(), records.good_end()), (DamageStats::default(), end));
+            // Tear the last record. It may still be intact if its own tail is zeros.
             let last = *offsets.last().unwrap();
-            let cut = last + place % (end - last);
+            let cut = last + index % (end - last);
             let mut torn = bytes.clone();
             torn[cut..].fill(0);
             let mut records = Records::new(&torn, 0, 0);
@@ -321,11 +323,11 @@ mod tests {
             if found < payloads.len() {
                 prop_assert_eq!(records.good_end(), last);
             }
-            // A wrong byte in it is mended all the same, but for its length and its kind, without which it is no record.
+            // A corrupt byte in the last record is still repaired, unless it is in the length or the kind.
             let mut flipped = bytes.clone();
-            let place = 4 + place % (end - last - 4);
-            prop_assume!(place != 12);
-            flipped[last + place] ^= error;
+            let index = 4 + index % (end - last - 4);
+            prop_assume!(index != 12);
+            flipped[last + index] ^= error;
             let (found, wounds) = walk(&flipped);
             let expected: Vec<_> = (1..).zip(payloads.clone()).collect();
             prop_assert_eq!(found, expected);
@@ -333,32 +335,32 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_byte_costs_nothing(payloads in payloads(), place in any::<usize>(), error in 1..=255u8) {
+        fn flipped_byte_is_repaired_unless_it_looks_like_a_torn_write(payloads in payloads(), index in any::<usize>(), error in 1..=255u8) {
             let (mut bytes, _) = file(&payloads);
-            let place = place % bytes.len();
-            bytes[place] ^= error;
+            let index = index % bytes.len();
+            bytes[index] ^= error;
             let (found, wounds) = walk(&bytes);
             let last = bytes.len() - RECORD_HEADER_BYTES - payloads.last().unwrap().len();
-            if place < last || wounds.torn_bytes == 0 {
+            if index < last || wounds.torn_bytes == 0 {
                 let expected: Vec<_> = (1..).zip(payloads.clone()).collect();
                 prop_assert_eq!(found, expected);
             } else {
-                // The length of the last record cannot be told from a torn write.
+                // A corrupt length in the last record is indistinguishable from a torn write.
                 prop_assert_eq!(found.len(), payloads.len() - 1);
             }
         }
 
         #[test]
-        fn wrecked_bytes_cost_only_the_records_they_are_in(payloads in payloads(), at in any::<usize>(), len in 2..40usize) {
+        fn corrupt_range_loses_only_the_records_it_overlaps(payloads in payloads(), at in any::<usize>(), len in 2..40usize) {
             let (mut bytes, offsets) = file(&payloads);
             let begin = at % bytes.len();
             let end = (begin + len).min(bytes.len());
             bytes[begin..end].iter_mut().for_each(|byte| *byte ^= 0x5a);
             let (found, _) = walk(&bytes);
-            let mut borders = offsets.clone();
-            borders.push(bytes.len());
+            let mut boundaries = offsets.clone();
+            boundaries.push(bytes.len());
             for (index, payload) in payloads.iter().enumerate() {
-                if borders[index + 1] <= begin || borders[index] >= end {
+                if boundaries[index + 1] <= begin || boundaries[index] >= end {
                     prop_assert!(found.contains(&(index as u64 + 1, payload.clone())), "record {} is gone", index);
                 }
             }
@@ -368,7 +370,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_survived(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             walk(&bytes);
         }
     }

@@ -1,8 +1,8 @@
-//! Mends a record of which one byte is wrong.
+//! Repairs a record with one corrupt byte.
 //!
-//! A CRC is linear: the checksum that was stored and the one that the bytes have now differ by the checksum of the error
-//! alone, wherever the rest of the record comes from. Walking that difference back byte by byte tells where an error
-//! of one byte would have to lie and which. The second checksum, of another kind, confirms it, so nothing is guessed.
+//! A CRC is linear: the stored and the recomputed CRC differ by the CRC of the error alone, whatever the record
+//! contains. Running that difference backwards byte by byte yields the position and value of a one-byte error. The
+//! independent second checksum confirms the result.
 
 use super::format::{
     PAYLOAD_BYTES_MAX, RECORD_HEADER_BYTES, computed_crc, crc_matches, second_check, second_matches, stored,
@@ -11,10 +11,10 @@ use super::format::{
 /// The reflected Castagnoli polynomial.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// Checksum of each single byte, without initial and final inversion.
+/// The CRC of each single byte, without the initial and final inversion.
 const TABLE: [u32; 256] = table();
 
-/// Which byte has the checksum whose top byte is the index: each top byte occurs once.
+/// The inverse of `TABLE` by top byte, each of which occurs exactly once.
 const BYTE_OF_TOP: [u8; 256] = byte_of_top();
 
 const fn table() -> [u32; 256] {
@@ -43,24 +43,24 @@ const fn byte_of_top() -> [u8; 256] {
     bytes
 }
 
-/// The record that `bytes` (header, payload, nothing behind) was before one byte of it was changed; `None` when the damage is
-/// another. `bytes` must be known to reach from the beginning of the record to the beginning of the next.
+/// Returns the original of a record with one corrupt byte, or `None` for other damage. `bytes` must extend exactly from
+/// the start of the record to the start of the next.
 pub(crate) fn mend(bytes: &[u8]) -> Option<Vec<u8>> {
     if bytes.len() < RECORD_HEADER_BYTES || bytes.len() - RECORD_HEADER_BYTES > PAYLOAD_BYTES_MAX {
         return None;
     }
     let mut record = bytes.to_vec();
-    // The length is known from where the next record begins.
+    // The true length follows from where the next record starts.
     let payload_len = (bytes.len() - RECORD_HEADER_BYTES) as u32;
     record[..4].copy_from_slice(&payload_len.to_le_bytes());
     if crc_matches(&record) {
-        // Either the length was wrong, or the second checksum is.
+        // Either the length or the second checksum was corrupt.
         let second = second_check(&record[..16], &record[RECORD_HEADER_BYTES..]);
         record[20..24].copy_from_slice(&second.to_le_bytes());
         return Some(record);
     }
     if second_matches(&record) {
-        // The CRC itself was hit.
+        // The CRC field itself is corrupt.
         let crc = computed_crc(&record);
         record[16..20].copy_from_slice(&crc.to_le_bytes());
         return Some(record);
@@ -74,7 +74,8 @@ pub(crate) fn mend(bytes: &[u8]) -> Option<Vec<u8>> {
     (crc_matches(&record) && second_matches(&record)).then_some(record)
 }
 
-/// How many bytes before the end an error of one byte lies, and what it is, when it changed the CRC of `len` bytes by `difference`.
+/// Given that a one-byte error changed the CRC of `len` bytes by `difference`, returns its distance from the end and
+/// its XOR mask.
 fn locate(mut difference: u32, len: usize) -> Option<(usize, u8)> {
     for distance in 0..len {
         let byte = BYTE_OF_TOP[(difference >> 24) as usize];
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn any_single_wrong_byte_is_mended() {
+    fn any_single_corrupt_byte_is_repaired() {
         let payload: Vec<u8> = (0..700u32).map(|i| ((i * i) >> 3) as u8).collect();
         let good = record(&payload);
         for offset in 0..good.len() {
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn larger_damage_is_left_alone() {
+    fn damage_to_two_bytes_is_not_repaired() {
         let payload: Vec<u8> = (0..5000u32).map(|i| (i * 7) as u8).collect();
         let good = record(&payload);
         for offset in (24..good.len() - 40).step_by(97) {

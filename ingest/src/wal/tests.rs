@@ -1,4 +1,4 @@
-//! Both ends of the WAL, driven by hand.
+//! Tests of the WAL's log, outbox and writer, without the background task.
 
 use super::*;
 use futures::{FutureExt as _, executor::block_on, task::ArcWake};
@@ -29,7 +29,7 @@ fn encode(log: &mut Log) {
     clippy::disallowed_methods,
     reason = "a writer that waits must fail the test and not hang it"
 )]
-fn what_was_submitted_is_written_while_the_next_commit_holds_the_log() {
+fn submitted_records_are_written_while_a_commit_holds_the_log() {
     let wal = wal();
     let mut log = wal.log();
     for _ in 0..5 {
@@ -37,13 +37,13 @@ fn what_was_submitted_is_written_while_the_next_commit_holds_the_log() {
         wal.submit(&mut log);
     }
     encode(&mut log);
-    let (writing, (tell, told)) = (Arc::clone(&wal), mpsc::channel());
+    let (writing, (sender, receiver)) = (Arc::clone(&wal), mpsc::channel());
     thread::spawn(move || {
         writing.empty_outbox();
         writing.write(true);
-        tell.send(())
+        sender.send(())
     });
-    told.recv_timeout(Duration::from_secs(10)).unwrap();
+    receiver.recv_timeout(Duration::from_secs(10)).unwrap();
     assert_eq!(wal.wait(5).now_or_never(), Some(Ok(())));
     assert_eq!(wal.wait(6).now_or_never(), None);
     let firsts: Vec<u64> = wal
@@ -65,7 +65,7 @@ impl ArcWake for Woken {
 }
 
 #[test]
-fn a_push_is_woken_by_its_answer_and_by_nothing_else() {
+fn waiter_is_woken_only_by_its_own_outcome() {
     let (wal, woken) = (wal(), Arc::<Woken>::default());
     let waker = futures::task::waker(Arc::clone(&woken));
     let mut context = Context::from_waker(&waker);
@@ -76,55 +76,55 @@ fn a_push_is_woken_by_its_answer_and_by_nothing_else() {
         assert_eq!(woken.0.load(Ordering::Relaxed), wakes);
     }
     wal.publish(|status| status.failure = Some("full".into()));
-    let answers = waits.map(|mut wait| wait.poll_unpin(&mut context));
-    assert_eq!(answers, [Ok(()), Err("full".into())].map(Poll::Ready));
+    let outcomes = waits.map(|mut wait| wait.poll_unpin(&mut context));
+    assert_eq!(outcomes, [Ok(()), Err("full".into())].map(Poll::Ready));
 }
 
 #[test]
-fn those_who_gave_up_waiting_do_not_pile_up() {
+fn cancelled_waiters_do_not_accumulate() {
     let wal = wal();
     (0..1000).for_each(|_| assert_eq!(wal.wait(1).now_or_never(), None));
     assert!(wal.waiters.lock().len() < 10);
 }
 
 #[test]
-fn a_segment_that_ended_counts_with_its_full_size() {
+fn finished_segment_is_listed_with_its_full_size() {
     let policy = SyncPolicy::EveryWrite;
     let fs = MemoryFs::new();
     fs.create_dir(Path::new("/wal")).unwrap();
     let mut writer = Writer::new(Arc::new(fs), Path::new("/wal"), 1, 0, policy);
     let mut segments = Vec::new();
-    for (sequence, fresh, bytes) in [(1, true, 100), (2, false, 1000), (3, true, 10)] {
+    for (sequence, starts_segment, bytes) in [(1, true, 100), (2, false, 1000), (3, true, 10)] {
         writer.add(vec![log::Part {
-            fresh,
+            starts_segment,
             first_sequence: sequence,
             last_sequence: sequence,
             bytes: vec![1; bytes],
         }]);
         writer.step(true).1.unwrap();
-        note_changed(&mut segments, writer.take_changed());
+        update_segments(&mut segments, writer.take_changed());
     }
     let sizes = segments.iter().map(|segment| (segment.number, segment.bytes));
     assert_eq!(sizes.collect::<Vec<_>>(), [(1, 1140), (2, 40)]);
-    // The first one is retired.
+    // A retired segment must not be added again.
     segments.remove(0);
     let first = SegmentInfo {
         number: 1,
         ..segments[0]
     };
-    note_changed(&mut segments, vec![first]);
+    update_segments(&mut segments, vec![first]);
     assert_eq!(segments.len(), 1);
 }
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "two real threads must meet")]
-fn a_segment_that_comes_between_two_looks_is_noticed() {
+fn roll_notices_a_segment_added_while_it_reads_the_status() {
     let wal = wal();
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     wal.status.send_modify(|_| {
-        // Whoever waits cannot read the status now, and so stands in front of it.
+        // The status is locked here, so `roll` blocks just before reading it.
         let rolling = Arc::clone(&wal);
-        thread::spawn(move || tell.send(block_on(rolling.roll())));
+        thread::spawn(move || sender.send(block_on(rolling.roll())));
         thread::sleep(Duration::from_millis(50));
         wal.segments.lock().push(SegmentInfo {
             number: 1,
@@ -133,5 +133,5 @@ fn a_segment_that_comes_between_two_looks_is_noticed() {
             bytes: 0,
         });
     });
-    assert_eq!(told.recv_timeout(Duration::from_secs(10)), Ok(Ok(1)));
+    assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(Ok(1)));
 }

@@ -1,7 +1,7 @@
-//! Tombstone records: samples that were taken back. docs/wal-format.md draws the record.
+//! Tombstone records, which log deletions. See `docs/wal-format.md` for the layout.
 //!
-//! A record names series by selectors, not by number, so that it also meets those that only come back while the log is read: series
-//! that had left the head when the deletion came.
+//! A record identifies series by selectors rather than by number. It therefore also covers series that had left the
+//! head at the time of the deletion but that replay restores.
 
 use super::payload::{put_tenant, read_tenant};
 use crate::codec::{Cursor, Damage, put_bytes, put_uvarint, put_varint};
@@ -13,7 +13,7 @@ use model::{
 
 const OPERATORS: [MatchOp; 4] = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
 
-/// The samples in `range` of every series that satisfies all matchers of any selector are gone.
+/// A deletion of the samples in `range` from every series that matches any of the selectors.
 #[derive(Debug, Clone)]
 pub(crate) struct Deletion {
     pub(crate) tenant: Tenant,
@@ -22,7 +22,7 @@ pub(crate) struct Deletion {
 }
 
 impl Deletion {
-    /// Adds the payload of a record.
+    /// Appends the payload of a tombstone record.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_tenant(out, &self.tenant);
         put_varint(out, self.range.min);
@@ -39,7 +39,7 @@ impl Deletion {
         }
     }
 
-    /// Reads the payload of a record.
+    /// Decodes the payload of a tombstone record.
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, Damage> {
         let mut cursor = Cursor::new(payload);
         let tenant = read_tenant(&mut cursor)?;
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletions_come_back_and_cut_ones_do_not() {
+    fn deletion_round_trips_and_truncation_is_rejected() {
         let selectors = vec![
             vec![
                 Matcher::equal("job", "a"),

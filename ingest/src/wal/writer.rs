@@ -1,11 +1,12 @@
-//! The far end of the WAL: puts encoded records into segments and makes them durable.
+//! The disk side of the WAL: writes encoded records to segments and makes them durable.
 //!
-//! What is not yet safe stays in memory. When a write or a sync fails, the file is not trusted with another try: a kernel may
-//! drop the pages of a failed sync and report success the next time. Instead everything that is not safe goes to a new
-//! segment, whose header says where the good part of the one before ends, as soon as the disk takes it.
+//! Records stay in memory until they are settled: synced or, without a sync policy, written. A failed write or fsync is
+//! never retried on the same file, because a kernel may drop the pages of a failed fsync and report success the next
+//! time. All unsettled records go to a new segment instead, whose header records where the previous segment's valid
+//! data ends.
 //!
-//! Where each write is synced, zeros go ahead of the records. A sync of what grew a file waits for the journal of the file system, which
-//! notes size and place; records that go over zeros leave nothing to note. A sync then takes half of the time and of the CPU.
+//! When every write is synced, zeros are written ahead of the records. Syncing a file that has grown waits for the file
+//! system's journal; overwriting zeros does not, which halves the time and CPU of an fsync.
 
 use super::{
     format::{FileKind, SEGMENT_HEADER_BYTES, SegmentHeader},
@@ -21,71 +22,71 @@ use std::{
 };
 use storage::disk::incremental_sync::Paced;
 
-/// A segment as others see it.
+/// The metadata of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentInfo {
     pub(crate) number: u64,
     pub(crate) first_sequence: u64,
-    /// Whether it refers to values of the segment before.
+    /// Whether its floats are encoded against values in the previous segment.
     pub(crate) continues: bool,
     pub(crate) bytes: u64,
 }
 
-/// The segment that is written.
-struct Open {
+/// The segment being written.
+struct OpenSegment {
     file: Box<dyn File>,
     info: SegmentInfo,
-    /// Bytes of it that will not be written again elsewhere.
+    /// The length of the settled prefix, which will never be rewritten to another segment.
     settled: u64,
-    /// Where the zeros ahead end; what is behind `info.bytes` is zeros.
+    /// The end of the preallocated zeros, which start at `info.bytes`.
     ahead_until: u64,
-    /// How many zeros come next.
+    /// The size of the next preallocation.
     ahead: u64,
 }
 
-/// The first piece of zeros ahead; each later one of a segment is twice as large.
+/// The size of a segment's first preallocation. Each further one doubles.
 const AHEAD_BYTES_MIN: u64 = 64 << 10;
 
-/// A part on its way.
+/// A part that is not yet settled.
 struct Unsettled {
     part: Part,
-    /// Whether its bytes were handed to the file.
+    /// Whether the part was written to the file.
     written: bool,
 }
 
-/// Writes segments into one folder.
+/// Writes segments to one directory.
 pub(crate) struct Writer {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    open: Option<Open>,
-    /// Where the segment before the open one, or before the first, ends.
+    open: Option<OpenSegment>,
+    /// The valid length of the segment before the open one, or before the first.
     previous_end: u64,
     next_number: u64,
     policy: SyncPolicy,
-    /// The largest piece of zeros ahead of the records.
+    /// The maximum size of one preallocation.
     ahead_max: u64,
     unsettled: VecDeque<Unsettled>,
-    /// Whether the open segment failed and must not be touched any more.
+    /// Whether the unsettled parts must go to a new segment, as after a failed write.
     failed: bool,
-    /// Segments that were begun or ended since the last call of [`Self::take_changed`], in order.
+    /// The segments started or finished since the last [`Self::take_changed`], in order.
     changed: Vec<SegmentInfo>,
 }
 
-/// What a step achieved.
+/// The result of one step.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The last record that the kernel has.
+    /// The last record written to the kernel.
     pub(crate) written: Option<u64>,
-    /// The last record that is safe.
+    /// The last record that was settled.
     pub(crate) settled: Option<u64>,
-    /// Buffers that are free again.
+    /// Buffers that can be reused.
     pub(crate) buffers: Vec<Vec<u8>>,
-    /// Bytes handed to files.
+    /// Bytes written.
     pub(crate) bytes: u64,
 }
 
 impl Writer {
-    /// A writer whose first segment has the number `next_number` and follows one that is good up to `previous_end`.
+    /// Returns a writer whose first segment is `next_number` and follows a segment that is valid up to `previous_end`.
     pub(crate) fn new(fs: Arc<dyn Fs>, dir: &Path, next_number: u64, previous_end: u64, policy: SyncPolicy) -> Self {
         Self {
             fs,
@@ -101,12 +102,12 @@ impl Writer {
         }
     }
 
-    /// Lets zeros go ahead of the records, `max` bytes at a time at most.
+    /// Enables preallocation with zeros, at most `max` bytes at a time.
     pub(crate) fn write_ahead(&mut self, max: u64) {
         self.ahead_max = max;
     }
 
-    /// Begins with records that the last run may not have made safe; the first step writes them to a segment of their own.
+    /// Queues records that the last run may not have synced. The first step writes them to a new segment.
     pub(crate) fn begin_with(&mut self, tail: Part) {
         self.unsettled.push_back(Unsettled {
             part: tail,
@@ -115,39 +116,39 @@ impl Writer {
         self.failed = true;
     }
 
-    /// Takes parts over; they are safe against anything but a crash from now on.
+    /// Takes ownership of parts. From now on only a crash can lose them.
     pub(crate) fn add(&mut self, parts: Vec<Part>) {
         self.unsettled
             .extend(parts.into_iter().map(|part| Unsettled { part, written: false }));
     }
 
-    /// Bytes that are in memory because the disk does not have them for certain.
+    /// Returns the bytes held in memory until they are settled.
     pub(crate) fn unsettled_bytes(&self) -> usize {
         self.unsettled.iter().map(|unsettled| unsettled.part.bytes.len()).sum()
     }
 
-    /// Whether there is something that a step with `sync` would make safe.
+    /// Returns whether any part is not yet settled.
     pub(crate) fn is_dirty(&self) -> bool {
         !self.unsettled.is_empty()
     }
 
-    /// Segments that were begun or ended since the last call; one that ended has its full size.
+    /// Takes the segments started or finished since the last call. A finished one has its final size.
     pub(crate) fn take_changed(&mut self) -> Vec<SegmentInfo> {
         std::mem::take(&mut self.changed)
     }
 
-    /// The segment that is being written.
+    /// Returns the segment being written.
     pub(crate) fn current(&self) -> Option<SegmentInfo> {
         self.open.as_ref().map(|open| open.info)
     }
 
-    /// Writes what waits and, with `sync`, makes it safe. After an error everything that is not safe is still here, and the
-    /// next step begins a new segment for it.
+    /// Writes the pending parts and, with `sync`, makes them durable. After an error, all unsettled parts are kept, and
+    /// the next step writes them to a new segment.
     pub(crate) fn step(&mut self, sync: bool) -> (Progress, io::Result<()>) {
         let mut progress = Progress::default();
         let result = self.try_step(sync, &mut progress);
         if result.is_err() {
-            self.give_up_segment();
+            self.abandon_segment();
         }
         (progress, result)
     }
@@ -157,12 +158,12 @@ impl Writer {
             self.begin_segment_after_failure(progress)?;
         }
         while let Some(next) = self.unsettled.iter().find(|unsettled| !unsettled.written) {
-            if next.part.fresh || self.open.is_none() {
-                let (first_sequence, fresh) = (next.part.first_sequence, next.part.fresh);
+            if next.part.starts_segment || self.open.is_none() {
+                let (first_sequence, starts_segment) = (next.part.first_sequence, next.part.starts_segment);
                 self.sync_open()?;
-                // What the old segment holds must not be written again if the new one cannot be made.
+                // Settle now, so that the old segment's records are not rewritten if creating the new one fails.
                 self.settle(progress);
-                self.begin_segment(first_sequence, !fresh, &[])?;
+                self.begin_segment(first_sequence, !starts_segment, &[])?;
             }
             let next = self.unsettled.iter_mut().find(|unsettled| !unsettled.written);
             let (Some(open), Some(next)) = (self.open.as_mut(), next) else {
@@ -175,21 +176,21 @@ impl Writer {
             progress.written = Some(next.part.last_sequence);
         }
         self.fill_ahead()?;
-        // Without syncs, bytes count as settled once the file took them.
-        let trusting = self.policy == SyncPolicy::Never;
+        // With `SyncPolicy::Never`, bytes are settled as soon as they are written.
+        let never_syncs = self.policy == SyncPolicy::Never;
         if sync {
             self.sync_open()?;
-        } else if trusting && let Some(open) = self.open.as_mut() {
+        } else if never_syncs && let Some(open) = self.open.as_mut() {
             open.settled = open.info.bytes;
         }
-        if sync || trusting {
+        if sync || never_syncs {
             self.settle(progress);
         }
         Ok(())
     }
 
-    /// Writes zeros behind the records when these have gone over all there were: few at first, since most segments of a quiet node stay
-    /// small. The next sync makes them durable with the records.
+    /// Preallocates more zeros once the records have used up the previous ones. Starts small, since most segments of a
+    /// quiet node stay small. The next sync makes them durable with the records.
     fn fill_ahead(&mut self) -> io::Result<()> {
         let Some(open) = self.open.as_mut().filter(|_| self.ahead_max > 0) else {
             return Ok(());
@@ -201,7 +202,7 @@ impl Writer {
         open.ahead = ahead.saturating_mul(2);
         open.ahead_until = open.info.bytes + ahead;
         match open.file.fill_ahead(ahead) {
-            // There is no space for zeros; maybe there is for records.
+            // There may still be room for records.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
             filled => filled,
         }
@@ -216,7 +217,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Forgets the parts that are written; their bytes are safe.
+    /// Releases the written parts, which the caller has found to be settled.
     fn settle(&mut self, progress: &mut Progress) {
         while self.unsettled.front().is_some_and(|first| first.written) {
             let Some(first) = self.unsettled.pop_front() else { break };
@@ -225,17 +226,19 @@ impl Writer {
         }
     }
 
-    /// Marks the open segment as not to be trusted behind what is settled.
-    fn give_up_segment(&mut self) {
+    /// Abandons the open segment after a failure. Only its settled prefix is trusted.
+    fn abandon_segment(&mut self) {
         self.failed = true;
         if let Some(mut open) = self.open.take() {
             self.previous_end = open.settled;
-            // What was acknowledged without a sync stays: until there is a new segment, a start has it from here alone.
+            // Keep records that were acknowledged without a sync: until a new segment exists, this file is their only
+            // copy on disk.
             let kept = match self.policy {
                 SyncPolicy::EveryWrite => open.settled,
                 SyncPolicy::Interval(_) | SyncPolicy::Never => open.info.bytes,
             };
-            // On a full disk the space of half a write may be what the new segment needs. Failing is fine: its header counts.
+            // On a full disk, the new segment may need the space of the partial write. A failure is harmless, because
+            // the new header records the valid length.
             let _ = open.file.truncate(kept);
             self.changed.push(SegmentInfo {
                 bytes: kept,
@@ -247,18 +250,18 @@ impl Writer {
         }
     }
 
-    /// Puts what is not safe into a new segment, in one durable step.
+    /// Writes the unsettled parts of the failed segment to a new one, atomically and durably.
     fn begin_segment_after_failure(&mut self, progress: &mut Progress) -> io::Result<()> {
         let Some(first) = self.unsettled.front() else {
             self.failed = false;
             return Ok(());
         };
-        let (first_sequence, fresh) = (first.part.first_sequence, first.part.fresh);
+        let (first_sequence, starts_segment) = (first.part.first_sequence, first.part.starts_segment);
         let len = 1 + self
             .unsettled
             .iter()
             .skip(1)
-            .take_while(|unsettled| !unsettled.part.fresh)
+            .take_while(|unsettled| !unsettled.part.starts_segment)
             .count();
         let bytes: Vec<u8> = self
             .unsettled
@@ -267,7 +270,7 @@ impl Writer {
             .flat_map(|unsettled| &unsettled.part.bytes)
             .copied()
             .collect();
-        self.begin_segment(first_sequence, !fresh, &bytes)?;
+        self.begin_segment(first_sequence, !starts_segment, &bytes)?;
         self.failed = false;
         progress.bytes += bytes.len() as u64;
         for unsettled in self.unsettled.iter_mut().take(len) {
@@ -278,12 +281,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Creates a segment with `bytes` in it, durably.
+    /// Durably creates a segment that starts with `bytes`.
     fn begin_segment(&mut self, first_sequence: u64, continues: bool, bytes: &[u8]) -> io::Result<()> {
         if let Some(mut open) = self.open.take() {
             self.previous_end = open.info.bytes;
             if open.ahead_until > open.info.bytes {
-                // Only for the space: the header of the next segment says where this one ends.
+                // This only frees space: the next segment's header records where this one ends.
                 let _ = open.file.truncate(open.info.bytes);
             }
             self.changed.push(open.info);
@@ -305,7 +308,7 @@ impl Writer {
             bytes: len,
         };
         self.changed.push(info);
-        self.open = Some(Open {
+        self.open = Some(OpenSegment {
             file,
             info,
             settled: len,
@@ -316,9 +319,8 @@ impl Writer {
     }
 }
 
-/// Writes a file that gets its name, and takes the place of what had it, only when it is complete and durable. After an error nothing of it
-/// is left.
-pub(crate) fn put_in_place<T>(
+/// Creates or replaces a file atomically, by way of a synced temporary file that is removed on failure.
+pub(crate) fn write_atomically<T>(
     fs: &dyn Fs,
     path: &Path,
     write: impl FnOnce(&mut dyn File) -> io::Result<T>,
@@ -326,14 +328,14 @@ pub(crate) fn put_in_place<T>(
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     let temporary = Path::new(&temporary);
-    let mut file = Paced::new(create_anew(fs, temporary)?);
+    let mut file = Paced::new(create_fresh(fs, temporary)?);
     let written = write(&mut file).and_then(|written| {
         file.sync()?;
         fs.rename(temporary, path)?;
         Ok(written)
     });
     if written.is_err() {
-        // Its space may be what the log needs. A start removes it as well.
+        // The WAL may need the space. If this fails, the next start removes the file.
         let _ = fs.remove_file(temporary);
     }
     let written = written?;
@@ -341,8 +343,9 @@ pub(crate) fn put_in_place<T>(
     Ok(written)
 }
 
-/// Creates a file in the place of what an earlier try may have left. Like all files of the log, only a start reads it.
-fn create_anew(fs: &dyn Fs, path: &Path) -> io::Result<Box<dyn File>> {
+/// Creates a file, replacing any left by an earlier attempt. It is kept out of the page cache, since only replay reads
+/// it.
+fn create_fresh(fs: &dyn Fs, path: &Path) -> io::Result<Box<dyn File>> {
     match fs.remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -352,7 +355,8 @@ fn create_anew(fs: &dyn Fs, path: &Path) -> io::Result<Box<dyn File>> {
     Ok(file)
 }
 
-/// Creates a file of records under its final name only when header and `bytes` are safe, and gives it back for more.
+/// Creates a file of records that gets its final name once the header and `bytes` are durable. Returns it for
+/// appending.
 pub(crate) fn create_segment(
     fs: &dyn Fs,
     dir: &Path,
@@ -361,7 +365,7 @@ pub(crate) fn create_segment(
     bytes: &[u8],
 ) -> io::Result<Box<dyn File>> {
     let temporary = dir.join(format!("{}.tmp", kind.file_name(header.number)));
-    let mut file = create_anew(fs, &temporary)?;
+    let mut file = create_fresh(fs, &temporary)?;
     file.append(&header.encode(kind))?;
     if !bytes.is_empty() {
         file.append(bytes)?;
@@ -377,23 +381,23 @@ mod tests {
     use super::*;
     use storage::disk::Disk;
 
-    /// Bytes that this thread had a disk read or write, if the kernel tells.
-    fn moved(name: &str) -> Option<usize> {
+    /// Returns this thread's disk I/O counter `name`, if the kernel reports it.
+    fn io_counter(name: &str) -> Option<usize> {
         let text = String::from_utf8(Disk.read(Path::new("/proc/thread-self/io")).ok()?).ok()?;
         text.lines().find_map(|line| line.strip_prefix(name))?.parse().ok()
     }
 
     #[test]
-    fn files_of_the_log_are_read_back_from_the_disk() {
+    fn written_files_are_kept_out_of_the_page_cache() {
         let dir = tempfile::tempdir().unwrap();
         let (path, bytes) = (dir.path().join("image"), vec![7; 20 << 20]);
         let write = |file: &mut dyn File| bytes.chunks(300_000).try_for_each(|piece| file.append(piece));
-        put_in_place(&Disk, &path, write).unwrap();
-        let Some(before) = moved("read_bytes: ").filter(|_| moved("write_bytes: ") >= Some(bytes.len())) else {
+        write_atomically(&Disk, &path, write).unwrap();
+        let Some(before) = io_counter("read_bytes: ").filter(|_| io_counter("write_bytes: ") >= Some(bytes.len())) else {
             return eprintln!("SKIPPED: {} is on no disk whose traffic is told", dir.path().display());
         };
         assert!(Disk.read(&path).unwrap() == bytes);
-        let read = moved("read_bytes: ").unwrap() - before;
+        let read = io_counter("read_bytes: ").unwrap() - before;
         assert!(read > bytes.len() / 2, "all but {read} bytes were in the page cache");
     }
 }

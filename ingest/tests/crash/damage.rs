@@ -1,6 +1,6 @@
-//! Damaged files: a start goes over what was torn, flipped or wrecked, and costs only what was hit.
+//! Tests that startup survives torn and corrupt files, and loses only the affected data.
 
-use super::{LATE_MAX, Luck, Sender, TENANTS, live, seeds, small_world};
+use super::{LATE_MAX, Rng, Sender, TENANTS, run_workload, seeds, small_world};
 use crate::support::*;
 use ingest::Ingester;
 use model::{
@@ -14,14 +14,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A world whose segments end with their last record.
+/// Returns a world without WAL preallocation, so that segments end with their last record.
 fn exact_world(fs: &MemoryFs) -> World {
     let mut world = World::in_memory(fs);
     world.settings.log_ahead_bytes_max = 0;
     world
 }
 
-/// The last segment of the WAL and what it holds.
+/// Returns the path and contents of the last WAL segment.
 fn last_segment(fs: &MemoryFs) -> (PathBuf, Vec<u8>) {
     let dir = Path::new("/data/wal");
     let names = fs.list(dir).unwrap();
@@ -32,7 +32,7 @@ fn last_segment(fs: &MemoryFs) -> (PathBuf, Vec<u8>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_write_may_be_torn_at_every_byte() {
+async fn write_torn_at_any_byte_keeps_all_complete_batches() {
     let fs = MemoryFs::new();
     let mut world = exact_world(&fs);
     let ingester = world.open().await;
@@ -55,7 +55,7 @@ async fn the_last_write_may_be_torn_at_every_byte() {
         assert_eq!((samples(0), samples(1)), (complete, complete), "cut at byte {cut}");
         push(&ingester, &batch(&[(series(0), &[(NOW + 99_000, 1.0)])])).await;
         drop(ingester);
-        // What this start wrote must not be there for the next one.
+        // Remove this run's files, so that the next iteration starts from the same state.
         let fs = fs.kill();
         for entry in fs.list(Path::new("/data/wal")).unwrap() {
             let other = Path::new("/data/wal").join(&entry.name);
@@ -68,19 +68,19 @@ async fn the_last_write_may_be_torn_at_every_byte() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flipped_bit_anywhere_costs_nothing_but_a_message() {
+async fn flipped_bit_in_a_segment_loses_no_samples() {
     let fs = MemoryFs::new();
     let mut world = exact_world(&fs);
-    let (mut sender, mut luck) = (Sender::new(), Luck(3));
+    let (mut sender, mut rng) = (Sender::new(), Rng(3));
     let ingester = world.open().await;
     for _ in 0..12 {
-        sender.send(&ingester, &mut luck).await;
+        sender.send(&ingester, &mut rng).await;
     }
     let fs = fs.kill();
     drop(ingester);
     let (path, whole) = last_segment(&fs);
     for _ in 0..seeds(300) {
-        let bit = luck.below(whole.len() as u64 * 8) as usize;
+        let bit = rng.below(whole.len() as u64 * 8) as usize;
         fs.tamper(&path, |bytes| {
             *bytes = whole.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -95,7 +95,7 @@ async fn a_flipped_bit_anywhere_costs_nothing_but_a_message() {
         });
         world.next_process(&fs);
         let ingester = world.open().await;
-        // A flip in the length of the very last record cannot be told from a torn write.
+        // A flip in the last record's length is indistinguishable from a torn write.
         let last = sender.now;
         sender
             .ledger
@@ -108,14 +108,14 @@ async fn a_flipped_bit_anywhere_costs_nothing_but_a_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_depends_on_a_lost_record_is_dropped_not_guessed() {
+async fn samples_that_depend_on_a_lost_record_are_dropped() {
     let mut dropped = 0;
     for seed in 0..seeds(100) {
         let fs = MemoryFs::new();
         let mut world = exact_world(&fs);
-        let (mut sender, mut luck) = (Sender::new(), Luck(seed));
+        let (mut sender, mut rng) = (Sender::new(), Rng(seed));
         let ingester = world.open().await;
-        // Two senders with series of their own take turns; each record depends on the sender's records before.
+        // Alternate between two disjoint sets of series. Each record's values depend on the earlier records of its set.
         let (mut ends, mut sent) = (Vec::new(), 0);
         for step in 0..40usize {
             let numbers: Vec<usize> = if step % 2 == 0 {
@@ -126,7 +126,7 @@ async fn what_depends_on_a_lost_record_is_dropped_not_guessed() {
             sender.now += 15_000;
             let mut batch = WriteBatch::default();
             for &number in &numbers {
-                let value = (luck.below(1 << 40) as f64) / 7.0;
+                let value = (rng.below(1 << 40) as f64) / 7.0;
                 sender
                     .ledger
                     .sent
@@ -147,10 +147,10 @@ async fn what_depends_on_a_lost_record_is_dropped_not_guessed() {
         let fs = fs.kill();
         drop(ingester);
         let (path, _) = last_segment(&fs);
-        // Damage inside one record in the middle.
-        let step = 4 + luck.below(30) as usize;
+        // Corrupt one record in the middle of the segment.
+        let step = 4 + rng.below(30) as usize;
         let (begin, end) = (ends[step - 1] + 24, ends[step]);
-        let at = begin + luck.below((end - begin - 3) as u64) as usize;
+        let at = begin + rng.below((end - begin - 3) as u64) as usize;
         fs.tamper(&path, |bytes| {
             bytes[at..at + 3].iter_mut().for_each(|byte| *byte ^= 0x5a)
         })
@@ -169,35 +169,35 @@ async fn what_depends_on_a_lost_record_is_dropped_not_guessed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_is_wrecked_it_starts_and_invents_nothing() {
+async fn arbitrary_file_damage_never_prevents_startup_or_invents_samples() {
     for seed in 0..seeds(80) {
         let fs = MemoryFs::new();
         let mut world = small_world(&fs);
-        let (mut sender, mut luck) = (Sender::new(), Luck(seed + 1000));
+        let (mut sender, mut rng) = (Sender::new(), Rng(seed + 1000));
         let ingester = world.open().await;
-        live(&world, &mut sender, &ingester, &mut luck).await;
+        run_workload(&world, &mut sender, &ingester, &mut rng).await;
         let fs = fs.kill();
         drop(ingester);
         let mut files = Vec::new();
         collect_files(&fs, Path::new("/data"), &mut files);
-        for _ in 0..=luck.below(4) {
-            let path = &files[luck.below(files.len() as u64) as usize];
+        for _ in 0..=rng.below(4) {
+            let path = &files[rng.below(files.len() as u64) as usize];
             fs.tamper(path, |bytes| {
                 let len = bytes.len().max(1) as u64;
-                let at = luck.below(len) as usize;
-                match luck.below(4) {
+                let at = rng.below(len) as usize;
+                match rng.below(4) {
                     0 => bytes.truncate(at),
                     1 => bytes
                         .iter_mut()
                         .skip(at)
-                        .take(1 + luck.below(600) as usize)
+                        .take(1 + rng.below(600) as usize)
                         .for_each(|byte| *byte = 0),
                     2 => bytes.iter_mut().skip(at).take(40).for_each(|byte| *byte ^= 0x5a),
                     _ => bytes
                         .iter_mut()
                         .skip(at)
                         .take(1)
-                        .for_each(|byte| *byte ^= 1 << luck.below(8)),
+                        .for_each(|byte| *byte ^= 1 << rng.below(8)),
                 }
             })
             .unwrap();
@@ -205,12 +205,12 @@ async fn whatever_is_wrecked_it_starts_and_invents_nothing() {
         world.next_process(&fs);
         let ingester = world.open().await;
         let select = ingester;
-        // Blocks that are damaged inside may refuse to be read; they must not lie.
+        // A damaged block may fail to be read, but must not return wrong data.
         if readable(&select).await {
             sender.ledger.check(&select, |_| true).await;
         }
         sender.ledger.acknowledged.clear();
-        assert!(sender.send(&select, &mut luck).await);
+        assert!(sender.send(&select, &mut rng).await);
     }
 }
 

@@ -1,4 +1,5 @@
-//! Bad luck of every kind, by seed: what was acknowledged is never lost, what was not sent is never there, and the ingester always starts.
+//! Seeded crash and fault tests: no acknowledged sample is lost, no unsent sample appears, and the ingester always
+//! starts.
 
 mod damage;
 #[path = "../support/mod.rs"]
@@ -24,10 +25,10 @@ use support::*;
 const TENANTS: [&str; 2] = ["default-tenant", "second"];
 const SERIES: usize = 12;
 
-/// So late may the sender be.
+/// The maximum age of the sender's out-of-order samples, in milliseconds.
 const LATE_MAX: i64 = 50 * 60 * 1000;
 
-/// How many seeds to try; `NARTHEX_SEEDS` asks for more.
+/// Returns the number of seeds to run: `NARTHEX_SEEDS`, or `default`.
 fn seeds(default: u64) -> u64 {
     std::env::var("NARTHEX_SEEDS")
         .ok()
@@ -35,10 +36,10 @@ fn seeds(default: u64) -> u64 {
         .unwrap_or(default)
 }
 
-/// Numbers drawn from a seed.
-struct Luck(u64);
+/// A seeded random number generator.
+struct Rng(u64);
 
-impl Luck {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -53,16 +54,17 @@ impl Luck {
 
 type Key = (usize, usize, Timestamp);
 
-/// What was sent and what came back.
+/// The samples that were sent and those that were acknowledged.
 #[derive(Default)]
 struct Ledger {
-    /// Bits that were sent for a timestamp of a series of a tenant.
+    /// All value bits sent for each tenant, series and timestamp.
     sent: BTreeMap<Key, BTreeSet<u64>>,
     acknowledged: BTreeMap<Key, u64>,
 }
 
 impl Ledger {
-    /// Compares with what an ingester gives back. `may_miss` says which acknowledged samples the faults were allowed to cost.
+    /// Compares the ledger with the ingester's contents. `may_miss` selects the acknowledged samples that the faults
+    /// may have lost.
     async fn check(&self, ingester: &Ingester, may_miss: impl Fn(&Key) -> bool) {
         let mut found = BTreeMap::new();
         for (tenant, name) in TENANTS.iter().enumerate() {
@@ -90,7 +92,7 @@ impl Ledger {
     }
 }
 
-/// A sender of both tenants who remembers refs, repeats itself, and never lies about what it sent.
+/// A client for both tenants that caches series references, resends samples, and records everything in a ledger.
 struct Sender {
     ledger: Ledger,
     refs: BTreeMap<(usize, usize), SeriesRef>,
@@ -106,27 +108,27 @@ impl Sender {
         }
     }
 
-    /// Sends something; tells whether it was taken.
-    async fn send(&mut self, ingester: &Ingester, luck: &mut Luck) -> bool {
-        let tenant = luck.below(2) as usize;
+    /// Sends a random batch and returns whether it was accepted.
+    async fn send(&mut self, ingester: &Ingester, rng: &mut Rng) -> bool {
+        let tenant = rng.below(2) as usize;
         let mut batch = WriteBatch {
             tenant: Tenant::new(TENANTS[tenant]).unwrap(),
             ..WriteBatch::default()
         };
-        self.now += [1000, 15_000, 15_000, 600_000][luck.below(4) as usize];
+        self.now += [1000, 15_000, 15_000, 600_000][rng.below(4) as usize];
         let mut numbers = Vec::new();
         for number in 0..SERIES {
-            if luck.below(3) == 0 {
+            if rng.below(3) == 0 {
                 continue;
             }
-            for _ in 0..=luck.below(4) / 3 {
-                let back = match luck.below(12) {
-                    0 => luck.below(100) as i64 * 1000,
-                    1 => luck.below(LATE_MAX as u64 / 1000) as i64 * 1000,
+            for _ in 0..=rng.below(4) / 3 {
+                let back = match rng.below(12) {
+                    0 => rng.below(100) as i64 * 1000,
+                    1 => rng.below(LATE_MAX as u64 / 1000) as i64 * 1000,
                     _ => 0,
                 };
                 let at = self.now - back + batch.floats.len() as i64;
-                let other = if luck.below(20) == 0 { 0.5 } else { 0.0 };
+                let other = if rng.below(20) == 0 { 0.5 } else { 0.0 };
                 let value = if number % 3 == 0 {
                     1.0
                 } else {
@@ -140,7 +142,7 @@ impl Sender {
                 batch.floats.push(FloatSample { at, value, start: 0 });
             }
             batch.finish_series(match self.refs.get(&(tenant, number)) {
-                Some(known) if luck.below(5) > 0 => SeriesId::Known(*known),
+                Some(known) if rng.below(5) > 0 => SeriesId::Known(*known),
                 _ => SeriesId::New(series(number)),
             });
             numbers.push(number);
@@ -206,22 +208,22 @@ fn small_world(fs: &MemoryFs) -> World {
     world.settings.cut_delay = Duration::from_secs(60);
     world.settings.maintenance_interval = Duration::from_secs(30);
     world.settings.image_bytes = 8000;
-    // What left for the bucket for good could not be compared here.
+    // Keep local blocks, because the checks do not read the bucket.
     world.settings.block_retention = Duration::from_secs(1 << 40);
     world
 }
 
-/// A fixed day in the life of an ingester, as far as it comes.
-async fn live(world: &World, sender: &mut Sender, ingester: &Ingester, luck: &mut Luck) {
+/// Runs a fixed workload of writes and cuts, ignoring failures.
+async fn run_workload(world: &World, sender: &mut Sender, ingester: &Ingester, rng: &mut Rng) {
     for step in 0..24 {
-        sender.send(ingester, luck).await;
+        sender.send(ingester, rng).await;
         world.clock.set(sender.now);
         if [9, 12, 16, 22].contains(&step) {
-            // Windows that are over are cut by themselves, the rest stays in the head.
+            // Let maintenance cut the finished windows.
             tokio::time::sleep(Duration::from_secs(31)).await;
         }
         if step == 5 || step == 19 {
-            // Faults may be in the way; what was not cut stays where it is.
+            // Injected faults may fail the cut, which leaves the samples in the head.
             let _ = ingester.cut_now().await;
         }
         if step % 7 == 0 {
@@ -230,23 +232,23 @@ async fn live(world: &World, sender: &mut Sender, ingester: &Ingester, luck: &mu
     }
 }
 
-/// Runs `work` with a clock of its own, which stands still.
+/// Runs `work` on its own runtime with a paused clock.
 fn with_paused_clock(work: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
     runtime.block_on(work);
 }
 
-/// Each step has a world of its own, so all cores try some.
+/// Each crash point is independent, so they are spread over all cores.
 #[test]
-fn power_or_process_may_go_at_every_step() {
+fn crash_at_any_file_operation_loses_no_acknowledged_sample() {
     let mut steps = 0;
     with_paused_clock(async {
         let whole = MemoryFs::new();
         let world = small_world(&whole);
         let ingester = world.open().await;
         let before = whole.steps();
-        live(&world, &mut Sender::new(), &ingester, &mut Luck(1)).await;
+        run_workload(&world, &mut Sender::new(), &ingester, &mut Rng(1)).await;
         steps = whole.steps() - before;
     });
     assert!(steps > 150, "the day is long enough to be interesting: {steps} steps");
@@ -259,18 +261,19 @@ fn power_or_process_may_go_at_every_step() {
     });
 }
 
-/// Lives up to each of these steps, often, and sees that everything acknowledged is there afterwards.
+/// Crashes the workload at each of these file operations, once per seed, and checks that all acknowledged samples
+/// survive.
 async fn stop_at(stops: impl Iterator<Item = u64>, seeds: u64) {
     for stop in stops {
         for seed in 0..seeds {
             let fs = MemoryFs::new();
             let mut world = small_world(&fs);
-            let (mut sender, mut luck) = (Sender::new(), Luck(1));
+            let (mut sender, mut rng) = (Sender::new(), Rng(1));
             let ingester = world.open().await;
             fs.stop_at(fs.steps() + stop);
-            live(&world, &mut sender, &ingester, &mut luck).await;
+            run_workload(&world, &mut sender, &ingester, &mut rng).await;
             drop(ingester);
-            // Once only the process dies, which leaves no choice of what is lost.
+            // One seed kills only the process, which is deterministic. The others simulate a power loss.
             let fs = match seed {
                 1 => fs.kill(),
                 _ => fs.power_loss(stop << 16 | seed),
@@ -278,7 +281,7 @@ async fn stop_at(stops: impl Iterator<Item = u64>, seeds: u64) {
             world.next_process(&fs);
             let ingester = world.open().await;
             sender.ledger.check(&ingester, |_| false).await;
-            assert!(sender.send(&ingester, &mut luck).await, "it takes samples again");
+            assert!(sender.send(&ingester, &mut rng).await, "it takes samples again");
             ingester.cut_now().await.unwrap();
             sender.ledger.check(&ingester, |_| false).await;
         }
@@ -286,14 +289,14 @@ async fn stop_at(stops: impl Iterator<Item = u64>, seeds: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_power_may_go_while_it_starts() {
+async fn power_loss_during_startup_loses_no_acknowledged_sample() {
     for seed in 0..seeds(10) {
         let fs = MemoryFs::new();
         let mut world = small_world(&fs);
-        let (mut sender, mut luck) = (Sender::new(), Luck(seed));
+        let (mut sender, mut rng) = (Sender::new(), Rng(seed));
         let ingester = world.open().await;
-        fs.stop_at(fs.steps() + 20 + luck.below(150));
-        live(&world, &mut sender, &ingester, &mut luck).await;
+        fs.stop_at(fs.steps() + 20 + rng.below(150));
+        run_workload(&world, &mut sender, &ingester, &mut rng).await;
         drop(ingester);
         let mut fs = fs.power_loss(seed);
         for stop in 0..12 {
@@ -303,7 +306,7 @@ async fn the_power_may_go_while_it_starts() {
             let registry = &mut prometheus_client::registry::Registry::default();
             if let Ok(ingester) = Ingester::open(world.env.clone(), world.settings.clone(), bucket, registry) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                sender.send(&ingester, &mut luck).await;
+                sender.send(&ingester, &mut rng).await;
             }
             fs = fs.power_loss(seed * 100 + stop);
         }
@@ -313,7 +316,7 @@ async fn the_power_may_go_while_it_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn faults_of_all_kinds_by_seed() {
+async fn random_faults_lose_no_acknowledged_sample() {
     let first: u64 = std::env::var("NARTHEX_FIRST_SEED")
         .ok()
         .and_then(|text| text.parse().ok())
@@ -322,24 +325,24 @@ async fn faults_of_all_kinds_by_seed() {
         println!("seed {seed}");
         let mut fs = MemoryFs::new();
         let mut world = small_world(&fs);
-        let (mut sender, mut luck) = (Sender::new(), Luck(seed));
+        let (mut sender, mut rng) = (Sender::new(), Rng(seed));
         let mut ingester = world.open().await;
         for _ in 0..60 {
             world.clock.set(sender.now);
-            match luck.below(30) {
-                0 => fs = fs.power_loss(luck.next()),
+            match rng.below(30) {
+                0 => fs = fs.power_loss(rng.next()),
                 1 => fs = fs.kill(),
-                2 => fs.stop_at(fs.steps() + luck.below(30)),
-                3 => fs.fail_syncs(1 + luck.below(3) as u32),
-                4 => fs.fail_writes(1 + luck.below(3) as u32),
-                5 => fs.set_capacity(Some(fs.used() + luck.below(3000))),
+                2 => fs.stop_at(fs.steps() + rng.below(30)),
+                3 => fs.fail_syncs(1 + rng.below(3) as u32),
+                4 => fs.fail_writes(1 + rng.below(3) as u32),
+                5 => fs.set_capacity(Some(fs.used() + rng.below(3000))),
                 6 | 7 => fs.set_capacity(None),
                 8 => sender.now += BLOCK_RANGE_MS,
                 9..13 => drop(ingester.cut_now().await),
-                _ => drop(sender.send(&ingester, &mut luck).await),
+                _ => drop(sender.send(&ingester, &mut rng).await),
             }
             if world.env.fs.list(Path::new("/data")).is_err() {
-                // The power went, or the process was killed.
+                // The power failed or the process was killed.
                 drop(ingester);
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 world.next_process(&fs);
@@ -357,18 +360,18 @@ async fn faults_of_all_kinds_by_seed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_stops_acknowledgements_and_nothing_else() {
+async fn full_disk_rejects_writes_but_serves_reads_and_recovers() {
     let fs = MemoryFs::new();
     let mut world = small_world(&fs);
-    // Into zeros ahead it could go on writing for a while.
+    // Preallocated space would let writes succeed for a while.
     world.settings.log_ahead_bytes_max = 0;
-    let (mut sender, mut luck) = (Sender::new(), Luck(5));
+    let (mut sender, mut rng) = (Sender::new(), Rng(5));
     let ingester = world.open().await;
-    assert!(sender.send(&ingester, &mut luck).await);
+    assert!(sender.send(&ingester, &mut rng).await);
     fs.set_capacity(Some(fs.used() + 100));
     let refused = (0..5).map(|_| ()).collect::<Vec<_>>();
     for () in refused {
-        assert!(!sender.send(&ingester, &mut luck).await, "there is no space");
+        assert!(!sender.send(&ingester, &mut rng).await, "there is no space");
         sender.ledger.check(&ingester, |_| false).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
@@ -379,28 +382,28 @@ async fn a_full_disk_stops_acknowledgements_and_nothing_else() {
     assert!(error.contains("disk is full"), "{error}");
     fs.set_capacity(None);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(sender.send(&ingester, &mut luck).await, "it goes on by itself");
+    assert!(sender.send(&ingester, &mut rng).await, "it goes on by itself");
     let fs = fs.power_loss(9);
     world.next_process(&fs);
     sender.ledger.check(&*world.open().await, |_| false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_sync_is_not_believed_the_second_time() {
+async fn failed_fsync_is_not_retried_on_the_same_file() {
     for kill in [false, true] {
         let fs = MemoryFs::new();
         let mut world = small_world(&fs);
-        let (mut sender, mut luck) = (Sender::new(), Luck(6));
+        let (mut sender, mut rng) = (Sender::new(), Rng(6));
         let ingester = world.open().await;
-        assert!(sender.send(&ingester, &mut luck).await);
+        assert!(sender.send(&ingester, &mut rng).await);
         fs.fail_syncs(if kill { u32::MAX } else { 1 });
-        assert!(!sender.send(&ingester, &mut luck).await);
+        assert!(!sender.send(&ingester, &mut rng).await);
         if kill {
-            // The page cache still shows what the disk never got, and syncs succeed again for the next process.
+            // The page cache still has data that never reached the disk, and fsync succeeds again for the next process.
             let fs = fs.kill();
             world.next_process(&fs);
             let ingester = world.open().await;
-            assert!(sender.send(&ingester, &mut luck).await);
+            assert!(sender.send(&ingester, &mut rng).await);
             repeat_everything(&mut sender, &ingester).await;
             let fs = fs.power_loss(1);
             world.next_process(&fs);
@@ -414,7 +417,7 @@ async fn a_failed_sync_is_not_believed_the_second_time() {
     }
 }
 
-/// Sends every sample again; it must be acknowledged one way or another, and then be there for good.
+/// Resends every sample. Each must be acknowledged, as new or as a duplicate, and then be durable.
 async fn repeat_everything(sender: &mut Sender, ingester: &Ingester) {
     let sent: Vec<_> = sender
         .ledger
@@ -438,15 +441,15 @@ async fn repeat_everything(sender: &mut Sender, ingester: &Ingester) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn weaker_policies_lose_nothing_when_only_the_process_dies() {
+async fn weaker_sync_policies_lose_nothing_on_a_process_crash() {
     for sync in [SyncPolicy::Interval(Duration::from_secs(5)), SyncPolicy::Never] {
         let fs = MemoryFs::new();
         let mut world = small_world(&fs);
         world.settings.sync = sync;
-        let (mut sender, mut luck) = (Sender::new(), Luck(8));
+        let (mut sender, mut rng) = (Sender::new(), Rng(8));
         let ingester = world.open().await;
         for _ in 0..30 {
-            assert!(sender.send(&ingester, &mut luck).await);
+            assert!(sender.send(&ingester, &mut rng).await);
         }
         let fs = fs.kill();
         drop(ingester);
@@ -456,22 +459,22 @@ async fn weaker_policies_lose_nothing_when_only_the_process_dies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nor_when_the_disk_failed_before() {
+async fn weaker_sync_policies_lose_nothing_on_a_crash_after_disk_faults() {
     for sync in [SyncPolicy::Interval(Duration::from_secs(5)), SyncPolicy::Never] {
         for seed in 0..seeds(40) {
             let fs = MemoryFs::new();
             let mut world = small_world(&fs);
             world.settings.sync = sync;
-            let (mut sender, mut luck) = (Sender::new(), Luck(seed));
+            let (mut sender, mut rng) = (Sender::new(), Rng(seed));
             let ingester = world.open().await;
             for _ in 0..30 {
-                match luck.below(12) {
-                    0 => fs.fail_syncs(1 + luck.below(3) as u32),
-                    1 => fs.fail_writes(1 + luck.below(3) as u32),
-                    2 => fs.set_capacity(Some(fs.used() + luck.below(3000))),
+                match rng.below(12) {
+                    0 => fs.fail_syncs(1 + rng.below(3) as u32),
+                    1 => fs.fail_writes(1 + rng.below(3) as u32),
+                    2 => fs.set_capacity(Some(fs.used() + rng.below(3000))),
                     3 => fs.set_capacity(None),
                     4 => tokio::time::sleep(Duration::from_secs(3)).await,
-                    _ => drop(sender.send(&ingester, &mut luck).await),
+                    _ => drop(sender.send(&ingester, &mut rng).await),
                 }
             }
             let fs = fs.kill();
@@ -484,19 +487,19 @@ async fn nor_when_the_disk_failed_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interval_bounds_what_a_power_loss_takes() {
+async fn sync_interval_bounds_the_loss_on_power_failure() {
     let fs = MemoryFs::new();
     let mut world = small_world(&fs);
     world.settings.sync = SyncPolicy::Interval(Duration::from_secs(5));
-    let (mut sender, mut luck) = (Sender::new(), Luck(9));
+    let (mut sender, mut rng) = (Sender::new(), Rng(9));
     let ingester = world.open().await;
     for _ in 0..10 {
-        assert!(sender.send(&ingester, &mut luck).await);
+        assert!(sender.send(&ingester, &mut rng).await);
     }
     tokio::time::sleep(Duration::from_secs(6)).await;
     let safe = sender.ledger.acknowledged.clone();
     for _ in 0..10 {
-        assert!(sender.send(&ingester, &mut luck).await);
+        assert!(sender.send(&ingester, &mut rng).await);
     }
     let fs = fs.power_loss(4);
     drop(ingester);

@@ -1,7 +1,7 @@
 //! Backfill of any age beside live writes: limits, memory, repeated requests, power loss and a full disk.
 
 use crate::{
-    crash_kinds::{Luck, histogram, read, small_world, value},
+    crash_kinds::{Rng, histogram, read, small_world, value},
     cut::{block_content, bucket_blocks, bucket_content, minutes},
     support::*,
 };
@@ -169,15 +169,15 @@ fn batch_from(request: &Request) -> WriteBatch {
 }
 
 /// Series 0 is live. 1 and 2 work off a backlog until they are live too. Any series may get history at random.
-fn next_request(luck: &mut Luck, now: Timestamp, backlog: &mut Timestamp) -> Request {
+fn next_request(rng: &mut Rng, now: Timestamp, backlog: &mut Timestamp) -> Request {
     let mut request = vec![(0, now)];
-    for _ in 0..luck.below(4) {
-        *backlog = (*backlog + luck.below(HOUR as u64) as i64).min(now);
+    for _ in 0..rng.below(4) {
+        *backlog = (*backlog + rng.below(HOUR as u64) as i64).min(now);
         request.extend([(1, *backlog), (2, *backlog)]);
     }
-    for _ in 0..luck.below(4) {
-        let at = now - now % (HOUR / 4) - luck.below(60) as i64 * HOUR / 4;
-        request.push((luck.below(6) as usize, at));
+    for _ in 0..rng.below(4) {
+        let at = now - now % (HOUR / 4) - rng.below(60) as i64 * HOUR / 4;
+        request.push((rng.below(6) as usize, at));
     }
     request
 }
@@ -186,7 +186,7 @@ fn next_request(luck: &mut Luck, now: Timestamp, backlog: &mut Timestamp) -> Req
 async fn acknowledged_backfill_survives_power_loss_full_disks_and_retries() {
     let seeds = std::env::var("NARTHEX_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(30) {
-        let (mut luck, mut fs) = (Luck(seed), MemoryFs::new());
+        let (mut rng, mut fs) = (Rng(seed), MemoryFs::new());
         let mut world = with_backfill(small_world(&fs));
         // With every third seed local blocks retire, and only the bucket has everything in the end.
         let retires = seed % 3 == 0;
@@ -200,20 +200,20 @@ async fn acknowledged_backfill_survives_power_loss_full_disks_and_retries() {
             let found = read(&ingester).await;
             let lost: Vec<_> = acknowledged.keys().filter(|key| !found.contains_key(key)).collect();
             assert!(retires || lost.is_empty(), "seed {seed}: lost {lost:?}");
-            fs.stop_at(fs.steps() + 20 + luck.below(900));
+            fs.stop_at(fs.steps() + 20 + rng.below(900));
             for _ in 0..25 {
-                match luck.below(14) {
+                match rng.below(14) {
                     0 => drop(ingester.cut_now().await),
                     1 | 2 => tokio::time::sleep(Duration::from_secs(31)).await,
                     3 => now += BLOCK_RANGE_MS,
-                    4 => fs.set_capacity(Some(fs.used() + luck.below(2000))),
+                    4 => fs.set_capacity(Some(fs.used() + rng.below(2000))),
                     5 | 6 => fs.set_capacity(None),
                     step => {
                         now += 15_000;
                         let repeated = sent
-                            .get(luck.below(sent.len() as u64 + 1) as usize)
+                            .get(rng.below(sent.len() as u64 + 1) as usize)
                             .filter(|_| step < 9);
-                        let request = (repeated.cloned()).unwrap_or_else(|| next_request(&mut luck, now, &mut backlog));
+                        let request = (repeated.cloned()).unwrap_or_else(|| next_request(&mut rng, now, &mut backlog));
                         if let Ok(outcome) = ingester.push(&batch_from(&request), now).await {
                             let is_stored = outcome.exceptions.iter().all(|e| e.verdict == Verdict::Duplicate);
                             assert!(is_stored, "seed {seed}: {:?} for {request:?}", outcome.exceptions);
@@ -225,9 +225,9 @@ async fn acknowledged_backfill_survives_power_loss_full_disks_and_retries() {
                 world.clock.set(now);
             }
             drop(ingester);
-            fs = match luck.below(3) {
+            fs = match rng.below(3) {
                 0 => fs.kill(),
-                _ => fs.power_loss(luck.below(u64::MAX)),
+                _ => fs.power_loss(rng.below(u64::MAX)),
             };
             fs.set_capacity(None);
             world.next_process(&fs);

@@ -1,4 +1,4 @@
-//! Push, read, restart: what an ingester does on a good day, on the real disk.
+//! Basic tests of writes, reads and restarts, without faults.
 
 use crate::support::*;
 use ingest::{Ingester, OpenError, SyncPolicy};
@@ -24,14 +24,14 @@ fn rejected(series: u32, sample: u32, reason: Reason) -> Exception {
 }
 
 #[tokio::test]
-async fn it_keeps_the_contract_of_push() {
+async fn ingester_passes_the_push_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     model::push::conformance::check(&*ingester, NOW).await;
 }
 
 #[tokio::test]
-async fn what_is_pushed_is_read_also_after_a_restart() {
+async fn pushed_samples_are_readable_and_survive_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let samples: Vec<Vec<_>> = (0..50)
@@ -77,7 +77,7 @@ async fn what_is_pushed_is_read_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn each_sample_is_judged_for_itself() {
+async fn each_sample_of_a_batch_gets_its_own_verdict() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     push(
@@ -137,7 +137,7 @@ async fn each_sample_is_judged_for_itself() {
 }
 
 #[tokio::test]
-async fn a_fast_clock_shuts_out_nobody() {
+async fn fast_sender_clock_does_not_affect_other_series_or_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let fast = batch_of("fast", &[(series(1), &[(NOW + 9 * 60_000, 1.0)])]);
@@ -182,7 +182,7 @@ async fn refs_of_an_earlier_run_and_of_other_tenants_are_unknown() {
 }
 
 #[tokio::test]
-async fn queries_see_their_tenant_and_their_range() {
+async fn queries_are_limited_to_their_tenant_and_time_range() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let samples: Vec<_> = (0..1000).map(|i| (NOW + i * 1000, i as f64)).collect();
@@ -244,13 +244,13 @@ async fn queries_see_their_tenant_and_their_range() {
             .len(),
         0
     );
-    for elsewhere in [
+    for outside in [
         TimeRange::new(0, NOW - 24 * 3_600_000),
         TimeRange::new(NOW + 24 * 3_600_000, i64::MAX),
     ] {
-        let names = select.label_names(vec![], elsewhere, 0).await.unwrap().items;
-        let values = select.label_values("series".into(), vec![], elsewhere, 0);
-        assert_eq!((names, values.await.unwrap().items), (vec![], vec![]), "{elsewhere:?}");
+        let names = select.label_names(vec![], outside, 0).await.unwrap().items;
+        let values = select.label_values("series".into(), vec![], outside, 0);
+        assert_eq!((names, values.await.unwrap().items), (vec![], vec![]), "{outside:?}");
     }
     let mut limited = SelectRequest::new(vec![], all);
     (limited.limit, limited.labels_only) = (1, true);
@@ -260,10 +260,10 @@ async fn queries_see_their_tenant_and_their_range() {
 }
 
 #[tokio::test]
-async fn a_limit_gives_the_first_of_many_series() {
+async fn limit_returns_the_first_series_in_label_order() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
-    // Every third one has nothing in the range that is asked about.
+    // Every third series has no sample in the queried range.
     let (new, old) = ([(NOW, 1.0)], [(NOW - 3_600_000, 1.0)]);
     let samples = |i: usize| if i.is_multiple_of(3) { &old[..] } else { &new[..] };
     let all: Vec<_> = (0..900).map(|i| (series(i), samples(i))).collect();
@@ -288,7 +288,7 @@ async fn a_limit_gives_the_first_of_many_series() {
 }
 
 #[tokio::test]
-async fn the_head_is_counted_for_each_tenant() {
+async fn head_stats_are_per_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let samples: Vec<_> = (0..300).map(|i| (NOW + i * 1000, i as f64)).collect();
@@ -401,7 +401,7 @@ async fn metadata_and_exemplars_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn a_second_process_is_refused() {
+async fn second_ingester_cannot_open_a_locked_directory() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let first = world.open().await;
@@ -420,10 +420,10 @@ async fn a_second_process_is_refused() {
 }
 
 #[tokio::test]
-async fn nothing_is_taken_or_read_before_replay_is_done() {
+async fn writes_and_reads_are_unavailable_until_replay_finishes() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open_unready();
-    // On this runtime of one thread nothing happens in the background until the test waits.
+    // On this single-threaded runtime, replay cannot run until the test yields.
     assert!(!ingester.is_ready() && !ingester.progress().ready);
     let refused = try_push(&ingester, &batch(&[(series(1), &[(NOW, 1.0)])])).await;
     assert!(matches!(refused, Err(PushError::Unavailable { retry_after, .. }) if retry_after > Duration::ZERO));
@@ -435,7 +435,7 @@ async fn nothing_is_taken_or_read_before_replay_is_done() {
 }
 
 #[tokio::test]
-async fn a_tenant_can_be_limited_to_some_series() {
+async fn tenant_series_limit_rejects_only_new_series_of_that_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.tenant_series_max = 2;
@@ -463,13 +463,13 @@ async fn a_tenant_can_be_limited_to_some_series() {
 }
 
 #[tokio::test]
-async fn many_new_series_at_once_are_counted_and_told_apart_as_few_are() {
+async fn large_batch_of_new_series_respects_the_limit_and_detects_repeats() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.tenant_series_max = 550;
     let ingester = world.open().await;
     let one: &[_] = &[(NOW, 1.0)];
-    // The first one comes again at the end, long after it was taken in.
+    // The first series is repeated at the end, in a later lookup group than the one that created it.
     let all: Vec<_> = (0..600).chain([0]).map(|number| (series(number), one)).collect();
     let outcome = push(&ingester, &batch(&all)).await;
     let refused: Vec<u32> = outcome
@@ -489,7 +489,7 @@ async fn many_new_series_at_once_are_counted_and_told_apart_as_few_are() {
 }
 
 #[tokio::test]
-async fn a_node_takes_so_many_tenants_and_no_more() {
+async fn new_tenants_are_refused_at_the_tenant_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.tenants_max = 2;
@@ -507,7 +507,7 @@ async fn a_node_takes_so_many_tenants_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_senders_push_at_once_under_each_policy() {
+async fn concurrent_pushes_are_stored_under_every_sync_policy() {
     for sync in [
         SyncPolicy::EveryWrite,
         SyncPolicy::Interval(Duration::from_millis(20)),

@@ -1,5 +1,5 @@
-//! Bad luck by seed with samples of every kind, in order and late, and with deletions between them: what was acknowledged is there
-//! unless it was deleted, what was deleted stays away, and nothing is invented.
+//! Seeded crash tests with floats, histograms, out-of-order samples and deletions. Acknowledged samples survive unless
+//! deleted, deleted samples stay deleted, and no sample is invented.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -16,12 +16,12 @@ use model::{
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Series with even numbers hold floats, the others histograms.
+/// The number of series. Even-numbered ones hold floats and the others histograms.
 const SERIES: usize = 6;
 
-pub(crate) struct Luck(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Luck {
+impl Rng {
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -30,20 +30,20 @@ impl Luck {
     }
 }
 
-/// What must be true of a sample that was sent.
+/// The expected state of a sample that was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    /// It was acknowledged.
+enum Expected {
+    /// The write was acknowledged.
     Stored,
-    /// Nobody was told what became of it, or of its deletion.
-    Open,
-    /// Its deletion was acknowledged.
-    Gone,
+    /// The write or its deletion was not acknowledged, so the sample may or may not exist.
+    Unknown,
+    /// The deletion was acknowledged.
+    Deleted,
 }
 
-/// A sender of every kind of sample who never uses a timestamp twice.
+/// A client that sends floats and histograms and never repeats a timestamp.
 struct Sender {
-    sent: BTreeMap<(usize, Timestamp), Fate>,
+    sent: BTreeMap<(usize, Timestamp), Expected>,
     now: Timestamp,
 }
 
@@ -63,14 +63,14 @@ pub(crate) fn histogram(at: Timestamp) -> Arc<Histogram> {
 }
 
 impl Sender {
-    async fn send(&mut self, ingester: &Ingester, luck: &mut Luck) {
-        self.now += [1000, 15_000, 600_000][luck.below(3) as usize];
+    async fn send(&mut self, ingester: &Ingester, rng: &mut Rng) {
+        self.now += [1000, 15_000, 600_000][rng.below(3) as usize];
         let (mut batch, mut keys) = (WriteBatch::default(), Vec::new());
         for number in 0..SERIES {
-            for _ in 0..luck.below(3) {
-                // A third is late, by up to fifty minutes.
-                let back = if luck.below(3) == 0 {
-                    luck.below(3_000_000) as i64
+            for _ in 0..rng.below(3) {
+                // A third of the samples are out of order, by up to fifty minutes.
+                let back = if rng.below(3) == 0 {
+                    rng.below(3_000_000) as i64
                 } else {
                     0
                 };
@@ -96,30 +96,30 @@ impl Sender {
         }
         let pushed = model::push::Push::push(ingester, &batch, self.now);
         let pushed = tokio::time::timeout(Duration::from_secs(60), pushed).await;
-        let fate = match pushed.expect("a push is answered") {
-            Ok(outcome) if outcome.exceptions.is_empty() => Fate::Stored,
-            _ => Fate::Open,
+        let state = match pushed.expect("a push is answered") {
+            Ok(outcome) if outcome.exceptions.is_empty() => Expected::Stored,
+            _ => Expected::Unknown,
         };
-        self.sent.extend(keys.into_iter().map(|key| (key, fate)));
+        self.sent.extend(keys.into_iter().map(|key| (key, state)));
     }
 
-    async fn delete(&mut self, ingester: &Ingester, luck: &mut Luck) {
-        let number = luck.below(SERIES as u64) as usize;
-        let end = self.now - luck.below(2 * BLOCK_RANGE_MS as u64) as i64;
+    async fn delete(&mut self, ingester: &Ingester, rng: &mut Rng) {
+        let number = rng.below(SERIES as u64) as usize;
+        let end = self.now - rng.below(2 * BLOCK_RANGE_MS as u64) as i64;
         let range = TimeRange::new(end - 900_000, end);
         let selector = vec![Matcher::equal("series", &number.to_string())];
         let tenant = Tenant::default();
         let deleted = ingester.delete_series(&tenant, vec![selector], range);
         let deleted = tokio::time::timeout(Duration::from_secs(60), deleted).await;
-        let is_told = deleted.expect("a deletion is answered").is_ok();
-        for (_, fate) in self
+        let is_acknowledged = deleted.expect("a deletion is answered").is_ok();
+        for (_, state) in self
             .sent
             .iter_mut()
             .filter(|((of, at), _)| *of == number && range.contains(*at))
         {
-            *fate = match (is_told, *fate) {
-                (true, _) | (_, Fate::Gone) => Fate::Gone,
-                (false, _) => Fate::Open,
+            *state = match (is_acknowledged, *state) {
+                (true, _) | (_, Expected::Deleted) => Expected::Deleted,
+                (false, _) => Expected::Unknown,
             };
         }
     }
@@ -127,12 +127,12 @@ impl Sender {
     async fn check(&self, ingester: &Ingester, seed: u64) {
         let found = read(ingester).await;
         for (key, found) in &found {
-            let fate = self.sent.get(key);
-            assert!(fate.is_some(), "seed {seed}: {key:?} was never sent");
-            assert_ne!(fate, Some(&Fate::Gone), "seed {seed}: {key:?} came back");
+            let state = self.sent.get(key);
+            assert!(state.is_some(), "seed {seed}: {key:?} was never sent");
+            assert_ne!(state, Some(&Expected::Deleted), "seed {seed}: {key:?} came back");
             assert_eq!(*found, value(key.1), "seed {seed}: {key:?} has changed");
         }
-        for (key, _) in self.sent.iter().filter(|(_, fate)| **fate == Fate::Stored) {
+        for (key, _) in self.sent.iter().filter(|(_, state)| **state == Expected::Stored) {
             assert!(
                 found.contains_key(key),
                 "seed {seed}: {key:?} was acknowledged and is gone"
@@ -141,7 +141,7 @@ impl Sender {
     }
 }
 
-/// Each float, and the count of each histogram, by series and time.
+/// Returns each float's value and each histogram's count, by series and timestamp.
 pub(crate) async fn read(ingester: &Ingester) -> BTreeMap<(usize, Timestamp), f64> {
     let select = ingester.tenant(&Tenant::default());
     let matchers = vec![Matcher::not_equal("__name__", "")];
@@ -173,16 +173,16 @@ pub(crate) fn small_world(fs: &MemoryFs) -> World {
     world.settings.cut_delay = Duration::from_secs(60);
     world.settings.maintenance_interval = Duration::from_secs(30);
     world.settings.image_bytes = 6000;
-    // What left for the bucket for good could not be compared here.
+    // Keep local blocks, because the checks do not read the bucket.
     world.settings.block_retention = Duration::from_secs(1 << 40);
     world
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_and_deletions_survive_faults_by_seed() {
+async fn all_sample_kinds_and_deletions_survive_random_crashes() {
     let seeds = std::env::var("NARTHEX_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(40) {
-        let mut luck = Luck(seed);
+        let mut rng = Rng(seed);
         let mut fs = MemoryFs::new();
         let mut world = small_world(&fs);
         let mut sender = Sender {
@@ -192,21 +192,21 @@ async fn every_kind_and_deletions_survive_faults_by_seed() {
         for _ in 0..4 {
             let ingester = world.open().await;
             sender.check(&ingester, seed).await;
-            fs.stop_at(fs.steps() + 20 + luck.below(400));
+            fs.stop_at(fs.steps() + 20 + rng.below(400));
             for _ in 0..25 {
-                match luck.below(12) {
+                match rng.below(12) {
                     0 => drop(ingester.cut_now().await),
                     1 => tokio::time::sleep(Duration::from_secs(31)).await,
-                    2 => sender.delete(&ingester, &mut luck).await,
+                    2 => sender.delete(&ingester, &mut rng).await,
                     3 => sender.now += BLOCK_RANGE_MS / 2,
-                    _ => sender.send(&ingester, &mut luck).await,
+                    _ => sender.send(&ingester, &mut rng).await,
                 }
                 world.clock.set(sender.now);
             }
             drop(ingester);
-            fs = match luck.below(2) {
+            fs = match rng.below(2) {
                 0 => fs.kill(),
-                _ => fs.power_loss(luck.below(u64::MAX)),
+                _ => fs.power_loss(rng.below(u64::MAX)),
             };
             world.next_process(&fs);
         }

@@ -1,4 +1,4 @@
-//! From the head to the bucket: what is cut, when the head and the WAL let go, and what failures cost.
+//! Tests of cuts and uploads: what is cut, when the head and the WAL drop samples, and the effect of failures.
 
 use crate::support::*;
 use futures::TryStreamExt as _;
@@ -22,7 +22,7 @@ const W0: Timestamp = block_start(NOW);
 const W1: Timestamp = W0 + BLOCK_RANGE_MS;
 const MINUTE: i64 = 60_000;
 
-/// Samples each minute in `[begin, end)`.
+/// Returns one sample per minute in `[begin, end)`.
 pub(crate) fn minutes(begin: Timestamp, end: Timestamp) -> Vec<(Timestamp, f64)> {
     (begin..end)
         .step_by(MINUTE as usize)
@@ -30,7 +30,7 @@ pub(crate) fn minutes(begin: Timestamp, end: Timestamp) -> Vec<(Timestamp, f64)>
         .collect()
 }
 
-/// Fetches the complete blocks of the bucket and opens them.
+/// Downloads the bucket's blocks, which must be complete, and opens them.
 pub(crate) async fn bucket_blocks(world: &World, dir: &Path) -> BTreeMap<Ulid, Block> {
     let mut blocks = BTreeMap::new();
     for (ulid, listing) in list_blocks(&*world.bucket).await.unwrap() {
@@ -68,7 +68,7 @@ pub(crate) async fn block_content(block: &Block) -> Content {
     content
 }
 
-/// All samples in the bucket, each exactly once.
+/// Returns all samples in the bucket, and asserts that none is in two blocks.
 pub(crate) async fn bucket_content(world: &World) -> Content {
     let dir = tempfile::tempdir().unwrap();
     let mut all = Content::new();
@@ -83,7 +83,7 @@ pub(crate) async fn bucket_content(world: &World) -> Content {
     all
 }
 
-fn settle(world: &mut World) {
+fn cut_promptly(world: &mut World) {
     world.settings.maintenance_interval = Duration::from_millis(10);
     world.settings.cut_quiet = Duration::ZERO;
 }
@@ -117,10 +117,10 @@ pub(crate) fn local_blocks(dir: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn a_node_without_a_name_makes_one_up_for_its_blocks_and_keeps_it() {
+async fn generated_replica_label_persists_and_is_put_on_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
-    settle(&mut world);
+    cut_promptly(&mut world);
     world.settings.replica = None;
     let ingester = world.open().await;
     let name = std::fs::read_to_string(dir.path().join("replica")).unwrap();
@@ -137,10 +137,10 @@ async fn a_node_without_a_name_makes_one_up_for_its_blocks_and_keeps_it() {
 }
 
 #[tokio::test]
-async fn a_window_that_is_over_becomes_an_aligned_block_of_each_tenant() {
+async fn finished_window_becomes_one_aligned_block_per_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
-    settle(&mut world);
+    cut_promptly(&mut world);
     world.settings.external_labels = vec![("region".into(), "north".into())];
     world.settings.replica = Some("r7".into());
     let ingester = world.open().await;
@@ -237,9 +237,9 @@ async fn a_window_that_is_over_becomes_an_aligned_block_of_each_tenant() {
     ingester.shutdown().await;
 }
 
-/// A query takes its list of blocks before it reads the head. What is cut in between must not be lost to it.
+/// A query lists the blocks before it reads the head, and must not miss samples that are cut in between.
 #[tokio::test]
-async fn a_query_that_runs_across_a_cut_finds_everything() {
+async fn query_that_spans_a_cut_returns_all_samples() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -256,7 +256,7 @@ async fn a_query_that_runs_across_a_cut_finds_everything() {
 }
 
 #[tokio::test]
-async fn cut_now_puts_everything_into_the_bucket_once() {
+async fn cut_now_uploads_every_sample_exactly_once() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -276,7 +276,7 @@ async fn cut_now_puts_everything_into_the_bucket_once() {
         bucket_content(&world).await,
         expected(&[(series(1), &samples[..60]), (series(2), &samples)])
     );
-    // The series goes on in the same window.
+    // The series continues in the same window.
     push(&ingester, &batch(&[(series(1), &samples[60..])])).await;
     let all = [(series(1), &samples[..]), (series(2), &samples[..])];
     assert_eq!(content(&ingester, TENANT).await, expected(&all));
@@ -303,7 +303,7 @@ async fn cut_now_puts_everything_into_the_bucket_once() {
 }
 
 #[tokio::test]
-async fn who_names_blocks_reads_what_lies_in_them() {
+async fn block_id_matchers_select_which_blocks_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -332,7 +332,7 @@ async fn who_names_blocks_reads_what_lies_in_them() {
 }
 
 #[tokio::test]
-async fn local_blocks_go_when_readers_of_the_bucket_had_time() {
+async fn local_block_is_deleted_after_retention_and_out_of_order_window() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -356,7 +356,7 @@ async fn local_blocks_go_when_readers_of_the_bucket_had_time() {
         Verdict::Duplicate,
         "the newest sample is still known"
     );
-    // Nothing is left of series without samples once nothing of theirs would be taken any more.
+    // Idle series are dropped entirely once none of their samples could be accepted again.
     world.clock.set(NOW + 8 * 12 * BLOCK_RANGE_MS);
     ingester.cut_now().await.unwrap();
     let select = model::select::SelectTenants::tenant(&*ingester, &Default::default());
@@ -367,12 +367,12 @@ async fn local_blocks_go_when_readers_of_the_bucket_had_time() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_is_away_costs_nothing_but_time() {
+async fn bucket_outage_keeps_the_wal_and_only_delays_uploads() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.segment_bytes_max = 1000;
     let good = world.bucket.clone();
-    // A file in place of a folder refuses every write below it.
+    // A file in place of the bucket's directory makes every upload fail.
     let refusing = tempfile::tempdir().unwrap();
     let store = object_store::local::LocalFileSystem::new_with_prefix(refusing.path()).unwrap();
     std::fs::remove_dir_all(refusing.path()).unwrap();
@@ -418,7 +418,7 @@ async fn a_bucket_that_is_away_costs_nothing_but_time() {
 }
 
 #[tokio::test]
-async fn a_damaged_block_is_set_aside_and_cut_again_from_the_log() {
+async fn damaged_block_is_quarantined_and_recut_from_the_wal() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let good = world.bucket.clone();
@@ -453,7 +453,7 @@ async fn a_damaged_block_is_set_aside_and_cut_again_from_the_log() {
 }
 
 #[tokio::test]
-async fn an_upload_that_was_cut_short_is_finished_not_repeated() {
+async fn interrupted_upload_resumes_without_resending_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -462,7 +462,7 @@ async fn an_upload_that_was_cut_short_is_finished_not_repeated() {
     let ulid = ingester.cut_now().await.unwrap()[0].ulid;
     ingester.shutdown().await;
     drop(ingester);
-    // As if the process had ended between the upload and the note of it, and the description had not arrived.
+    // Simulate a crash before `meta.json` was uploaded and the upload was recorded.
     let meta = ObjectPath::from(format!("{ulid}/meta.json"));
     world.bucket.delete(&meta).await.unwrap();
     #[expect(clippy::disallowed_methods, reason = "the test's own files")]
@@ -481,7 +481,7 @@ async fn an_upload_that_was_cut_short_is_finished_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pushes_go_on_while_blocks_are_cut() {
+async fn pushes_continue_while_blocks_are_cut() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.segment_bytes_max = 50_000;

@@ -1,4 +1,4 @@
-//! Local blocks with a wrong byte: it costs the chunk that it is in, no more, and nothing as long as there is another copy.
+//! Tests of local blocks with a corrupt byte. Only the affected chunk is lost, and nothing if another copy exists.
 
 use crate::{
     cut::bucket_content,
@@ -26,10 +26,11 @@ use storage::disk::Disk;
 const W0: Timestamp = block_start(NOW);
 const STEP: i64 = 5000;
 const MINUTE: i64 = 60_000;
-/// Samples of a complete chunk.
+/// Samples per full chunk.
 const CHUNK: usize = 120;
 
-/// Six chunks' worth. Their files are large enough to be mapped, so that damage shows at once.
+/// Returns six chunks of samples. The chunk files are then large enough to be memory-mapped, so damage is visible at
+/// once.
 fn samples() -> Vec<(Timestamp, f64)> {
     let at = |step| W0 + step * STEP;
     (0..6 * CHUNK as i64)
@@ -37,8 +38,8 @@ fn samples() -> Vec<(Timestamp, f64)> {
         .collect()
 }
 
-/// Turns a bit inside the first chunk of a block, under the eyes of whoever has it open.
-fn harm(block: &Path) {
+/// Flips a bit in a block's first chunk, in place, so that open readers see it.
+fn corrupt_first_chunk(block: &Path) {
     let chunks = fs::File::options()
         .read(true)
         .write(true)
@@ -48,8 +49,8 @@ fn harm(block: &Path) {
     chunks.write_all_at(&[byte[0] ^ 1], 40).unwrap();
 }
 
-/// Everything that there is, and what the answer says that it lacks.
-async fn answer(ingester: &Ingester, sorted: bool) -> Result<(Content, Vec<String>), SelectError> {
+/// Returns all samples and the query's warnings.
+async fn query(ingester: &Ingester, sorted: bool) -> Result<(Content, Vec<String>), SelectError> {
     let mut request = SelectRequest::new(vec![Matcher::equal("job", "test")], TimeRange::ALL);
     request.sorted = sorted;
     let mut set = ingester.tenant(&Tenant::default()).select(request).await?;
@@ -57,7 +58,7 @@ async fn answer(ingester: &Ingester, sorted: bool) -> Result<(Content, Vec<Strin
     while let Some(batch) = set.next().await {
         series.extend(batch?);
     }
-    // As a query does: it reads when it has all series and their warnings.
+    // Like a real query, read the samples only after collecting all series and warnings.
     let (warnings, mut content) = (set.warnings(), Content::new());
     for one in series {
         let mut read = SampleBuffer::default();
@@ -69,12 +70,12 @@ async fn answer(ingester: &Ingester, sorted: bool) -> Result<(Content, Vec<Strin
     Ok((content, warnings))
 }
 
-/// Expects an answer without the first chunk of the first series that says so and names the block.
+/// Asserts that only the first chunk of the first series is missing, with a warning that names the block.
 async fn expect_gap(ingester: &Ingester, block: &Path) {
     let samples = samples();
     let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples)]);
     for sorted in [true, false] {
-        let (found, warnings) = answer(ingester, sorted).await.unwrap();
+        let (found, warnings) = query(ingester, sorted).await.unwrap();
         assert_eq!(found, left);
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].starts_with("a chunk is missing"), "{warnings:?}");
@@ -86,12 +87,12 @@ fn name(block: &Path) -> &str {
     block.file_name().unwrap().to_str().unwrap()
 }
 
-fn set_aside(dir: &Path, block: &Path) -> bool {
+fn is_quarantined(dir: &Path, block: &Path) -> bool {
     dir.join("blocks/quarantine").join(name(block)).exists()
 }
 
-/// Two series in a local block that is in the bucket as well.
-async fn in_both(dir: &Path) -> (World, Arc<Ingester>, PathBuf) {
+/// Creates a local block of two series that is also in the bucket.
+async fn with_uploaded_block(dir: &Path) -> (World, Arc<Ingester>, PathBuf) {
     let world = World::on_disk(dir);
     let ingester = world.open().await;
     let samples = samples();
@@ -102,66 +103,67 @@ async fn in_both(dir: &Path) -> (World, Arc<Ingester>, PathBuf) {
 }
 
 #[tokio::test]
-async fn a_chunk_that_goes_bad_costs_itself_until_the_bucket_answers_for_the_block() {
+async fn corrupt_chunk_is_skipped_until_reads_move_to_the_bucket() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, block) = in_both(dir.path()).await;
-    harm(&block);
-    // Every byte had been compared, so nobody looks before he reads.
-    let found = answer(&ingester, false).await.unwrap_err();
+    let (world, ingester, block) = with_uploaded_block(dir.path()).await;
+    corrupt_first_chunk(&block);
+    // The block counts as verified, so the first query does not check for damage and fails.
+    let found = query(&ingester, false).await.unwrap_err();
     assert!(found.to_string().contains(name(&block)), "{found}");
     expect_gap(&ingester, &block).await;
     world.clock.set(NOW + 6 * MINUTE);
     ingester.cut_now().await.unwrap();
-    assert_eq!(answer(&ingester, false).await.unwrap(), (Content::new(), vec![]));
+    assert_eq!(query(&ingester, false).await.unwrap(), (Content::new(), vec![]));
 }
 
 #[tokio::test]
-async fn a_chunk_that_was_damaged_before_the_start_costs_itself() {
+async fn chunk_corrupted_before_startup_is_skipped_and_block_quarantined() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, block) = in_both(dir.path()).await;
+    let (world, ingester, block) = with_uploaded_block(dir.path()).await;
     ingester.shutdown().await;
     drop(ingester);
-    harm(&block);
+    corrupt_first_chunk(&block);
     let ingester = world.open().await;
     expect_gap(&ingester, &block).await;
     ingester.cut_now().await.unwrap();
-    assert_eq!(answer(&ingester, false).await.unwrap(), (Content::new(), vec![]));
-    assert!(set_aside(dir.path(), &block), "the bucket has it");
+    assert_eq!(query(&ingester, false).await.unwrap(), (Content::new(), vec![]));
+    assert!(is_quarantined(dir.path(), &block), "the bucket has it");
 }
 
 #[tokio::test]
-async fn a_damaged_copy_stays_when_the_bucket_is_another_one() {
+async fn damaged_block_is_kept_and_uploaded_if_the_bucket_was_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut world, ingester, block) = in_both(dir.path()).await;
+    let (mut world, ingester, block) = with_uploaded_block(dir.path()).await;
     ingester.shutdown().await;
     drop(ingester);
-    harm(&block);
+    corrupt_first_chunk(&block);
     world.bucket = Arc::new(object_store::memory::InMemory::new());
     let ingester = world.open().await;
     for _ in 0..3 {
         let _ = ingester.cut_now().await;
     }
-    assert!(!set_aside(dir.path(), &block));
-    // It goes there as it is, and its readers do without the chunk.
-    let there = storage::bucket::list_blocks(&*world.bucket).await.unwrap();
-    assert!(there.keys().any(|ulid| ulid.to_string() == name(&block)));
+    assert!(!is_quarantined(dir.path(), &block));
+    // The block is uploaded as it is, and readers skip the chunk.
+    let listed = storage::bucket::list_blocks(&*world.bucket).await.unwrap();
+    assert!(listed.keys().any(|ulid| ulid.to_string() == name(&block)));
 }
 
 #[tokio::test]
-async fn a_block_without_its_chunks_is_set_aside() {
+async fn block_with_a_missing_chunk_file_is_quarantined() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, block) = in_both(dir.path()).await;
+    let (world, ingester, block) = with_uploaded_block(dir.path()).await;
     ingester.shutdown().await;
     drop(ingester);
     Disk.remove_file(&block.join("chunks/000001")).unwrap();
     let ingester = world.open().await;
     ingester.cut_now().await.unwrap();
-    assert!(set_aside(dir.path(), &block));
-    assert_eq!(answer(&ingester, false).await.unwrap(), (Content::new(), vec![]));
+    assert!(is_quarantined(dir.path(), &block));
+    assert_eq!(query(&ingester, false).await.unwrap(), (Content::new(), vec![]));
 }
 
-/// Two series in a block that no bucket takes for now. With `absorbed` nothing else has them, or else the log.
-async fn waiting(dir: &Path, absorbed: bool) -> (World, Arc<Ingester>, PathBuf) {
+/// Creates a block of two series that the bucket refuses. With `absorbed` it is the only copy; otherwise the WAL has
+/// the samples too.
+async fn with_unshipped_block(dir: &Path, absorbed: bool) -> (World, Arc<Ingester>, PathBuf) {
     let mut world = World::on_disk(dir);
     world.bucket = refusing(dir);
     world.settings.unshipped_blocks_in_memory_max = 0;
@@ -174,8 +176,8 @@ async fn waiting(dir: &Path, absorbed: bool) -> (World, Arc<Ingester>, PathBuf) 
     (world, ingester, block)
 }
 
-/// Lets the bucket of [`waiting`] take blocks.
-fn admit(dir: &Path) {
+/// Makes the bucket of [`with_unshipped_block`] accept uploads.
+fn allow_uploads(dir: &Path) {
     Disk.remove_file(&dir.join("refusing")).unwrap();
     Disk.create_dir(&dir.join("refusing")).unwrap();
 }
@@ -187,12 +189,12 @@ async fn delete(ingester: &Ingester, number: usize, range: TimeRange) {
 }
 
 #[tokio::test]
-async fn the_log_keeps_what_a_block_that_waits_has_lost() {
+async fn damaged_unshipped_block_is_recovered_from_the_wal_on_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, block) = waiting(dir.path(), false).await;
-    harm(&block);
-    answer(&ingester, false).await.unwrap_err();
-    admit(dir.path());
+    let (world, ingester, block) = with_unshipped_block(dir.path(), false).await;
+    corrupt_first_chunk(&block);
+    query(&ingester, false).await.unwrap_err();
+    allow_uploads(dir.path());
     let error = ingester.cut_now().await.unwrap_err().to_string();
     assert!(error.contains(name(&block)), "{error}");
     expect_gap(&ingester, &block).await;
@@ -201,7 +203,7 @@ async fn the_log_keeps_what_a_block_that_waits_has_lost() {
     let ingester = world.open().await;
     let samples = samples();
     let whole = expected(&[(series(1), &samples), (series(2), &samples)]);
-    assert_eq!(answer(&ingester, false).await.unwrap(), (whole.clone(), vec![]));
+    assert_eq!(query(&ingester, false).await.unwrap(), (whole.clone(), vec![]));
     ingester.cut_now().await.unwrap();
     assert_eq!(bucket_content(&world).await, whole);
 }
@@ -210,7 +212,7 @@ async fn the_log_keeps_what_a_block_that_waits_has_lost() {
 async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
     for (is_only_copy, file) in [(true, "index"), (true, "meta.json"), (false, "index")] {
         let dir = tempfile::tempdir().unwrap();
-        let (world, mut ingester, block) = waiting(dir.path(), is_only_copy).await;
+        let (world, mut ingester, block) = with_unshipped_block(dir.path(), is_only_copy).await;
         for start in 0..2 {
             ingester.shutdown().await;
             drop(ingester);
@@ -219,9 +221,9 @@ async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
                 damaged.unwrap().write_all_at(&[0; 8], 0).unwrap();
             }
             ingester = world.open().await;
-            assert!(set_aside(dir.path(), &block));
+            assert!(is_quarantined(dir.path(), &block));
             for sorted in [true, false] {
-                let (found, warnings) = answer(&ingester, sorted).await.unwrap();
+                let (found, warnings) = query(&ingester, sorted).await.unwrap();
                 assert_eq!(found.is_empty(), is_only_copy);
                 assert_eq!(warnings.len(), usize::from(is_only_copy), "{warnings:?}");
                 assert!(warnings.iter().all(|warning| warning.contains(name(&block))));
@@ -240,15 +242,15 @@ async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
         let (from, to) = (dir.path().join("blocks/quarantine"), dir.path().join("removed"));
         Disk.rename(&from, &to).unwrap();
         let _ = ingester.cut_now().await;
-        assert_eq!(answer(&ingester, false).await.unwrap().1, [""; 0]);
+        assert_eq!(query(&ingester, false).await.unwrap().1, [""; 0]);
     }
 }
 
 #[tokio::test]
-async fn a_wrong_byte_costs_a_block_that_was_written_anew_no_more_than_a_chunk() {
+async fn corrupt_byte_in_a_rewritten_block_loses_only_one_chunk() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, _) = waiting(dir.path(), true).await;
-    // Twice, so that the image knows the grandparent.
+    let (world, ingester, _) = with_unshipped_block(dir.path(), true).await;
+    // Rewrite twice, so that the checkpoint lists the block's grandparent.
     for step in [0, 1] {
         delete(&ingester, 2, TimeRange::new(W0 + step * STEP, W0 + step * STEP)).await;
         ingester.clean_tombstones(&Tenant::default()).await.unwrap();
@@ -256,36 +258,36 @@ async fn a_wrong_byte_costs_a_block_that_was_written_anew_no_more_than_a_chunk()
     ingester.shutdown().await;
     drop(ingester);
     let block = folders(dir.path()).remove(0);
-    harm(&block);
+    corrupt_first_chunk(&block);
     let samples = samples();
     let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples[2..])]);
     let ingester = world.open().await;
-    assert_eq!(answer(&ingester, false).await.unwrap().0, left);
-    admit(dir.path());
+    assert_eq!(query(&ingester, false).await.unwrap().0, left);
+    allow_uploads(dir.path());
     ingester.cut_now().await.unwrap();
-    assert_eq!(answer(&ingester, false).await.unwrap().0, left);
+    assert_eq!(query(&ingester, false).await.unwrap().0, left);
 }
 
 #[tokio::test]
-async fn what_is_left_of_an_only_copy_goes_to_the_bucket_without_what_was_deleted() {
+async fn damaged_only_copy_is_uploaded_without_lost_or_deleted_samples() {
     for restart in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let (world, mut ingester, block) = waiting(dir.path(), true).await;
+        let (world, mut ingester, block) = with_unshipped_block(dir.path(), true).await;
         let samples = samples();
         delete(&ingester, 2, TimeRange::new(i64::MIN, samples[9].0)).await;
-        harm(&block);
+        corrupt_first_chunk(&block);
         if restart {
             ingester.shutdown().await;
             drop(ingester);
             ingester = world.open().await;
         }
-        admit(dir.path());
+        allow_uploads(dir.path());
         assert_eq!(ingester.cut_now().await.unwrap().len(), 1);
         let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples[10..])]);
         assert_eq!(bucket_content(&world).await, left);
         for start in 0..3 {
-            assert!(set_aside(dir.path(), &block), "it is kept for repair");
-            let (found, warnings) = answer(&ingester, false).await.unwrap();
+            assert!(is_quarantined(dir.path(), &block), "it is kept for repair");
+            let (found, warnings) = query(&ingester, false).await.unwrap();
             assert_eq!(found, left);
             assert!(
                 warnings.len() == 1 && warnings[0].contains(name(&block)),
@@ -304,8 +306,8 @@ async fn what_is_left_of_an_only_copy_goes_to_the_bucket_without_what_was_delete
             drop(ingester);
             if start == 1 {
                 // As after a crash between the rewrite and the move.
-                let aside = dir.path().join("blocks/quarantine").join(name(&block));
-                Disk.rename(&aside, &block).unwrap();
+                let quarantined = dir.path().join("blocks/quarantine").join(name(&block));
+                Disk.rename(&quarantined, &block).unwrap();
             }
             ingester = world.open().await;
         }
@@ -315,19 +317,19 @@ async fn what_is_left_of_an_only_copy_goes_to_the_bucket_without_what_was_delete
 #[tokio::test]
 async fn damage_to_deleted_samples_causes_no_warning() {
     let dir = tempfile::tempdir().unwrap();
-    let (world, ingester, block) = waiting(dir.path(), true).await;
+    let (world, ingester, block) = with_unshipped_block(dir.path(), true).await;
     let samples = samples();
     delete(&ingester, 1, TimeRange::new(i64::MIN, samples[CHUNK - 1].0)).await;
-    harm(&block);
-    admit(dir.path());
+    corrupt_first_chunk(&block);
+    allow_uploads(dir.path());
     ingester.cut_now().await.unwrap();
     let left = expected(&[(series(1), &samples[CHUNK..]), (series(2), &samples)]);
     assert_eq!(bucket_content(&world).await, left);
-    assert_eq!(answer(&ingester, false).await.unwrap(), (left, vec![]));
+    assert_eq!(query(&ingester, false).await.unwrap(), (left, vec![]));
 }
 
 #[tokio::test]
-async fn a_damaged_block_of_samples_that_the_head_has_is_cut_again() {
+async fn damaged_block_is_recut_while_the_head_has_its_samples() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.bucket = refusing(dir.path());
@@ -337,12 +339,12 @@ async fn a_damaged_block_of_samples_that_the_head_has_is_cut_again() {
     ingester.cut_now().await.unwrap_err();
     let block = folders(dir.path()).remove(0);
     delete(&ingester, 2, TimeRange::new(i64::MIN, samples[9].0)).await;
-    harm(&block);
-    admit(dir.path());
+    corrupt_first_chunk(&block);
+    allow_uploads(dir.path());
     let error = ingester.cut_now().await.unwrap_err().to_string();
     assert!(error.contains(name(&block)), "{error}");
     let whole = expected(&[(series(1), &samples), (series(2), &samples[10..])]);
-    assert_eq!(answer(&ingester, false).await.unwrap(), (whole.clone(), vec![]));
+    assert_eq!(query(&ingester, false).await.unwrap(), (whole.clone(), vec![]));
     ingester.cut_now().await.unwrap();
     assert_eq!(bucket_content(&world).await, whole);
 }

@@ -1,4 +1,5 @@
-//! Complete chunks lie in mapped files. Whatever happens to those, an answer is right or an error, and nothing acknowledged is lost.
+//! Tests of corrupt spill files, which hold sealed chunks. Queries return correct data or an error, and no acknowledged
+//! sample is lost.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -22,12 +23,13 @@ use storage::disk::Disk;
 
 const SERIES: usize = 150;
 
-/// The disk, but files of chunks do not lose their last name: they move to a folder where a test can get at them.
-struct Keeping {
+/// The real disk, except that spill files are moved to `kept` instead of being unlinked, so that tests can corrupt
+/// them.
+struct KeepSpillFiles {
     kept: PathBuf,
 }
 
-impl Fs for Keeping {
+impl Fs for KeepSpillFiles {
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         match path.extension().is_some_and(|extension| extension == "chunks") {
             true => Disk.rename(path, &self.kept.join(path.file_name().unwrap())),
@@ -84,7 +86,7 @@ impl Fs for Keeping {
     }
 }
 
-/// A process whose complete chunks lie in one file, to which the test has the way.
+/// An ingester whose sealed chunks are in one spill file that the test can access.
 struct Spilled {
     world: World,
     ingester: Arc<Ingester>,
@@ -93,7 +95,7 @@ struct Spilled {
     _dir: tempfile::TempDir,
 }
 
-/// Samples of no pattern: two complete chunks of a kilobyte and an open one for each series.
+/// Returns incompressible samples: two sealed 1 KiB chunks and an open one per series.
 fn scraped() -> WriteBatch {
     let value = |number: usize, at: i64| ((at * 7919 + number as i64 * 104_729) as f64).sin();
     let samples = |number: usize| -> Vec<(i64, f64)> {
@@ -112,7 +114,7 @@ async fn spilled() -> Spilled {
     let dir = tempfile::tempdir().unwrap();
     let kept = dir.path().join("kept");
     std::fs::create_dir(&kept).unwrap();
-    let fs = Arc::new(Keeping { kept: kept.clone() });
+    let fs = Arc::new(KeepSpillFiles { kept: kept.clone() });
     let mut world = World::new(fs, &dir.path().join("data"));
     world.settings.spill_bytes = 1;
     world.settings.maintenance_interval = Duration::from_millis(20);
@@ -132,7 +134,7 @@ async fn spilled() -> Spilled {
 }
 
 impl Spilled {
-    /// Turns one bit of the file over, which the mapping shows at once.
+    /// Flips one bit of the file, which is visible through the mapping at once.
     fn flip(&self, bit: u64) {
         let file = std::fs::File::options()
             .read(true)
@@ -145,7 +147,7 @@ impl Spilled {
         file.write_all_at(&byte, bit / 8).unwrap();
     }
 
-    /// Reads all series; gives how many could not be read. Those that could are right.
+    /// Reads all series and returns how many failed. Asserts that the others are correct.
     async fn unreadable(&self) -> usize {
         let select = self.ingester.tenant(&Tenant::default());
         let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
@@ -170,7 +172,7 @@ impl Spilled {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_costs_the_one_series_that_it_is_in_and_never_changes_a_value() {
+async fn bit_flip_fails_only_its_own_series_and_never_changes_a_value() {
     let spilled = spilled().await;
     let bits = Disk.size(&spilled.file).unwrap() * 8;
     let mut state = 7u64;
@@ -188,14 +190,14 @@ async fn a_flipped_bit_costs_the_one_series_that_it_is_in_and_never_changes_a_va
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_block_is_made_of_damage_and_the_next_start_has_everything() {
+async fn corrupt_spill_file_fails_the_cut_and_a_restart_recovers() {
     let mut spilled = spilled().await;
     spilled.flip(Disk.size(&spilled.file).unwrap() * 4);
     assert_eq!(spilled.unreadable().await, 1);
     let failed = spilled.ingester.cut_now().await.unwrap_err();
     assert!(failed.to_string().contains("cut tenant default-tenant"), "{failed}");
     assert_eq!(spilled.unreadable().await, 1, "the head keeps what could not be cut");
-    // What an earlier process left lying about is no truth, damaged or not.
+    // Spill files left by an earlier process are removed, never read.
     let left = spilled.world.settings.dir.join("chunks");
     spilled.ingester.shutdown().await;
     Disk.create_dir(&left).unwrap();
@@ -213,7 +215,7 @@ async fn no_block_is_made_of_damage_and_the_next_start_has_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_samples_do_not_make_a_block_of_what_is_left() {
+async fn merging_out_of_order_samples_into_a_corrupt_chunk_fails_the_cut() {
     let spilled = spilled().await;
     let late: Vec<_> = (0..SERIES)
         .map(|number| (series(number), [(NOW - 3_499_999, 1.0)]))

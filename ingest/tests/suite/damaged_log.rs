@@ -1,4 +1,5 @@
-//! Files of the log that are damaged, missing or none of ours: a start loses only what was hit, and says so.
+//! Tests of damaged, missing and foreign files in the WAL directory. Replay loses only the affected data and reports
+//! it.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -13,7 +14,7 @@ use std::{
 const WAL: &str = "/data/wal";
 const SERIES: usize = 60;
 
-/// A scrape of all series.
+/// Pushes one scrape of all series.
 async fn scrape(ingester: &Ingester, round: i64) {
     let at = NOW + round * 15_000;
     let samples: Vec<_> = (0..SERIES)
@@ -37,7 +38,7 @@ fn names(fs: &MemoryFs, extension: &str) -> Vec<String> {
     names.filter(|name| name.ends_with(extension)).collect()
 }
 
-/// A log of ten scrapes, in many segments; in the first half under an image if that is wished.
+/// Writes ten scrapes across many segments. With `with_image`, a checkpoint covers the first five.
 async fn log_of_ten_scrapes(with_image: bool) -> (World, MemoryFs) {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
@@ -61,7 +62,7 @@ async fn log_of_ten_scrapes(with_image: bool) -> (World, MemoryFs) {
     (world, fs)
 }
 
-/// Samples that the next process finds, and how many places it says to be lost.
+/// Restarts the ingester. Returns the number of samples it has and the number of gaps it reports.
 async fn start(world: &mut World, fs: &mut MemoryFs) -> (usize, u64) {
     *fs = fs.kill();
     world.next_process(fs);
@@ -77,11 +78,11 @@ async fn start(world: &mut World, fs: &mut MemoryFs) -> (usize, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hole_in_an_image_costs_neither_what_is_in_it_nor_what_came_later() {
+async fn damaged_checkpoint_is_repaired_from_parity() {
     let (mut world, mut fs) = log_of_ten_scrapes(true).await;
     let image = path(&names(&fs, ".image")[0]);
     let whole = fs.read(&image).unwrap();
-    // A wrecked image costs nothing.
+    // Zeroed ranges are repaired.
     for begin in [0, 40, 100, whole.len() / 2, whole.len() - 20] {
         fs.tamper(&image, |bytes| {
             bytes[begin..].iter_mut().take(700).for_each(|byte| *byte = 0)
@@ -90,11 +91,11 @@ async fn a_hole_in_an_image_costs_neither_what_is_in_it_nor_what_came_later() {
         assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "from byte {begin}");
         assert!(fs.read(&image).unwrap() == whole, "it is mended on the disk");
     }
-    // Neither does one that the disk does not give back.
+    // So are ranges that the disk cannot read.
     fs.lose(&image, 300..900).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
     assert!(fs.read(&image).unwrap() == whole);
-    // A full disk has no place for the mended one, so it is mended in memory.
+    // On a full disk, the checkpoint is repaired in memory only.
     fs.set_capacity(Some(1));
     fs.tamper(&image, |bytes| bytes[300..900].fill(0)).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
@@ -102,7 +103,7 @@ async fn a_hole_in_an_image_costs_neither_what_is_in_it_nor_what_came_later() {
     fs.set_capacity(None);
     fs.tamper(&image, Vec::clear).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "cut to nothing");
-    // Without what it is mended by, a start still has what can be read.
+    // Without parity, replay still recovers the readable part.
     fs.remove_file(&path(&names(&fs, ".parity")[0])).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
     fs.tamper(&image, |bytes| bytes.truncate(whole.len() / 2)).unwrap();
@@ -114,7 +115,7 @@ async fn a_hole_in_an_image_costs_neither_what_is_in_it_nor_what_came_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_image_that_says_nothing_replaces_nothing() {
+async fn empty_checkpoint_does_not_replace_older_files() {
     let (mut world, mut fs) = log_of_ten_scrapes(true).await;
     drop(fs.create(&path("00000090.image")).unwrap());
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
@@ -122,49 +123,49 @@ async fn an_image_that_says_nothing_replaces_nothing() {
     let (mut world, mut fs) = log_of_ten_scrapes(false).await;
     drop(fs.create(&path("00000090.image")).unwrap());
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
-    // Neither does a folder that is none of ours.
+    // Foreign directories are harmless too.
     fs.create_dir(&path("00000091.wal")).unwrap();
     fs.create_dir(&path("x.tmp")).unwrap();
-    // The next segments get higher numbers, which looks as if some were missing.
+    // New segments get higher numbers, which is reported as a gap.
     for _ in 0..3 {
         assert_eq!(start(&mut world, &mut fs).await.0, 10 * SERIES);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_segments_are_noticed() {
+async fn missing_segments_are_reported_as_gaps() {
     for with_image in [false, true] {
-        // Behind the last one nothing tells that there was another.
-        let mut place = 0;
+        // The loss of the last segment cannot be detected.
+        let mut index = 0;
         loop {
             let (mut world, mut fs) = log_of_ten_scrapes(with_image).await;
             let segments = names(&fs, ".wal");
-            if place + 1 == segments.len() {
-                assert!(place > 0, "there is more than one");
+            if index + 1 == segments.len() {
+                assert!(index > 0, "there is more than one");
                 break;
             }
-            fs.remove_file(&path(&segments[place])).unwrap();
+            fs.remove_file(&path(&segments[index])).unwrap();
             let (found, gaps) = start(&mut world, &mut fs).await;
             assert!(
                 found < 10 * SERIES && gaps == 1,
-                "{place}: {found} samples, {gaps} gaps"
+                "{index}: {found} samples, {gaps} gaps"
             );
-            place += 1;
+            index += 1;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_wrong_at_the_end_of_an_older_segment_is_no_torn_write() {
+async fn damaged_tail_of_an_older_segment_is_a_gap_not_a_torn_write() {
     let (mut world, mut fs) = log_of_ten_scrapes(false).await;
     let segment = path(&names(&fs, ".wal")[1]);
-    for wreck in [
+    for damage in [
         |bytes: &mut Vec<u8>| bytes.iter_mut().rev().take(30).for_each(|byte| *byte ^= 0x5a),
         |bytes: &mut Vec<u8>| bytes.iter_mut().rev().take(30).for_each(|byte| *byte = 0),
         |bytes: &mut Vec<u8>| bytes.truncate(bytes.len() - 30),
     ] {
         let whole = fs.read(&segment).unwrap();
-        fs.tamper(&segment, wreck).unwrap();
+        fs.tamper(&segment, damage).unwrap();
         let (found, gaps) = start(&mut world, &mut fs).await;
         assert!(found < 10 * SERIES && gaps == 1, "{found} samples, {gaps} gaps");
         fs.tamper(&segment, |bytes| *bytes = whole).unwrap();
@@ -172,7 +173,7 @@ async fn what_is_wrong_at_the_end_of_an_older_segment_is_no_torn_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_byte_in_a_header_costs_nothing_and_a_wrecked_one_only_a_message() {
+async fn damaged_segment_header_loses_no_samples() {
     let (mut world, mut fs) = log_of_ten_scrapes(true).await;
     let first = path(&names(&fs, ".wal")[0]);
     for byte in 0..40 {

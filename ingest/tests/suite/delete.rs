@@ -1,4 +1,5 @@
-//! Deletions: gone at once, gone after a crash, gone from what is uploaded; what comes afterwards stays.
+//! Tests of deletions: samples disappear at once, stay deleted after a restart and are never uploaded, while later
+//! writes are kept.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -51,13 +52,13 @@ fn local_blocks(folder: &Path) -> Vec<Block> {
 }
 
 #[tokio::test]
-async fn what_is_deleted_in_the_head_is_gone_and_what_comes_afterwards_stays() {
+async fn head_deletion_survives_restarts_and_keeps_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let mut ingester = world.open().await;
     let now = W0 + 100 * MINUTE;
     let all = minutes(W0, now);
-    // Some in order, some late, one series for a bystander.
+    // Series 1 gets in-order and out-of-order samples. Series 2 and the other tenant must not be affected.
     for part in [&all[50..], &all[..50]] {
         let both = batch(&[(series(1), part), (series(2), &all)]);
         ingester.push(&both, now).await.unwrap();
@@ -87,11 +88,11 @@ async fn what_is_deleted_in_the_head_is_gone_and_what_comes_afterwards_stays() {
         drop(ingester);
         ingester = world.open().await;
     }
-    // The same timestamps with other values are new samples.
+    // Writing other values at the deleted timestamps creates new samples.
     let again: Vec<_> = all[30..40].iter().map(|&(at, value)| (at, value + 1.0)).collect();
     let outcome = ingester.push(&batch(&[(series(1), &again)]), now).await.unwrap();
     assert_eq!(outcome.exceptions, []);
-    // All of a series, its newest sample too; then its newest sample once more.
+    // Delete a whole series, including its newest sample, then write that sample again.
     let newest = *all.last().unwrap();
     assert_eq!(delete(&ingester, of_series(2), TimeRange::ALL).await.series, 1);
     let outcome = ingester.push(&batch(&[(series(2), &[newest])]), now).await.unwrap();
@@ -113,7 +114,7 @@ async fn what_is_deleted_in_the_head_is_gone_and_what_comes_afterwards_stays() {
 }
 
 #[tokio::test]
-async fn a_block_that_waits_is_uploaded_without_what_was_deleted() {
+async fn unshipped_block_is_uploaded_without_deleted_samples() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let bucket = std::mem::replace(&mut world.bucket, refusing_bucket());
@@ -187,11 +188,11 @@ async fn a_block_that_waits_is_uploaded_without_what_was_deleted() {
     ingester.shutdown().await;
 }
 
-/// A bucket that takes nothing.
+/// Returns a bucket that fails every upload.
 fn refusing_bucket() -> std::sync::Arc<dyn object_store::ObjectStore> {
     let dir = tempfile::tempdir().unwrap();
     let store = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
-    // The folder is gone with the end of this function, and a file takes its place.
+    // Replace the bucket's directory with a file.
     let path = dir.path().to_owned();
     drop(dir);
     #[expect(clippy::disallowed_methods, reason = "the test's own file")]
@@ -200,7 +201,7 @@ fn refusing_bucket() -> std::sync::Arc<dyn object_store::ObjectStore> {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_a_folder_of_blocks() {
+async fn snapshot_contains_local_blocks_and_optionally_the_head() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -245,7 +246,7 @@ async fn a_snapshot_is_a_folder_of_blocks() {
     ingester.cut_now().await.unwrap();
     assert_eq!(content(&ingester, TENANT).await, expected_all);
     ingester.shutdown().await;
-    // One that was cut short goes with the next start.
+    // An incomplete snapshot is removed at the next start.
     let (fs, above) = (&world.env.fs, dir.path().join("snapshots"));
     fs.create_dir(&above.join("unfinished.tmp/block")).unwrap();
     drop(ingester);
@@ -255,7 +256,7 @@ async fn a_snapshot_is_a_folder_of_blocks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_samples_are_cut_however_often_a_snapshot_is_made() {
+async fn snapshots_do_not_postpone_the_cut_of_out_of_order_samples() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.maintenance_interval = Duration::from_secs(60);
@@ -275,9 +276,9 @@ async fn late_samples_are_cut_however_often_a_snapshot_is_made() {
     ingester.shutdown().await;
 }
 
-/// A series that was deleted as a whole leaves the head once nothing of it can come late.
+/// A fully deleted series is dropped once it is older than the out-of-order window.
 #[tokio::test(start_paused = true)]
-async fn a_deleted_series_leaves_the_head() {
+async fn fully_deleted_series_is_dropped_from_the_head() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.maintenance_interval = Duration::from_secs(10);

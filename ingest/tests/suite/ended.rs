@@ -1,4 +1,5 @@
-//! Series that ended leave the head with their cut, and what comes for them afterwards is still judged by what they had.
+//! Tests of ended series. They leave the head at their cut, but later samples are still checked against their earlier
+//! ones.
 
 use crate::support::*;
 use futures::FutureExt as _;
@@ -20,12 +21,12 @@ use std::{sync::Arc, time::Duration};
 
 const MINUTE: i64 = 60_000;
 
-/// When series 1 ended; series 0 goes on until [`NOW`].
+/// The last timestamp of series 1. Series 0 continues until [`NOW`].
 const END: i64 = NOW - 20 * MINUTE;
 
-const CONTRADICTS: Verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
+const CONFLICT: Verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
 
-/// An ingester that has cut both.
+/// An ingester that has cut both series.
 struct Node {
     fs: MemoryFs,
     world: World,
@@ -59,14 +60,14 @@ fn in_head(ingester: &Ingester) -> u64 {
     ingester.stats(&Tenant::default(), 0).series
 }
 
-/// Of a sample of the series that ended.
+/// Pushes a sample of the ended series and returns its verdict.
 async fn verdict(ingester: &Ingester, at: i64, value: f64) -> Verdict {
     let outcome = push(ingester, &batch(&[(series(1), &[(at, value)])])).await;
     outcome.exceptions.first().map_or(Verdict::Written, |one| one.verdict)
 }
 
 #[tokio::test(start_paused = true)]
-async fn memory_comes_back_with_the_cut_that_is_due() {
+async fn scheduled_cut_frees_the_memory_of_ended_series() {
     let mut world = World::in_memory(&MemoryFs::new());
     world.settings.maintenance_interval = Duration::from_secs(15);
     let ingester = world.open().await;
@@ -87,25 +88,25 @@ async fn memory_comes_back_with_the_cut_that_is_due() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_afterwards_is_judged_alike_wherever_a_start_falls() {
+async fn verdicts_for_an_ended_series_are_the_same_across_restarts() {
     let steps = [
         (END - 2 * MINUTE, 5.0, Verdict::Written),
         (END - MINUTE, 1.0, Verdict::Duplicate),
-        (END - MINUTE, 9.0, CONTRADICTS),
+        (END - MINUTE, 9.0, CONFLICT),
         (END, 2.0, Verdict::Duplicate),
-        (END, 9.0, CONTRADICTS),
+        (END, 9.0, CONFLICT),
         (END + MINUTE, 3.0, Verdict::Written),
     ];
     let all = [(-2, 5.0), (-1, 1.0), (0, 2.0), (1, 3.0)].map(|(minute, value)| (END + minute * MINUTE, value));
     for (first, restart) in (0..steps.len()).flat_map(|first| (0..=steps.len()).map(move |at| (first, at))) {
         let mut node = Node::new().await;
-        for turn in 0..steps.len() {
-            if turn == restart {
+        for step in 0..steps.len() {
+            if step == restart {
                 node.restart().await;
             }
-            let (at, value, expected) = steps[(first + turn) % steps.len()];
+            let (at, value, expected) = steps[(first + step) % steps.len()];
             let found = verdict(&node.ingester, at, value).await;
-            assert_eq!(found, expected, "turn {turn} from {first}, a start before {restart}");
+            assert_eq!(found, expected, "turn {step} from {first}, a start before {restart}");
         }
         node.restart().await;
         assert_eq!(
@@ -118,7 +119,7 @@ async fn what_comes_afterwards_is_judged_alike_wherever_a_start_falls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_last_sample_that_was_deleted_may_come_again() {
+async fn deleted_last_sample_of_an_ended_series_can_be_rewritten() {
     for restarts in [false, true] {
         let mut node = Node::new().await;
         let labels = series(1);
@@ -136,26 +137,26 @@ async fn a_last_sample_that_was_deleted_may_come_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_may_go_anywhere_in_the_cut_that_drops_it() {
+async fn conflicts_are_detected_after_power_loss_at_any_step_of_the_cut() {
     for stop in 0.. {
         let fs = MemoryFs::new();
         let world = World::in_memory(&fs);
         let ingester = world.open().await;
         fill(&ingester).await;
         fs.stop_at(fs.steps() + stop);
-        let is_through = ingester.cut_now().await.is_ok();
+        let is_complete = ingester.cut_now().await.is_ok();
         let mut node = Node { fs, world, ingester };
         node.restart().await;
-        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONTRADICTS, "{stop}");
+        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONFLICT, "{stop}");
         assert!(stop < 500, "a cut has not so many steps");
-        if is_through {
+        if is_complete {
             break;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_series_stays_for_its_exemplars() {
+async fn ended_series_with_exemplars_stays_in_the_head() {
     let ingester = World::in_memory(&MemoryFs::new()).open().await;
     fill(&ingester).await;
     let (mut batch, at, value) = (WriteBatch::default(), END, 1.0);
@@ -169,7 +170,7 @@ async fn a_series_stays_for_its_exemplars() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_series_that_comes_back_with_nothing_valid_knows_its_end() {
+async fn series_revived_by_an_invalid_histogram_remembers_its_last_sample() {
     let node = Node::new().await;
     let histogram = Arc::new(Histogram {
         positive_buckets: vec![1.0],
@@ -187,18 +188,18 @@ async fn a_series_that_comes_back_with_nothing_valid_knows_its_end() {
         outcome.exceptions[0].verdict,
         Verdict::Rejected(Reason::InvalidHistogram)
     );
-    assert_eq!(verdict(&node.ingester, END, 9.0).await, CONTRADICTS);
+    assert_eq!(verdict(&node.ingester, END, 9.0).await, CONFLICT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_an_image_a_replay_knows_it_by_two_numbers_and_lets_it_go_again() {
+async fn replay_handles_a_series_that_ended_after_the_last_checkpoint() {
     for comes_back in [false, true] {
         let fs = MemoryFs::new();
         let mut world = World::in_memory(&fs);
         world.settings.maintenance_interval = Duration::from_secs(15);
         let ingester = world.open().await;
         fill(&ingester).await;
-        // A reader keeps the head from forgetting until the image is written.
+        // An open reader keeps the series in the head until after the checkpoint is written.
         let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
         let reader = ingester.tenant(&Tenant::default()).select(request).await.unwrap();
         ingester.cut_now().await.unwrap();
@@ -220,7 +221,7 @@ async fn without_an_image_a_replay_knows_it_by_two_numbers_and_lets_it_go_again(
 }
 
 #[tokio::test]
-async fn a_cut_goes_on_when_who_asked_for_it_is_gone() {
+async fn cut_completes_after_its_caller_is_cancelled() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     fill(&ingester).await;
@@ -230,7 +231,7 @@ async fn a_cut_goes_on_when_who_asked_for_it_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deletion_goes_on_when_who_asked_for_it_is_gone() {
+async fn deletion_completes_after_its_caller_is_cancelled() {
     let (node, tenant) = (Node::new().await, Tenant::default());
     let all = vec![vec![Matcher::not_equal("__name__", "")]];
     assert!(
@@ -245,7 +246,7 @@ async fn a_deletion_goes_on_when_who_asked_for_it_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_exemplar_by_itself_brings_it_back() {
+async fn lone_exemplar_is_accepted_for_an_ended_series() {
     let node = Node::new().await;
     let (mut batch, at, value) = (WriteBatch::default(), END, 2.0);
     let labels = Labels::new([("trace_id", "abc")]).unwrap();
@@ -255,7 +256,7 @@ async fn an_exemplar_by_itself_brings_it_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_takes_its_room_under_the_limit_and_repetitions_are_still_known() {
+async fn ended_series_frees_its_limit_share_and_still_detects_duplicates() {
     let mut node = Node::new().await;
     node.world.settings.tenant_series_max = 2;
     node.restart().await;
@@ -269,7 +270,7 @@ async fn another_takes_its_room_under_the_limit_and_repetitions_are_still_known(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_disk_may_fill_anywhere_in_the_cut_that_drops_it() {
+async fn conflicts_are_detected_after_the_disk_fills_during_the_cut() {
     let mut dropped_without_image = false;
     for room in (0..10_000).step_by(50) {
         let fs = MemoryFs::new();
@@ -281,7 +282,7 @@ async fn the_disk_may_fill_anywhere_in_the_cut_that_drops_it() {
         fs.set_capacity(None);
         let mut node = Node { fs, world, ingester };
         node.restart().await;
-        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONTRADICTS, "{room}");
+        assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONFLICT, "{room}");
     }
     assert!(dropped_without_image, "the disk never filled between the two");
 }

@@ -1,4 +1,4 @@
-//! Native histograms on their way through head, log, image and block, beside floats of the same series.
+//! Tests of native histograms in the head, WAL, checkpoints and blocks, also mixed with floats in one series.
 
 use crate::support::*;
 use model::{
@@ -14,7 +14,7 @@ use model::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// A histogram with `buckets` counts from bucket 0 on.
+/// Returns a histogram with the counts `buckets`, starting at bucket 0.
 pub(crate) fn histogram(integer: bool, buckets: &[f64]) -> Histogram {
     let count = buckets.iter().sum();
     Histogram {
@@ -60,7 +60,7 @@ async fn read(ingester: &ingest::Ingester, number: usize) -> SampleBuffer {
     buffer
 }
 
-/// Histograms as text without what storing may add: knowledge about resets, empty buckets.
+/// Formats a histogram without what storage may add: reset hints and empty buckets.
 fn plain(histogram: &Histogram) -> String {
     let mut plain = Histogram {
         reset_hint: ResetHint::Unknown,
@@ -70,7 +70,7 @@ fn plain(histogram: &Histogram) -> String {
     format!("{plain:?}")
 }
 
-/// Growing buckets, resets, gaps, float ones, stale ones.
+/// Returns histograms with growing buckets, counter resets, empty buckets, float counts and stale markers.
 fn samples() -> Vec<(Timestamp, Histogram)> {
     (0..700i64)
         .map(|index| {
@@ -92,11 +92,11 @@ fn samples() -> Vec<(Timestamp, Histogram)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn histograms_are_stored_and_survive_everything() {
+async fn histograms_survive_checkpoints_cuts_and_power_losses() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.segment_bytes_max = 10_000;
-    // An image whenever somebody looks.
+    // Write a checkpoint in every maintenance round.
     world.settings.image_bytes = 1;
     world.settings.maintenance_interval = Duration::from_secs(30);
     let samples = samples();
@@ -124,7 +124,7 @@ async fn histograms_are_stored_and_survive_everything() {
             assert!(names.iter().any(|entry| entry.name.ends_with(".image")), "{names:?}");
         }
         if round == 2 {
-            // Part of it goes into blocks, and an image takes the place of the log.
+            // Cut the samples into blocks, after which a checkpoint replaces the WAL.
             world.clock.set(NOW + 6 * BLOCK_RANGE_MS);
             assert!(!ingester.cut_now().await.unwrap().is_empty());
         }
@@ -149,7 +149,7 @@ async fn histograms_are_stored_and_survive_everything() {
 }
 
 #[tokio::test]
-async fn floats_and_histograms_may_take_turns_in_one_series() {
+async fn floats_and_histograms_can_alternate_in_one_series() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -191,7 +191,7 @@ async fn floats_and_histograms_may_take_turns_in_one_series() {
 }
 
 #[tokio::test]
-async fn a_histogram_that_contradicts_itself_is_refused_alone() {
+async fn invalid_histogram_is_rejected_without_affecting_the_batch() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let broken = Histogram {

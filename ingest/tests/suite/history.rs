@@ -1,4 +1,4 @@
-//! History that is written to a server which has nothing yet: it is taken, cut and found as if its time were now.
+//! Tests of writing history to an empty server: it is accepted, cut and queried as if its time were the present.
 
 use crate::support::*;
 use model::{
@@ -12,7 +12,7 @@ use storage::bucket::list_blocks;
 const TENANT: &str = "default-tenant";
 const MINUTE: i64 = 60_000;
 
-/// The beginning of a two-hour window, about a year ago.
+/// The start of a two-hour window about a year ago.
 const LONG_AGO: Timestamp = block_start(NOW) - 4_380 * BLOCK_RANGE_MS;
 
 fn minutes(begin: Timestamp, end: Timestamp) -> Vec<(Timestamp, f64)> {
@@ -27,7 +27,7 @@ fn verdicts(outcome: &WriteOutcome) -> Vec<Verdict> {
 }
 
 #[tokio::test]
-async fn a_year_old_day_is_filled_in_and_cut_along_the_way() {
+async fn year_old_history_is_accepted_and_cut_as_it_arrives() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.maintenance_interval = Duration::from_millis(5);
@@ -36,7 +36,7 @@ async fn a_year_old_day_is_filled_in_and_cut_along_the_way() {
     let hour = |number: i64| LONG_AGO + number * 60 * MINUTE;
     for number in 0..8 {
         let part = minutes(hour(number), hour(number + 1));
-        // With each hour a series comes that was not there before, as when machines are added.
+        // Add a new series every hour, as when machines are added.
         let all: Vec<_> = (0..=number as usize).map(|name| (series(name), &part[..])).collect();
         let outcome = ingester.push(&batch(&all), NOW).await.unwrap();
         assert_eq!(verdicts(&outcome), [], "hour {number}");
@@ -46,7 +46,7 @@ async fn a_year_old_day_is_filled_in_and_cut_along_the_way() {
             ingester = world.open().await;
         }
     }
-    // Of eight hours, three windows lie more than an hour back.
+    // Of the eight hours, three windows ended more than an hour before the newest sample.
     for _ in 0..4000 {
         if list_blocks(&*world.bucket).await.unwrap().len() == 3 {
             break;
@@ -67,7 +67,7 @@ async fn a_year_old_day_is_filled_in_and_cut_along_the_way() {
         .collect();
     assert_eq!(content(&ingester, TENANT).await, expected(&all));
 
-    // With the first sample of today the tenant lives today, and the past is closed.
+    // A current sample moves the tenant's time to the present, after which old series are rejected.
     let today = ingester.push(&batch(&[(series(0), &[(NOW, 1.0)])]), NOW).await.unwrap();
     assert_eq!(verdicts(&today), []);
     let old = ingester
@@ -79,7 +79,7 @@ async fn a_year_old_day_is_filled_in_and_cut_along_the_way() {
 }
 
 #[tokio::test]
-async fn a_server_may_begin_at_the_beginning_of_time_but_not_with_seconds() {
+async fn history_may_start_at_time_zero_but_not_use_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let seconds = batch(&[(series(1), &[(NOW / 1000, 1.0)])]);

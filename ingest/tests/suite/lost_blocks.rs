@@ -1,4 +1,5 @@
-//! Blocks that are damaged, here or there, while another copy of their samples exists: nothing that was acknowledged may be lost.
+//! Tests that no acknowledged sample is lost when a local or uploaded block is damaged or missing and another copy
+//! exists.
 
 use crate::{
     cut::{bucket_content, local_blocks, minutes},
@@ -26,13 +27,13 @@ const TENANT: &str = "default-tenant";
 const W0: Timestamp = block_start(NOW);
 const MINUTE: i64 = 60_000;
 
-/// A bucket that takes nothing: a file is in the place of its folder.
+/// Returns a bucket that fails every upload, because a file has replaced its directory.
 pub(crate) fn refusing(dir: &Path) -> Arc<dyn ObjectStore> {
-    let place = dir.join("refusing");
-    fs::create_dir(&place).unwrap();
-    let store = LocalFileSystem::new_with_prefix(&place).unwrap();
-    fs::remove_dir(&place).unwrap();
-    write(&place, b"in the way");
+    let path = dir.join("refusing");
+    fs::create_dir(&path).unwrap();
+    let store = LocalFileSystem::new_with_prefix(&path).unwrap();
+    fs::remove_dir(&path).unwrap();
+    write(&path, b"in the way");
     Arc::new(store)
 }
 
@@ -41,7 +42,7 @@ fn write(path: &Path, bytes: &[u8]) {
     fs::write(path, bytes).unwrap();
 }
 
-/// The folders of the local blocks, oldest first.
+/// Returns the directories of the local blocks, oldest first.
 pub(crate) fn folders(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir.join("blocks"))
         .unwrap()
@@ -51,11 +52,12 @@ pub(crate) fn folders(dir: &Path) -> Vec<PathBuf> {
     folders
 }
 
-/// Cuts two blocks of one window that no bucket takes, harms the first one between two processes, and expects everything to be there.
-async fn harmed(harm: impl Fn(&Path)) {
-    let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+/// Cuts two blocks of one window that cannot be uploaded, damages the first between restarts, and asserts that no
+/// sample is lost.
+async fn check_recovery(damage: impl Fn(&Path)) {
+    let (dir, bucket_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut world = World::on_disk(dir.path());
-    let good = std::mem::replace(&mut world.bucket, refusing(elsewhere.path()));
+    let good = std::mem::replace(&mut world.bucket, refusing(bucket_dir.path()));
     let ingester = world.open().await;
     let samples = minutes(W0, W0 + 40 * MINUTE);
     for part in samples.chunks(20) {
@@ -66,9 +68,9 @@ async fn harmed(harm: impl Fn(&Path)) {
     drop(ingester);
     let blocks = folders(dir.path());
     assert_eq!(blocks.len(), 2);
-    harm(&blocks[0]);
+    damage(&blocks[0]);
     let whole = expected(&[(series(1), &samples)]);
-    // Before anything is cut again, the next start must find as much.
+    // A second restart before any new cut must also find everything.
     for _ in 0..2 {
         let ingester = world.open().await;
         assert_eq!(content(&ingester, TENANT).await, whole);
@@ -85,13 +87,13 @@ async fn harmed(harm: impl Fn(&Path)) {
 }
 
 #[tokio::test]
-async fn what_a_missing_block_had_is_replayed_although_a_later_one_is_there() {
-    harmed(|block| write(&block.join("meta.json"), b"")).await;
+async fn samples_of_a_lost_block_are_replayed_despite_a_later_block() {
+    check_recovery(|block| write(&block.join("meta.json"), b"")).await;
 }
 
 #[tokio::test]
-async fn a_wrong_byte_is_found_before_the_log_lets_go() {
-    harmed(|block| {
+async fn corrupt_chunk_is_detected_before_the_wal_is_truncated() {
+    check_recovery(|block| {
         let chunks = block.join("chunks/000001");
         let mut bytes = Disk.read(&chunks).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
@@ -101,7 +103,7 @@ async fn a_wrong_byte_is_found_before_the_log_lets_go() {
 }
 
 #[tokio::test]
-async fn a_block_that_vanished_from_the_bucket_goes_there_again() {
+async fn block_missing_from_the_bucket_is_uploaded_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let samples = minutes(W0, W0 + 60 * MINUTE);
@@ -110,7 +112,7 @@ async fn a_block_that_vanished_from_the_bucket_goes_there_again() {
     ingester.cut_now().await.unwrap();
     ingester.shutdown().await;
     drop(ingester);
-    // As when a folder is not mounted.
+    // An empty bucket, as when a directory is not mounted.
     world.bucket = Arc::new(InMemory::new());
     world.clock.set(NOW + 3 * BLOCK_RANGE_MS);
     let ingester = world.open().await;
@@ -120,15 +122,15 @@ async fn a_block_that_vanished_from_the_bucket_goes_there_again() {
     assert_eq!(bucket_content(&world).await, expected(&[(series(1), &samples)]));
 }
 
-/// Describes a block in a bucket that has nothing else.
-async fn describe(bucket: &dyn ObjectStore, ulid: Ulid, sources: &[Ulid]) {
+/// Uploads only the `meta.json` of a block.
+async fn put_meta(bucket: &dyn ObjectStore, ulid: Ulid, sources: &[Ulid]) {
     let mut meta = BlockMeta::new(ulid, W0, W0 + BLOCK_RANGE_MS);
     meta.compaction.sources = sources.to_vec();
     let object = block_object(ulid, "meta.json");
     bucket.put(&object, meta.to_json().into()).await.unwrap();
 }
 
-/// Lets time go on until no block is here any more.
+/// Advances the clock until all local blocks are deleted.
 async fn until_copies_are_gone(world: &World, dir: &Path) {
     wait_until("the bucket alone has the blocks", || {
         world.clock.set(world.env.clock.now() + 10 * MINUTE);
@@ -138,12 +140,12 @@ async fn until_copies_are_gone(world: &World, dir: &Path) {
 }
 
 #[tokio::test]
-async fn blocks_that_went_to_another_bucket_go_to_the_right_one_as_well() {
+async fn blocks_uploaded_to_the_wrong_bucket_are_reuploaded_to_the_right_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let right = Arc::clone(&world.bucket);
     let other: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
-    describe(&*other, Ulid::from_parts(1, 1), &[]).await;
+    put_meta(&*other, Ulid::from_parts(1, 1), &[]).await;
     let samples = minutes(W0, W0 + 60 * MINUTE);
     for (bucket, part) in [&right, &other].into_iter().zip(samples.chunks(30)) {
         world.bucket = Arc::clone(bucket);
@@ -162,7 +164,7 @@ async fn blocks_that_went_to_another_bucket_go_to_the_right_one_as_well() {
 }
 
 #[tokio::test]
-async fn each_block_is_looked_for_before_its_copy_goes() {
+async fn bucket_is_checked_for_each_block_before_its_local_copy_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.maintenance_interval = Duration::from_millis(10);
@@ -173,9 +175,9 @@ async fn each_block_is_looked_for_before_its_copy_goes() {
         blocks.push(ingester.cut_now().await.unwrap()[0].ulid);
         world.clock.set(world.env.clock.now() + 1);
     }
-    // One is lost, one lives on in what a compactor made of it, and the one that was uploaded last is there.
+    // The first block is lost, the second was compacted into a larger one, and the last is still in the bucket.
     let larger = Ulid::from_parts(NOW as u64 + 1000, 1);
-    describe(&*world.bucket, larger, &blocks[1..2]).await;
+    put_meta(&*world.bucket, larger, &blocks[1..2]).await;
     for gone in &blocks[..2] {
         delete_block(&*world.bucket, *gone).await.unwrap();
     }
@@ -186,7 +188,7 @@ async fn each_block_is_looked_for_before_its_copy_goes() {
 }
 
 #[tokio::test]
-async fn samples_have_the_labels_of_their_block_alone() {
+async fn local_block_with_outdated_external_labels_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let ingester = world.open().await;

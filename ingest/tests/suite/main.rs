@@ -1,5 +1,5 @@
-//! The ingester from outside, an idea in each module. They are one program, since each program is linked with everything that it uses.
-//! What seeds are for, lives and crashes, is apart: it also runs for long.
+//! Integration tests of the ingester, one topic per module. They form one binary to save link time. The long-running
+//! seeded tests (`model` and `crash`) are separate binaries.
 
 mod backfill;
 mod basics;

@@ -1,4 +1,4 @@
-//! Many tenants with few series each: their windows are cut together, and each is as safe as if it were alone.
+//! Tests with many small tenants, whose windows are cut as a group with the same durability as single cuts.
 
 use crate::support::*;
 use futures::TryStreamExt as _;
@@ -14,14 +14,14 @@ use storage::{
     disk::Disk,
 };
 
-/// More than are needed for a cut of many windows in one go.
+/// Enough tenants for their windows to be cut as a group.
 const TENANTS: usize = 11;
 
 fn tenant(number: usize) -> String {
     format!("tenant-{number}")
 }
 
-/// The samples of a tenant: two series in two windows.
+/// Returns the samples of each of a tenant's two series, which span two windows.
 fn samples(number: usize) -> Vec<(i64, f64)> {
     let step = |index: i64| NOW - BLOCK_RANGE_MS + index * BLOCK_RANGE_MS / 4 + number as i64;
     (0..5)
@@ -29,70 +29,70 @@ fn samples(number: usize) -> Vec<(i64, f64)> {
         .collect()
 }
 
-/// Writes samples of all tenants and notes those that were taken.
-async fn write(ingester: &Ingester, taken: &mut BTreeMap<usize, Content>) {
+/// Writes the samples of all tenants and records those that were accepted.
+async fn write(ingester: &Ingester, accepted: &mut BTreeMap<usize, Content>) {
     for number in 0..TENANTS {
         let samples = samples(number);
         let all = [(series(1), samples.as_slice()), (series(2), samples.as_slice())];
         if try_push(ingester, &batch_of(&tenant(number), &all)).await.is_ok() {
-            taken.insert(number, expected(&all));
+            accepted.insert(number, expected(&all));
         }
     }
 }
 
-async fn check(ingester: &Ingester, taken: &BTreeMap<usize, Content>) {
-    for (&number, expected) in taken {
+async fn check(ingester: &Ingester, accepted: &BTreeMap<usize, Content>) {
+    for (&number, expected) in accepted {
         assert_eq!(&content(ingester, &tenant(number)).await, expected, "tenant {number}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_tenant_gets_blocks_of_its_own() {
+async fn each_tenant_gets_its_own_blocks() {
     let fs = MemoryFs::new();
     let world = World::in_memory(&fs);
-    let (ingester, mut taken) = (world.open().await, BTreeMap::new());
-    write(&ingester, &mut taken).await;
+    let (ingester, mut accepted) = (world.open().await, BTreeMap::new());
+    write(&ingester, &mut accepted).await;
     let blocks = ingester.cut_now().await.unwrap();
-    assert_eq!((taken.len(), blocks.len()), (TENANTS, 2 * TENANTS));
+    assert_eq!((accepted.len(), blocks.len()), (TENANTS, 2 * TENANTS));
     assert!(blocks.iter().all(|block| block.series == 2));
-    check(&ingester, &taken).await;
+    check(&ingester, &accepted).await;
     assert_eq!(list_blocks(&*world.bucket).await.unwrap().len(), 2 * TENANTS);
     assert!(ingester.cut_now().await.unwrap().is_empty(), "everything was cut");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_cannot_sync_costs_a_round() {
+async fn failed_fsync_aborts_a_group_cut_and_the_retry_succeeds() {
     let fs = MemoryFs::new();
     let world = World::in_memory(&fs);
-    let (ingester, mut taken) = (world.open().await, BTreeMap::new());
-    write(&ingester, &mut taken).await;
+    let (ingester, mut accepted) = (world.open().await, BTreeMap::new());
+    write(&ingester, &mut accepted).await;
     fs.fail_syncs(1);
     ingester.cut_now().await.unwrap_err();
-    check(&ingester, &taken).await;
+    check(&ingester, &accepted).await;
     let blocks = ingester.cut_now().await.unwrap();
     assert_eq!(
         blocks.iter().map(|block| block.samples).sum::<u64>(),
         TENANTS as u64 * 10
     );
-    check(&ingester, &taken).await;
+    check(&ingester, &accepted).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_or_process_may_go_at_every_step_of_their_cut() {
-    go_at_every_step(|_| {}, 3).await;
+async fn crash_during_a_group_cut_loses_nothing() {
+    crash_during_cut(|_| {}, 3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn so_it_is_where_everything_cannot_be_synced_in_one_go() {
-    go_at_every_step(MemoryFs::refuse_sync_all, 7).await;
+async fn crash_during_a_group_cut_loses_nothing_without_file_system_sync() {
+    crash_during_cut(MemoryFs::refuse_sync_all, 7).await;
 }
 
-/// Every few steps are enough: they meet all kinds of them many times.
-async fn go_at_every_step(prepare: impl Fn(&MemoryFs), every: usize) {
+/// Crashes a group cut at every `every`th file operation, which is enough to hit each kind many times.
+async fn crash_during_cut(prepare: impl Fn(&MemoryFs), every: usize) {
     let whole = MemoryFs::new();
     prepare(&whole);
-    let (ingester, mut taken) = (World::in_memory(&whole).open().await, BTreeMap::new());
-    write(&ingester, &mut taken).await;
+    let (ingester, mut accepted) = (World::in_memory(&whole).open().await, BTreeMap::new());
+    write(&ingester, &mut accepted).await;
     let before = whole.steps();
     ingester.cut_now().await.unwrap();
     let steps = whole.steps() - before;
@@ -102,22 +102,22 @@ async fn go_at_every_step(prepare: impl Fn(&MemoryFs), every: usize) {
             let fs = MemoryFs::new();
             prepare(&fs);
             let mut world = World::in_memory(&fs);
-            let (ingester, mut taken) = (world.open().await, BTreeMap::new());
-            write(&ingester, &mut taken).await;
+            let (ingester, mut accepted) = (world.open().await, BTreeMap::new());
+            write(&ingester, &mut accepted).await;
             fs.stop_at(fs.steps() + stop);
             let _ = ingester.cut_now().await;
             drop(ingester);
             let fs = if dies { fs.kill() } else { fs.power_loss(stop) };
             world.next_process(&fs);
             let ingester = world.open().await;
-            check(&ingester, &taken).await;
+            check(&ingester, &accepted).await;
             ingester.cut_now().await.unwrap();
-            check(&ingester, &taken).await;
+            check(&ingester, &accepted).await;
         }
     }
 }
 
-/// All objects with their content.
+/// Returns all objects in the bucket with their contents.
 async fn objects(bucket: &dyn ObjectStore) -> BTreeMap<String, Vec<u8>> {
     let listed = bucket.list(None).try_collect::<Vec<_>>().await.unwrap();
     let mut objects = BTreeMap::new();
@@ -129,22 +129,22 @@ async fn objects(bucket: &dyn ObjectStore) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_gets_the_same_as_from_uploads_one_by_one_and_none_holds_back_another() {
+async fn directory_bucket_matches_single_uploads_and_isolates_failures() {
     let dir = tempfile::tempdir().unwrap();
     let (data, folder) = (dir.path().join("data"), dir.path().join("bucket"));
     Disk.create_dir(&folder).unwrap();
     let mut world = World::on_disk(&data);
     world.bucket = Arc::new(FolderBucket::open(&folder, Some(&data), Arc::new(TestSpawn::Tokio)).unwrap());
-    let (ingester, mut taken) = (world.open().await, BTreeMap::new());
-    write(&ingester, &mut taken).await;
-    // The folder is gone, and a file in its place.
+    let (ingester, mut accepted) = (world.open().await, BTreeMap::new());
+    write(&ingester, &mut accepted).await;
+    // Replace the bucket's directory with a file.
     Disk.remove_dir(&folder).unwrap();
     Disk.create(&folder).unwrap();
     ingester.cut_now().await.unwrap_err();
     let local: Vec<_> = Disk.list(&data.join("blocks")).unwrap();
     let local: Vec<_> = local.into_iter().filter(|entry| entry.is_dir).collect();
     assert_eq!(local.len(), 2 * TENANTS);
-    // It comes back with a file where one of the blocks should be.
+    // Restore the directory, with a file that obstructs one block.
     Disk.remove_file(&folder).unwrap();
     Disk.create_dir(&folder).unwrap();
     let obstacle = folder.join(&local[3].name);
@@ -163,5 +163,5 @@ async fn a_folder_gets_the_same_as_from_uploads_one_by_one_and_none_holds_back_a
             .unwrap();
     }
     assert_eq!(objects(&*world.bucket).await, objects(&one_by_one).await);
-    check(&ingester, &taken).await;
+    check(&ingester, &accepted).await;
 }

@@ -1,4 +1,4 @@
-//! Memory follows what the head must hold: complete chunks lie in files, and series that are idle go with all that is theirs.
+//! Tests of the head's memory: sealed chunks are spilled to files, and idle series are dropped with all their state.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -12,7 +12,7 @@ use std::path::Path;
 
 const SERIES: usize = 150;
 
-/// Samples of no pattern, so that a chunk has a kilobyte: two complete chunks and an open one for each series.
+/// Pushes incompressible samples. About 300 scrapes give each series two sealed 1 KiB chunks and an open one.
 async fn fill(ingester: &Ingester, scrapes: i64) {
     for from in (0..scrapes).step_by(50) {
         push(ingester, &scraped(from..scrapes.min(from + 50))).await;
@@ -42,13 +42,13 @@ fn spilling(fs: &MemoryFs) -> World {
     world
 }
 
-/// A round of maintenance, in which nothing is due but moving chunks.
+/// Waits for one maintenance round.
 async fn round() {
     tokio::time::sleep(std::time::Duration::from_secs(16)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn chunks_in_files_are_read_cut_and_replayed_like_others() {
+async fn spilled_chunks_can_be_read_cut_and_replayed() {
     let fs = MemoryFs::new();
     let mut world = spilling(&fs);
     let ingester = world.open().await;
@@ -62,7 +62,7 @@ async fn chunks_in_files_are_read_cut_and_replayed_like_others() {
         "a mapped file needs no name"
     );
     assert_eq!(content(&ingester, "default-tenant").await, whole);
-    // The same samples again are known.
+    // Duplicates of spilled samples are detected.
     let again = push(&ingester, &scraped(0..50)).await;
     assert!(
         again
@@ -86,9 +86,10 @@ async fn chunks_in_files_are_read_cut_and_replayed_like_others() {
     assert_eq!(content(&ingester, "default-tenant").await, whole);
 }
 
-/// Rounds come once an hour here. Who restarts a busy node would wait for all that was logged since the last one.
+/// Maintenance rounds are an hour apart here. Without this checkpoint, a restart would replay everything since the last
+/// round.
 #[tokio::test(start_paused = true)]
-async fn a_log_that_becomes_long_gets_its_image_between_two_rounds() {
+async fn long_wal_triggers_a_checkpoint_between_rounds() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.image_bytes = 1 << 20;
@@ -97,7 +98,7 @@ async fn a_log_that_becomes_long_gets_its_image_between_two_rounds() {
         let files = fs.list(Path::new("/data/wal")).unwrap().into_iter();
         files.filter(|file| file.name.ends_with(".image")).count()
     };
-    // Values that nothing can be made shorter of.
+    // Incompressible values.
     let value =
         |at: i64, number: usize| f64::from_bits((at as u64 ^ number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 2);
     for scrape in 0..400i64 {
@@ -123,7 +124,7 @@ async fn a_log_that_becomes_long_gets_its_image_between_two_rounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_is_full_leaves_them_in_memory() {
+async fn full_disk_keeps_chunks_on_the_heap() {
     let fs = MemoryFs::new();
     let ingester = spilling(&fs).open().await;
     fill(&ingester, 300).await;
@@ -143,7 +144,7 @@ async fn a_disk_that_is_full_leaves_them_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_or_process_may_go_while_chunks_move_and_images_are_written() {
+async fn crash_during_spills_and_checkpoints_loses_nothing() {
     let begin = async |fs: &MemoryFs| {
         let mut world = spilling(fs);
         world.settings.image_bytes = 1;
@@ -177,7 +178,7 @@ async fn power_or_process_may_go_while_chunks_move_and_images_are_written() {
     }
 }
 
-/// Two samples of each of a thousand series.
+/// Returns a batch of 1,000 series with two samples each.
 fn generation(number: usize, at: i64) -> WriteBatch {
     let samples = [(at, 1.0), (at + 15_000, 2.0)];
     let all: Vec<_> = (0..1000)
@@ -187,7 +188,7 @@ fn generation(number: usize, at: i64) -> WriteBatch {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_many_short_lived_series_took_comes_back() {
+async fn memory_of_many_short_lived_series_is_freed() {
     let ingester_memory = |ingester: &Ingester| ingester.memory().samples + ingester.memory().index;
     let mut world = World::in_memory(&MemoryFs::new());
     world.settings.out_of_order = ingest::OutOfOrderWindows::all(std::time::Duration::ZERO);
@@ -196,7 +197,7 @@ async fn what_many_short_lived_series_took_comes_back() {
         push(&ingester, &generation(number, NOW + number as i64 * 60_000)).await;
     }
     let most = ingester_memory(&ingester);
-    // Only the last of them go on.
+    // Only the last generation continues.
     let mut left = Vec::new();
     for window in 1..5 {
         let at = NOW + window * 2 * BLOCK_RANGE_MS;
@@ -211,7 +212,7 @@ async fn what_many_short_lived_series_took_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_that_are_idle_go_and_what_they_took_is_used_again() {
+async fn idle_series_are_dropped_and_their_memory_is_reused() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.out_of_order = ingest::OutOfOrderWindows::all(std::time::Duration::ZERO);
@@ -222,7 +223,7 @@ async fn series_that_are_idle_go_and_what_they_took_is_used_again() {
         world.clock.set(at);
         push(&ingester, &generation(number, at)).await;
         world.clock.set(at + 3 * BLOCK_RANGE_MS / 2);
-        // Cut and shipped, then forgotten; series of earlier rounds are idle for hours by now.
+        // Cut, upload, then drop from the head. Series of earlier rounds have been idle for hours.
         ingester.cut_now().await.unwrap();
         ingester.cut_now().await.unwrap();
         let memory = ingester.memory();

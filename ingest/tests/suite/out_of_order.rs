@@ -1,4 +1,4 @@
-//! Samples that come late: behind newer ones of their series, behind the cut of their window, twice, or too late.
+//! Tests of out-of-order samples: before and after their window's cut, duplicated, and beyond the window.
 
 use crate::support::*;
 use ingest::{Ingester, OutOfOrderWindows};
@@ -20,7 +20,7 @@ const W0: Timestamp = block_start(NOW);
 const MINUTE: i64 = 60_000;
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Samples each minute in `[begin, end)`.
+/// Returns one sample per minute in `[begin, end)`.
 fn minutes(begin: Timestamp, end: Timestamp) -> Vec<(Timestamp, f64)> {
     (begin..end)
         .step_by(MINUTE as usize)
@@ -44,7 +44,7 @@ fn local_blocks(dir: &Path) -> Vec<Block> {
     blocks
 }
 
-/// Reads all series of a block; chunks of a series must not overlap.
+/// Reads all series of a block, and asserts that no series has overlapping chunks.
 async fn clean_content(block: &Block) -> Content {
     let mut set = block.select(SelectRequest::new(vec![], TimeRange::ALL)).await.unwrap();
     let mut content = Content::new();
@@ -74,7 +74,7 @@ async fn push_in_parts(ingester: &Ingester, number: usize, samples: &[(Timestamp
 }
 
 #[tokio::test]
-async fn a_backlog_behind_newer_samples_is_kept_once() {
+async fn out_of_order_backlog_is_stored_exactly_once() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -82,7 +82,7 @@ async fn a_backlog_behind_newer_samples_is_kept_once() {
     let all = minutes(now - 120 * MINUTE, now);
     let (older, newer) = all.split_at(60);
     push_in_parts(&ingester, 1, newer, now).await;
-    // The backlog comes backwards, the worst order of all.
+    // Send the backlog in reverse, which is the worst order.
     for part in older.chunks(5).rev() {
         let outcome = ingester.push(&batch(&[(series(1), part)]), now).await.unwrap();
         assert_eq!(outcome.exceptions, []);
@@ -122,7 +122,7 @@ async fn a_backlog_behind_newer_samples_is_kept_once() {
 }
 
 #[tokio::test]
-async fn what_comes_behind_the_cut_gets_a_block_of_its_own() {
+async fn samples_for_a_cut_window_get_their_own_block() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -142,7 +142,7 @@ async fn what_comes_behind_the_cut_gets_a_block_of_its_own() {
         .unwrap();
     assert_eq!(verdicts(&again), vec![Verdict::Duplicate; 240]);
 
-    // A crash in front of the second cut, and one behind it: nothing is lost, nothing is cut twice.
+    // Restart before and after the second cut. Nothing may be lost or cut twice.
     ingester.shutdown().await;
     drop(ingester);
     let ingester = world.open().await;
@@ -162,10 +162,10 @@ async fn what_comes_behind_the_cut_gets_a_block_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_cut_that_the_log_still_holds_is_not_cut_again() {
+async fn cut_samples_that_are_still_in_the_wal_are_not_cut_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
-    // Blocks are cut and cannot leave, so no image lets the log go.
+    // Uploads hang, so no checkpoint truncates the WAL.
     let bucket = std::mem::replace(&mut world.bucket, Arc::new(object_store::memory::InMemory::new()));
     world.bucket = Arc::new(object_store::throttle::ThrottledStore::new(
         object_store::memory::InMemory::new(),
@@ -195,7 +195,7 @@ async fn a_cut_that_the_log_still_holds_is_not_cut_again() {
 }
 
 #[tokio::test]
-async fn the_window_hangs_on_the_series_and_on_the_tenant() {
+async fn out_of_order_window_depends_on_the_series_and_the_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.out_of_order = OutOfOrderWindows::all(HOUR).with_tenants(|tenant| match tenant.as_str() {
@@ -205,7 +205,7 @@ async fn the_window_hangs_on_the_series_and_on_the_tenant() {
     });
     let ingester = world.open().await;
     let hours = |count: i64| count * 60 * MINUTE;
-    let story: &[(&str, i64, Option<Reason>)] = &[
+    let cases: &[(&str, i64, Option<Reason>)] = &[
         (TENANT, hours(1), None),
         (TENANT, hours(1) + 1, Some(Reason::TooOld)),
         ("strict", 1, Some(Reason::OutOfOrder)),
@@ -213,8 +213,8 @@ async fn the_window_hangs_on_the_series_and_on_the_tenant() {
         ("patient", hours(72), None),
         ("patient", hours(72) + 1, Some(Reason::TooOld)),
     ];
-    for &(tenant, back, expected) in story {
-        // Another series of the tenant is far ahead, as with a clock that runs fast.
+    for &(tenant, back, expected) in cases {
+        // Another series of the tenant is ahead, as with a fast clock.
         push(&ingester, &batch_of(tenant, &[(series(9), &[(NOW + 9 * MINUTE, 1.0)])])).await;
         push(&ingester, &batch_of(tenant, &[(series(1), &[(NOW, 1.0)])])).await;
         let late = batch_of(tenant, &[(series(1), &[(NOW - back, 2.0)])]);
@@ -227,7 +227,7 @@ async fn the_window_hangs_on_the_series_and_on_the_tenant() {
         .await
         .unwrap();
     assert_eq!(verdicts(&future), [Verdict::Rejected(Reason::TooFarInFuture)]);
-    // A series whose sender is hours behind is judged by its own newest sample.
+    // For a series that is hours behind, the window is relative to its own newest sample.
     let behind = NOW - hours(2);
     push_in_parts(&ingester, 5, &[(behind, 1.0)], NOW).await;
     push_in_parts(&ingester, 5, &[(behind - hours(1), 1.0), (behind + MINUTE, 1.0)], NOW).await;
@@ -235,15 +235,15 @@ async fn the_window_hangs_on_the_series_and_on_the_tenant() {
 }
 
 #[tokio::test]
-async fn a_member_whose_clock_is_behind_has_nothing_refused() {
+async fn slow_clock_on_either_member_rejects_no_current_samples() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
     let fresh = batch(&[(series(1), &[(NOW, 1.0)])]);
-    // Another member took the samples from their sender, and believes that they are from the future.
+    // The member that received the request has the slow clock.
     let outcome = ingester.push(&fresh, NOW - 60 * MINUTE).await.unwrap();
     assert_eq!(verdicts(&outcome), []);
-    // This one is behind, and believes the other.
+    // This member has the slow clock, and uses the other's time.
     world.clock.set(NOW - 60 * MINUTE);
     let outcome = ingester.push(&batch(&[(series(2), &[(NOW, 1.0)])]), NOW).await.unwrap();
     assert_eq!(verdicts(&outcome), []);
@@ -251,13 +251,14 @@ async fn a_member_whose_clock_is_behind_has_nothing_refused() {
 }
 
 #[tokio::test]
-async fn a_clock_that_was_a_day_ahead_shuts_out_nobody_once_it_is_right() {
+async fn writes_succeed_after_a_clock_that_was_a_day_ahead_is_corrected() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let mut ingester = world.open().await;
     let ahead = NOW + 24 * 60 * MINUTE;
     push_in_parts(&ingester, 1, &[(ahead, 1.0)], ahead).await;
-    // Five hours with the right clock, with cuts and restarts: blocks, the head and the log all know samples of the future.
+    // Five hours with the correct clock, with cuts and restarts. The future sample passes through the head, the WAL and
+    // blocks.
     for hour in 0..5 {
         let now = NOW + hour * 60 * MINUTE;
         world.clock.set(now);
@@ -295,7 +296,7 @@ fn histogram(integer: bool, count: f64) -> Arc<Histogram> {
     })
 }
 
-/// Floats and histograms of every kind in one series, one each minute.
+/// Returns one series with a float or a histogram of varying kind for each minute.
 fn mixed(begin: Timestamp, end: Timestamp) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for (index, at) in (begin..end).step_by(MINUTE as usize).enumerate() {
@@ -338,7 +339,7 @@ async fn read_mixed(ingester: &Ingester) -> SampleBuffer {
 }
 
 #[tokio::test]
-async fn histograms_of_every_kind_come_late_as_well() {
+async fn histograms_of_every_kind_are_accepted_out_of_order() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let mut ingester = world.open().await;
@@ -383,34 +384,34 @@ async fn histograms_of_every_kind_come_late_as_well() {
 }
 
 #[tokio::test]
-async fn memory_for_late_samples_is_bounded_and_costs_nobody_else() {
+async fn out_of_order_memory_limit_does_not_block_in_order_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.out_of_order_bytes_max = 2000;
     let ingester = world.open().await;
     push(&ingester, &batch(&[(series(1), &[(NOW, 1.0)])])).await;
-    let mut taken = Vec::new();
+    let mut accepted = Vec::new();
     let refused = loop {
-        let at = NOW - MINUTE - taken.len() as i64;
+        let at = NOW - MINUTE - accepted.len() as i64;
         let both = batch(&[
             (series(1), &[(at, 1.0)]),
-            (series(2), &[(NOW + taken.len() as i64, 1.0)]),
+            (series(2), &[(NOW + accepted.len() as i64, 1.0)]),
         ]);
         match ingester.push(&both, NOW).await {
             Ok(outcome) => assert_eq!(outcome.exceptions, []),
             Err(error) => break error,
         }
-        taken.push(at);
-        assert!(taken.len() < 1000, "there is no bound");
+        accepted.push(at);
+        assert!(accepted.len() < 1000, "there is no bound");
     };
     let PushError::Unavailable { reason, .. } = refused;
     assert!(reason.contains("out of order"), "{reason}");
-    assert!(taken.len() > 20);
-    // Who sends in order does not notice, and what was in order beside the refused one is stored.
+    assert!(accepted.len() > 20);
+    // In-order writes still succeed, and the in-order sample of the refused batch was stored.
     push_in_parts(&ingester, 1, &[(NOW + MINUTE, 2.0)], NOW).await;
     assert_eq!(
         content(&ingester, TENANT).await[&series(2).to_string()].len(),
-        taken.len() + 1
+        accepted.len() + 1
     );
     ingester.cut_now().await.unwrap();
     push_in_parts(&ingester, 1, &[(NOW - 2 * MINUTE, 2.0)], NOW).await;

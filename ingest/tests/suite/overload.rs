@@ -2,7 +2,7 @@
 
 use crate::{
     backfill::with_backfill,
-    crash_kinds::Luck,
+    crash_kinds::Rng,
     cut::{bucket_content, minutes},
     support::*,
 };
@@ -168,15 +168,15 @@ async fn a_start_with_less_memory_loses_nothing_wherever_it_crashes() {
         .unwrap();
     ingester.shutdown().await;
 
-    let (mut luck, mut fs) = (Luck(1), written.kill());
+    let (mut rng, mut fs) = (Rng(1), written.kill());
     limit_memory(&mut world, MIB);
     for _ in 0..4 {
         world.next_process(&fs);
-        fs.stop_at(fs.steps() + 30 + luck.below(100));
+        fs.stop_at(fs.steps() + 30 + rng.below(100));
         let crashing = world.open_unready();
         sleep(Duration::from_secs(1)).await;
         drop(crashing);
-        fs = fs.power_loss(luck.below(u64::MAX));
+        fs = fs.power_loss(rng.below(u64::MAX));
     }
     // With a full disk too, it waits for space.
     world.next_process(&fs);

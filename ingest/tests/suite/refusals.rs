@@ -1,4 +1,5 @@
-//! A file system that refuses one change of names: it costs another try, and neither samples nor space.
+//! Tests with a file system that fails one rename, removal or directory sync. A retry succeeds, and no samples or space
+//! are lost.
 
 use crate::{cut::bucket_content, support::*};
 use model::{
@@ -16,7 +17,7 @@ enum Change {
     SyncDir,
 }
 
-/// Files in memory. The next change of a kind is refused where the path ends as asked.
+/// An in-memory file system that fails the next operation of a given kind on a path with a given suffix.
 struct Refusing {
     fs: MemoryFs,
     next: Mutex<Option<(Change, &'static str)>>,
@@ -27,17 +28,17 @@ impl Refusing {
         *self.next.lock() = Some((change, ending));
     }
 
-    fn ask(&self, change: Change, path: &Path) -> io::Result<()> {
-        let is_meant = |next: &mut (Change, &str)| next.0 == change && path.to_string_lossy().ends_with(next.1);
-        match self.next.lock().take_if(is_meant) {
+    fn check(&self, change: Change, path: &Path) -> io::Result<()> {
+        let is_match = |next: &mut (Change, &str)| next.0 == change && path.to_string_lossy().ends_with(next.1);
+        match self.next.lock().take_if(is_match) {
             Some(_) => Err(io::Error::other("refused")),
             None => Ok(()),
         }
     }
 
-    fn names(&self, folder: &str, is_meant: impl Fn(&str) -> bool) -> usize {
+    fn names(&self, folder: &str, is_match: impl Fn(&str) -> bool) -> usize {
         let entries = self.fs.list(&Path::new("/data").join(folder)).unwrap();
-        entries.iter().filter(|entry| is_meant(&entry.name)).count()
+        entries.iter().filter(|entry| is_match(&entry.name)).count()
     }
 
     fn blocks(&self) -> usize {
@@ -47,17 +48,17 @@ impl Refusing {
 
 impl Fs for Refusing {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.ask(Change::Rename, to)?;
+        self.check(Change::Rename, to)?;
         self.fs.rename(from, to)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.ask(Change::RemoveFile, path)?;
+        self.check(Change::RemoveFile, path)?;
         self.fs.remove_file(path)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.ask(Change::SyncDir, path)?;
+        self.check(Change::SyncDir, path)?;
         self.fs.sync_dir(path)
     }
 
@@ -116,8 +117,8 @@ fn refusing_world() -> (Arc<Refusing>, World) {
 const SAMPLES: [(i64, f64); 3] = [(NOW, 1.0), (NOW + 15_000, 2.0), (NOW + 30_000, 3.0)];
 
 #[tokio::test(start_paused = true)]
-async fn a_block_whose_name_is_not_durable_does_not_count() {
-    // Alone, and together with others.
+async fn block_is_discarded_and_recut_if_the_directory_sync_fails() {
+    // A single cut, and a group cut.
     for tenants in [1, 11] {
         let (fs, world) = refusing_world();
         let ingester = world.open().await;
@@ -141,7 +142,7 @@ async fn a_block_whose_name_is_not_durable_does_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_block_that_could_not_be_deleted_goes_the_next_time() {
+async fn failed_block_deletion_is_retried() {
     let (fs, world) = refusing_world();
     let ingester = world.open().await;
     push(&ingester, &batch(&[(series(1), &SAMPLES)])).await;
@@ -155,7 +156,7 @@ async fn a_block_that_could_not_be_deleted_goes_the_next_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_segment_that_could_not_be_deleted_keeps_no_others() {
+async fn failed_segment_deletion_does_not_keep_the_other_segments() {
     let (fs, mut world) = refusing_world();
     world.settings.segment_bytes_max = 1;
     let ingester = world.open().await;
@@ -167,7 +168,7 @@ async fn a_segment_that_could_not_be_deleted_keeps_no_others() {
     fs.refuse(Change::RemoveFile, ".wal");
     ingester.cut_now().await.unwrap_err();
     assert_eq!(segments(), 2, "that one, and the current one");
-    // Images come no sooner after a failure.
+    // Wait out the backoff after a failed checkpoint.
     tokio::time::sleep(Duration::from_secs(60)).await;
     push(&ingester, &batch(&[(series(1), &[(NOW + 45_000, 4.0)])])).await;
     ingester.cut_now().await.unwrap();

@@ -1,5 +1,4 @@
-//! Batches whose series come in no order, such as those of senders that shuffle: they are committed in another order than sent, and
-//! nobody can tell.
+//! Tests of batches with shuffled series. They are committed in shard order, with the same result as in batch order.
 
 use crate::support::*;
 use model::{
@@ -10,10 +9,10 @@ use model::{
 };
 use std::collections::BTreeMap;
 
-/// More than two shards of them.
+/// Enough series to fill more than two shards.
 const SERIES: usize = 10_000;
 
-/// A permutation of the series.
+/// Returns a permutation of the series.
 fn scattered(step: usize) -> impl Iterator<Item = usize> {
     (0..SERIES).map(move |index| (index * 7_919 + step) % SERIES)
 }
@@ -25,7 +24,7 @@ fn add(batch: &mut WriteBatch, id: SeriesId, samples: &[(i64, f64)]) {
 }
 
 #[tokio::test]
-async fn scattered_batches_store_what_ordered_ones_would_also_after_a_restart() {
+async fn shuffled_batches_are_stored_correctly_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -51,7 +50,7 @@ async fn scattered_batches_store_what_ordered_ones_would_also_after_a_restart() 
             if position % 3 == 0 {
                 samples.push((at + 1, -1.0));
             }
-            // Some by their labels, some under a number that nobody gave.
+            // Some series are given by labels, and some by an invalid reference.
             let id = match position % 100 {
                 7 => SeriesId::New(series(number)),
                 9 => SeriesId::Known(SeriesRef(refs[number].0 ^ 1 << 40)),
@@ -64,7 +63,7 @@ async fn scattered_batches_store_what_ordered_ones_would_also_after_a_restart() 
                 again.push(position as u32);
             }
         }
-        // Series that stand in the batch once more: their samples come after the others, or say the same again.
+        // Repeat some series in the batch, each with a duplicate and a newer sample.
         for number in [5, 4_999, 9_999] {
             let newest = *expected[&number].last().unwrap();
             add(

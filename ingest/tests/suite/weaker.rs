@@ -1,4 +1,4 @@
-//! Weaker sync policies may lose what they say, and nothing else: what is acknowledged after a power loss is as safe as ever.
+//! Tests that data lost under a weaker sync policy does not endanger writes acknowledged after the restart.
 
 use crate::support::*;
 use ingest::SyncPolicy;
@@ -12,9 +12,9 @@ const SAMPLES: [(i64, f64); 4] = [
     (NOW + 45_000, 4.0),
 ];
 
-/// A cut is interrupted by a power loss that may take the log but not the block. A sender whose series the log lost sends something
-/// older than what the block has: it is taken, and stays.
-async fn block_never_knows_more_than_the_log(sync: SyncPolicy, prepare: impl Fn(&MemoryFs)) {
+/// Interrupts a cut with a power loss, which might lose the WAL but keep the block. A sample older than the block's
+/// newest must then be accepted and survive the next restart.
+async fn check_power_loss_during_cut(sync: SyncPolicy, prepare: impl Fn(&MemoryFs)) {
     let begin = async |fs: &MemoryFs| {
         prepare(fs);
         let mut world = World::in_memory(fs);
@@ -48,32 +48,32 @@ async fn block_never_knows_more_than_the_log(sync: SyncPolicy, prepare: impl Fn(
                     .all(|exception| exception.verdict == Verdict::Written),
                 "{outcome:?}"
             );
-            let taken = content(&ingester, "default-tenant").await;
+            let before_crash = content(&ingester, "default-tenant").await;
             drop(ingester);
             let fs = fs.power_loss(seed);
             world.next_process(&fs);
             let ingester = world.open().await;
             let kept = content(&ingester, "default-tenant").await;
-            assert_eq!(kept, taken, "power lost at step {stop} of {steps}, seed {seed}");
+            assert_eq!(kept, before_crash, "power lost at step {stop} of {steps}, seed {seed}");
             let samples = &kept[&series(1).to_string()];
             assert_eq!(samples.get(&(NOW + 20_000)), Some(&9.0f64.to_bits()));
             ingester.cut_now().await.unwrap();
-            assert_eq!(content(&ingester, "default-tenant").await, taken);
+            assert_eq!(content(&ingester, "default-tenant").await, before_crash);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_an_interval() {
-    block_never_knows_more_than_the_log(SyncPolicy::Interval(Duration::from_secs(5)), |_| {}).await;
+async fn block_never_outruns_the_wal_with_interval_sync() {
+    check_power_loss_during_cut(SyncPolicy::Interval(Duration::from_secs(5)), |_| {}).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_syncs() {
-    block_never_knows_more_than_the_log(SyncPolicy::Never, |_| {}).await;
+async fn block_never_outruns_the_wal_without_sync() {
+    check_power_loss_during_cut(SyncPolicy::Never, |_| {}).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_syncs_where_everything_cannot_be_synced_in_one_go() {
-    block_never_knows_more_than_the_log(SyncPolicy::Never, MemoryFs::refuse_sync_all).await;
+async fn block_never_outruns_the_wal_without_file_system_sync() {
+    check_power_loss_during_cut(SyncPolicy::Never, MemoryFs::refuse_sync_all).await;
 }

@@ -1,4 +1,4 @@
-//! What the tests of the ingester share: a world with a clock that they set, and words to push and read samples.
+//! Shared test support: an environment with a settable clock, and helpers to push and read samples.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
 use ingest::{IngestSettings, Ingester};
@@ -26,10 +26,10 @@ use std::{
 };
 use storage::disk::Disk;
 
-/// An hour after the beginning of a two-hour window in 2023.
+/// One hour into a two-hour window in 2023.
 pub(crate) const NOW: Timestamp = block_start(1_700_000_000_000) + BLOCK_RANGE_MS / 2;
 
-/// Random numbers that are the same in every run.
+/// A deterministic random number generator.
 pub(crate) struct TestRng(AtomicU64);
 
 impl Rng for TestRng {
@@ -40,7 +40,7 @@ impl Rng for TestRng {
     }
 }
 
-/// Everything outside of an ingester.
+/// An ingester's environment: clock, file system, bucket and settings.
 pub(crate) struct World {
     pub(crate) clock: Arc<TestClock>,
     pub(crate) env: Env,
@@ -49,7 +49,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A world on the real disk below `dir`.
+    /// Returns a world on the real disk, in `dir`.
     pub(crate) fn on_disk(dir: &Path) -> Self {
         Self::new(Arc::new(Disk), dir)
     }
@@ -64,7 +64,7 @@ impl World {
         };
         let mut settings = IngestSettings::new(dir);
         settings.replica = Some("narthex-0".into());
-        // Tests ask for maintenance when they want it.
+        // Tests trigger maintenance explicitly.
         settings.maintenance_interval = Duration::from_secs(3600);
         Self {
             clock,
@@ -74,14 +74,14 @@ impl World {
         }
     }
 
-    /// A world in memory that runs step by step.
+    /// Returns an in-memory world with deterministic task scheduling.
     pub(crate) fn in_memory(fs: &MemoryFs) -> Self {
         let mut world = Self::new(Arc::new(fs.clone()), Path::new("/data"));
         world.env.spawn = Arc::new(TestSpawn::Deterministic);
         world
     }
 
-    /// The same world for the next process: another view of the files, other random numbers.
+    /// Prepares the world for a restart, with a new view of the files and a new random seed.
     pub(crate) fn next_process(&mut self, fs: &MemoryFs) {
         let seed = self.env.rng.next_u64();
         self.env.fs = Arc::new(fs.clone());
@@ -95,7 +95,7 @@ impl World {
         ingester
     }
 
-    /// Opens the ingester once the one before has let go of the folder.
+    /// Opens the ingester once the previous one has released the directory lock.
     pub(crate) async fn open_when_free(&self) -> Arc<Ingester> {
         for _ in 0..2000 {
             let bucket = Arc::clone(&self.bucket);
@@ -129,7 +129,7 @@ impl World {
     }
 }
 
-/// Waits for something that the background does, for at most 20 seconds.
+/// Polls `condition` for at most 20 seconds.
 pub(crate) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     for _ in 0..4000 {
         if condition() {
@@ -145,7 +145,7 @@ pub(crate) fn series(number: usize) -> Labels {
     Labels::new([("__name__", "metric"), ("job", "test"), ("series", &number.to_string())]).unwrap()
 }
 
-/// A batch of the default tenant.
+/// Returns a batch for the default tenant.
 pub(crate) fn batch(all: &[(Labels, &[(Timestamp, f64)])]) -> WriteBatch {
     batch_of("default-tenant", all)
 }
@@ -163,7 +163,7 @@ pub(crate) fn batch_of(tenant: &str, all: &[(Labels, &[(Timestamp, f64)])]) -> W
     batch
 }
 
-/// Pushes a batch that must be taken.
+/// Pushes a batch that must be accepted.
 pub(crate) async fn push(ingester: &Ingester, batch: &WriteBatch) -> WriteOutcome {
     try_push(ingester, batch).await.unwrap()
 }
@@ -177,13 +177,13 @@ pub(crate) async fn try_push(ingester: &Ingester, batch: &WriteBatch) -> Result<
         .chain(histograms)
         .max()
         .unwrap_or(NOW);
-    // Time goes on with the samples, but not because of one that lies far ahead.
+    // The receive time follows the samples, but is capped for those far in the future.
     ingester
         .push(batch, newest.clamp(NOW, NOW + 100 * BLOCK_RANGE_MS))
         .await
 }
 
-/// All samples as timestamp → bits of the value, by labels.
+/// Value bits by series labels and timestamp.
 pub(crate) type Content = BTreeMap<String, BTreeMap<Timestamp, u64>>;
 
 /// Reads all samples of a tenant.
@@ -198,7 +198,7 @@ pub(crate) async fn content_in(ingester: &Ingester, tenant: &str, range: TimeRan
     content_of(set, range).await
 }
 
-/// What a select gives, read to its end.
+/// Reads a series set to its end, and asserts that series and samples are sorted.
 pub(crate) async fn content_of(mut set: Box<dyn SeriesSet>, range: TimeRange) -> Content {
     let (mut content, mut last) = (Content::new(), Labels::empty());
     while let Some(batch) = set.next().await {
@@ -220,7 +220,7 @@ pub(crate) async fn content_of(mut set: Box<dyn SeriesSet>, range: TimeRange) ->
     content
 }
 
-/// What [`content`] gives after these samples were pushed.
+/// Returns what [`content`] should give after these samples were pushed.
 pub(crate) fn expected(all: &[(Labels, &[(Timestamp, f64)])]) -> Content {
     let mut content = Content::new();
     for (labels, samples) in all {

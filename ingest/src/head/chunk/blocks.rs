@@ -1,25 +1,25 @@
-//! Memory for the bits of open chunks: small blocks that are chained.
+//! Memory for the bits of open chunks, as chains of small blocks.
 
 use model::cpu::prefetch::prefetch;
 
-/// A block that is not there.
+/// Sentinel for "no block".
 pub(super) const NO_BLOCK: u32 = u32::MAX;
 
 pub(super) const WORDS_PER_BLOCK: usize = 8;
 
-/// Blocks of one page: with 64 bytes each, a page is as large as allocators like to hand out.
+/// Blocks per page. At 64 bytes each, a page has a size that allocators handle well.
 const BLOCKS_PER_PAGE: usize = 256;
 
 pub(super) type Block = [u64; WORDS_PER_BLOCK];
 
-/// Blocks of eight words that the open chunks of a shard are made of.
+/// A pool of eight-word blocks for the open chunks of a shard.
 ///
-/// They lie in pages, and a page never moves. In one vector they would be copied each time that grows, and all shards grow at the same
-/// pace: what they leave behind is of sizes that nobody asks for again, a third of the memory of a million series.
+/// Blocks live in pages that never move. A single vector would be copied whenever it grows, and since all shards grow
+/// at the same rate, the freed buffers would never be reused: a third of the memory for a million series.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     pages: Vec<Box<[Block; BLOCKS_PER_PAGE]>>,
-    /// The block behind each one, in its chunk or among the free ones.
+    /// The successor of each block, in its chunk or in the free list.
     pub(super) next: Vec<u32>,
     free: u32,
     pub(super) free_count: u32,
@@ -45,7 +45,7 @@ impl Blocks {
         &mut self.pages[block as usize / BLOCKS_PER_PAGE][block as usize % BLOCKS_PER_PAGE]
     }
 
-    /// Has a block fetched, if there is one with this number.
+    /// Prefetches a block, if it exists.
     #[inline(always)]
     pub(super) fn prefetch(&self, block: u32) {
         if let Some(page) = self.pages.get(block as usize / BLOCKS_PER_PAGE) {
@@ -53,7 +53,7 @@ impl Blocks {
         }
     }
 
-    /// A block of its own.
+    /// Allocates a block without a successor.
     #[inline]
     pub(super) fn take(&mut self) -> u32 {
         let block = self.free;
@@ -70,7 +70,7 @@ impl Blocks {
         self.next.len() as u32 - 1
     }
 
-    /// A block behind `last`.
+    /// Allocates a block and links it after `last`.
     #[inline]
     pub(super) fn chain(&mut self, last: u32) -> u32 {
         let block = self.take();
@@ -78,7 +78,7 @@ impl Blocks {
         block
     }
 
-    pub(super) fn give_back(&mut self, first: u32, last: u32) {
+    pub(super) fn free_chain(&mut self, first: u32, last: u32) {
         let mut count = 1;
         let mut block = first;
         while block != last {
@@ -90,7 +90,7 @@ impl Blocks {
         self.free_count += count;
     }
 
-    /// Bytes of memory.
+    /// Returns the allocated bytes.
     pub(crate) fn memory(&self) -> usize {
         self.pages.len() * size_of::<[Block; BLOCKS_PER_PAGE]>() + self.next.capacity() * 4
     }
@@ -100,7 +100,7 @@ impl Blocks {
         (self.next.len() - self.free_count as usize) * size_of::<Block>()
     }
 
-    /// Gives memory back when nothing is in use any more.
+    /// Frees all pages if no block is in use.
     pub(crate) fn shrink(&mut self) {
         if self.free_count as usize == self.next.len() {
             *self = Self::new();

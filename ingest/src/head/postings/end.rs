@@ -1,22 +1,23 @@
-//! Adding to bitmaps where new series mostly go: at their end.
+//! Fast insertion at the end of a roaring bitmap, where most new series go.
 //!
-//! A container with few ids is a sorted vector, in which an insertion searches its place, through memory that is in no cache; appending
-//! looks at the last id only. A container with many is bits, where it is the other way round: appending searches the highest one. The
-//! bitmap does not tell which kind its last container is, so that is reckoned here. A wrong guess costs time and nothing else.
+//! A sparse container is a sorted vector: inserting needs a binary search through uncached memory, while appending
+//! reads only the last id. A dense container is a bit set, where appending is the slower one because it searches for
+//! the highest bit. The bitmap does not expose the kind of its last container, so it is estimated here. A wrong
+//! estimate costs only time.
 
 use roaring::RoaringBitmap;
 
-/// A container with more ids is made of bits.
+/// A container with more ids than this is a bit set.
 const SPARSE_MAX: u16 = 4096;
 
-/// More ids are added as a range, which searches once for all of them.
+/// More ids than this are inserted as a range, which needs only one search.
 const APPENDED_MAX: u32 = 16;
 
-/// Ids whose upper bits are the same share a container of a bitmap.
+/// Number of ids per container. Ids with equal upper 16 bits share one.
 const CONTAINER_IDS: u32 = 1 << 16;
 
-/// Adds a range of ids. A container that begins with a range would be one of runs for ever, which take far more memory than bits when
-/// single ids come later; so each begins with a single one.
+/// Adds an inclusive range of ids, starting each container with a single id. A container that starts with a range stays
+/// run-length encoded, which takes far more memory than a bit set once single ids are added.
 pub(super) fn add_range(bitmap: &mut RoaringBitmap, first: u32, last: u32) {
     let mut first = first;
     loop {
@@ -32,12 +33,12 @@ pub(super) fn add_range(bitmap: &mut RoaringBitmap, first: u32, last: u32) {
     }
 }
 
-/// The last container of a bitmap.
+/// An estimate of the state of a bitmap's last container.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::head) struct End {
-    /// The upper bits of its ids.
+    /// The upper 16 bits of the container's ids.
     container: u16,
-    /// About how many it has.
+    /// The approximate number of ids in the container.
     ids: u16,
 }
 
@@ -51,7 +52,7 @@ impl End {
         }
     }
 
-    /// Adds the ids from `first` to `last` to the bitmap whose end this is, wherever they belong.
+    /// Adds `first..=last` to the bitmap that `self` describes. The ids need not be at its end.
     #[inline]
     pub(super) fn add(&mut self, bitmap: &mut RoaringBitmap, first: u32, last: u32) {
         let container = (last / CONTAINER_IDS) as u16;
@@ -75,7 +76,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_are_added_behind_between_and_across_containers(
+        fn ids_are_added_at_the_end_in_between_and_across_containers(
             ranges in prop::collection::vec((-30..60i32, prop_oneof![50 => 0..20u32, 1 => Just(5000)]), 0..60),
         ) {
             let (mut bitmap, mut expected) = (RoaringBitmap::new(), BTreeSet::new());

@@ -1,25 +1,25 @@
-//! Posting lists of many new series at once.
+//! Adds many new series to the posting lists at once.
 //!
-//! Series that come together mostly are of one target: they share most labels and get slots one behind the other. So a label that
-//! stays from series to series is looked up once and takes all of them as one range. Series by series it was two look-ups and two
-//! insertions for each label, half of what a new series cost.
+//! Series that arrive together usually come from one target: they share most labels and get consecutive slots. A label
+//! that repeats from series to series is therefore looked up once and receives all of them as one range. Adding series
+//! one by one takes two lookups and two insertions per label, half the cost of creating a series.
 
 use super::{Posting, Postings, SORTED_MAX, end::add_range};
 use roaring::RoaringBitmap;
 use std::ops::Range;
 
-/// New series with the symbols of their labels.
+/// Newly created series with the symbols of their labels.
 #[derive(Debug, Default)]
 pub(crate) struct NewSeries {
     slots: Vec<u32>,
     numbers: Vec<u64>,
-    /// Where the pairs of each series end.
+    /// The end offset in `pairs` of each series.
     ends: Vec<usize>,
     pairs: Vec<(u32, u32)>,
 }
 
 impl NewSeries {
-    /// Forgets them and keeps the memory.
+    /// Removes all series and keeps the allocations.
     pub(crate) fn clear(&mut self) {
         self.slots.clear();
         self.numbers.clear();
@@ -35,7 +35,7 @@ impl NewSeries {
         self.ends.push(self.pairs.len());
     }
 
-    /// How many there are.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -45,12 +45,12 @@ impl NewSeries {
         self.pairs.len()
     }
 
-    /// Slot and number of each.
-    pub(crate) fn placed(&self) -> impl Iterator<Item = (u32, u64)> {
+    /// Returns the slot and number of each series.
+    pub(crate) fn slots_and_numbers(&self) -> impl Iterator<Item = (u32, u64)> {
         self.slots.iter().copied().zip(self.numbers.iter().copied())
     }
 
-    /// Number and pairs of each.
+    /// Returns the number and label pairs of each series.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[(u32, u32)])> {
         (0..self.len()).map(|index| (self.numbers[index], self.pairs(index)))
     }
@@ -60,24 +60,24 @@ impl NewSeries {
         &self.pairs[begin..self.ends[index]]
     }
 
-    /// Calls `take` for each run of series that have a label with the same value, and for each that have the label at all:
-    /// with its name, the value or none, and the run's indices.
+    /// Calls `take` with a label name, a value and a range of series indices, for each run of series that share that
+    /// value. Also calls it with no value for each run of series that have the label at all.
     fn runs(&self, mut take: impl FnMut(u32, Option<u32>, Range<usize>)) {
-        // The labels of the series before, in their order.
+        // The open run of each label of the previous series, in label order.
         let mut open: Vec<Run> = Vec::new();
         let mut next = Vec::new();
         for index in 0..=self.len() {
             let pairs = if index < self.len() { self.pairs(index) } else { &[] };
-            if index > 0 && has_names_of(pairs, self.pairs(index - 1)) {
-                // The rule: then each pair takes the place of the one before it.
+            if index > 0 && has_same_names(pairs, self.pairs(index - 1)) {
+                // Common case: the names are the same, so the pairs line up with the open runs.
                 for (run, (_, value)) in open.iter_mut().zip(pairs) {
-                    run.go_on(*value, index, &mut take);
+                    run.advance(*value, index, &mut take);
                 }
                 continue;
             }
             let mut rest = open.as_slice();
             for &(name, value) in pairs {
-                // Names are sorted in all series, so what they share comes in the same order.
+                // Names are sorted in every series, so shared names appear in the same order.
                 let Some(skipped) = rest.iter().position(|run| run.name == name) else {
                     next.push(Run {
                         name,
@@ -89,7 +89,7 @@ impl NewSeries {
                 };
                 rest[..skipped].iter().for_each(|run| run.end(index, &mut take));
                 let mut run = rest[skipped];
-                run.go_on(value, index, &mut take);
+                run.advance(value, index, &mut take);
                 next.push(run);
                 rest = &rest[skipped + 1..];
             }
@@ -99,13 +99,13 @@ impl NewSeries {
         }
     }
 
-    /// Calls `take` for each range of slots that lie one behind the other, with its first and its last one.
+    /// Calls `take` with the first and last slot of each range of consecutive slots.
     fn ranges(&self, indices: Range<usize>, mut take: impl FnMut(u32, u32)) {
         let mut slots = self.slots[indices].iter().copied();
         let Some(first) = slots.next() else { return };
         let (mut first, mut last) = (first, first);
         for slot in slots {
-            // Slots that were free come backwards.
+            // Reused slots may come in descending order.
             match slot {
                 _ if slot.checked_sub(1) == Some(last) => last = slot,
                 _ if slot.checked_add(1) == Some(first) => first = slot,
@@ -119,20 +119,20 @@ impl NewSeries {
     }
 }
 
-/// A label that series have which came one behind the other.
+/// A run of consecutive series that have a label.
 #[derive(Clone, Copy)]
 struct Run {
     name: u32,
     value: u32,
-    /// The first series that has the label.
+    /// The index of the first series with the label.
     begin: usize,
-    /// The first one that has it with this value.
+    /// The index of the first series with the current value.
     value_begin: usize,
 }
 
 impl Run {
     #[inline]
-    fn go_on(&mut self, value: u32, index: usize, take: &mut impl FnMut(u32, Option<u32>, Range<usize>)) {
+    fn advance(&mut self, value: u32, index: usize, take: &mut impl FnMut(u32, Option<u32>, Range<usize>)) {
         if self.value != value {
             take(self.name, Some(self.value), self.value_begin..index);
             (self.value, self.value_begin) = (value, index);
@@ -145,13 +145,13 @@ impl Run {
     }
 }
 
-/// Whether two series have labels of the same names.
-fn has_names_of(pairs: &[(u32, u32)], others: &[(u32, u32)]) -> bool {
+/// Returns whether two series have the same label names.
+fn has_same_names(pairs: &[(u32, u32)], others: &[(u32, u32)]) -> bool {
     pairs.len() == others.len() && pairs.iter().zip(others).all(|((name, _), (other, _))| name == other)
 }
 
 impl Postings {
-    /// Adds series.
+    /// Adds all of `series` to the posting lists.
     pub(crate) fn insert_many(&mut self, series: &NewSeries) {
         series.ranges(0..series.len(), |first, last| add_range(&mut self.all, first, last));
         series.runs(|name, value, run| {
@@ -193,7 +193,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// Series whose labels stay the same for a while, in slots that mostly go up.
+    /// Generates runs of series with equal labels, in mostly ascending slots.
     fn series() -> impl Strategy<Value = Vec<(u32, Vec<(u32, u32)>)>> {
         let labels = proptest::collection::btree_map(0..4u32, 0..3u32, 0..4);
         let run = (labels, 1..90usize, 0..3u8, any::<bool>());
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn many_at_once_are_the_same_as_one_by_one(series in series(), step in 1..100usize) {
+        fn insert_many_equals_inserting_one_by_one(series in series(), step in 1..100usize) {
             let (mut one_by_one, mut at_once, mut new) = (Postings::default(), Postings::default(), NewSeries::default());
             for part in series.chunks(step) {
                 new.clear();
@@ -228,7 +228,7 @@ mod tests {
                     one_by_one.insert(*slot, pairs.iter().copied());
                     new.push(*slot, u64::from(*slot) + 7, pairs);
                 }
-                prop_assert!(new.placed().map(|(slot, _)| slot).eq(part.iter().map(|(slot, _)| *slot)));
+                prop_assert!(new.slots_and_numbers().map(|(slot, _)| slot).eq(part.iter().map(|(slot, _)| *slot)));
                 let expected = part.iter().map(|(slot, pairs)| (u64::from(*slot) + 7, &pairs[..]));
                 prop_assert!(new.iter().eq(expected));
                 at_once.insert_many(&new);

@@ -1,4 +1,4 @@
-//! Taking samples out of a shard: from the open chunk, the complete ones and the late samples of a series.
+//! Deletes samples from a series' open, sealed and out-of-order chunks.
 
 use super::Shard;
 use crate::head::{
@@ -8,13 +8,13 @@ use crate::head::{
 use model::time::{TimeRange, Timestamp};
 
 impl Shard {
-    /// Removes the samples of a series that lie in `range`; tells whether there were any. The series remembers when its newest sample
-    /// was, so what is in order and what is late stays what it is.
+    /// Removes a series' samples in `range` and returns whether there were any. The newest timestamp is kept, so the
+    /// boundary between in-order and out-of-order samples does not move.
     pub(crate) fn delete(&mut self, place: usize, range: TimeRange) -> bool {
-        let reaches = |min: Timestamp, max: Timestamp| range.overlaps(TimeRange::new(min, max));
+        let overlaps = |min: Timestamp, max: Timestamp| range.overlaps(TimeRange::new(min, max));
         if self
             .open_chunk(place)
-            .is_some_and(|open| reaches(open.min_time, open.max_time))
+            .is_some_and(|open| overlaps(open.min_time, open.max_time))
         {
             self.seal(place);
         }
@@ -23,7 +23,7 @@ impl Shard {
         any |= late.delete(place, range, chunks);
         let hot = &mut self.hot[place];
         if hot.last_at != NEVER && range.contains(hot.last_at) {
-            // The value that the hot state remembers is no sample any more: who wants to know it must look into the chunks.
+            // The value in the hot state was deleted. The flag makes lookups read the chunks instead.
             hot.flags |= FLAG_HISTOGRAM;
         }
         any
@@ -46,7 +46,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_deleted_is_gone_and_may_come_again(
+        fn deleted_samples_are_gone_and_can_be_rewritten(
             steps in proptest::collection::vec((0i64..2000, any::<bool>()), 1..400),
             deletions in proptest::collection::vec((0i64..2_000_000, 0i64..300_000), 1..5),
         ) {

@@ -1,4 +1,4 @@
-//! Series that hold no samples, and know of their newest one all the same.
+//! Idle series, which hold no samples but still remember their newest one.
 
 use super::Shard;
 use crate::head::chunk::{FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS};
@@ -8,14 +8,14 @@ use model::time::Timestamp;
 pub(crate) struct Idle {
     pub(crate) place: usize,
     pub(crate) tenant: u32,
-    /// When its newest sample was.
+    /// The timestamp of its newest sample.
     pub(crate) last_at: Timestamp,
-    /// The bits of it, if it is a float that is known here.
+    /// The value bits of that sample, if it is a float and still known.
     pub(crate) last_bits: Option<u64>,
 }
 
 impl Shard {
-    /// Whether a series is at this place that holds no samples.
+    /// Returns whether `place` holds a series without samples.
     pub(crate) fn is_idle(&self, place: usize) -> bool {
         let hot = &self.hot[place];
         hot.flags & (FLAG_FREE | FLAG_OPEN_HISTOGRAMS) == 0
@@ -24,7 +24,7 @@ impl Shard {
             && !self.late.has_any(place)
     }
 
-    /// The series that hold no samples and got none since `before` gives for their tenant.
+    /// Returns the idle series whose newest sample is older than `before(tenant)`.
     pub(crate) fn idle(&self, before: impl Fn(u32) -> Timestamp) -> Vec<Idle> {
         let series = self.hot.iter().enumerate();
         series
@@ -38,7 +38,8 @@ impl Shard {
             .collect()
     }
 
-    /// Lets a series go on behind a sample that a block has, unless it is that far already. Without `bits` only the block tells its value.
+    /// Advances a series' newest sample to one that is stored elsewhere, unless the series is already that far. With
+    /// `bits` of `None`, the hot state does not know the value.
     pub(crate) fn catch_up(&mut self, place: usize, at: Timestamp, bits: Option<u64>) {
         if at <= self.hot[place].last_at {
             return;

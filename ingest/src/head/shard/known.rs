@@ -1,4 +1,4 @@
-//! What the head knows about a sample that is not newer than the newest of its series.
+//! Looks up existing samples by timestamp, to detect duplicates and conflicts.
 
 use super::Shard;
 use crate::head::{
@@ -13,19 +13,19 @@ use model::{
 use std::sync::Arc;
 use storage::chunk::{self, XorReader, is_histogram};
 
-/// What the head knows about a point in time of a series.
+/// What the head holds for a series at one timestamp.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Lookup {
-    /// There is a float with these bits.
+    /// A float with this bit pattern.
     Float(u64),
-    /// There is a histogram.
+    /// A histogram.
     Histogram(Arc<Histogram>),
-    /// The head holds no sample there.
+    /// No sample.
     Absent,
 }
 
 impl Shard {
-    /// What the head holds of a series at a point in time.
+    /// Returns the series' in-order or out-of-order sample at `at`.
     pub(crate) fn lookup(&self, place: usize, at: Timestamp) -> Lookup {
         match self.lookup_in_order(place, at) {
             Lookup::Absent => match self.late.lookup(place, at, &self.sealed).as_ref().map(LateValue::plain) {
@@ -50,8 +50,8 @@ impl Shard {
             self.copy_open(place, &mut bytes);
             return look_up(open.encoding, &bytes, at);
         }
-        let behind = cold.sealed.partition_point(|chunk| chunk.min_time <= at);
-        let chunk = behind
+        let after = cold.sealed.partition_point(|chunk| chunk.min_time <= at);
+        let chunk = after
             .checked_sub(1)
             .map(|index| &cold.sealed[index])
             .filter(|chunk| at <= chunk.max_time());
@@ -65,7 +65,7 @@ impl Shard {
 fn look_up(encoding: u8, chunk: &[u8], at: Timestamp) -> Lookup {
     if is_histogram(encoding) {
         let mut buffer = SampleBuffer::default();
-        // A chunk that cannot be read holds nothing.
+        // An unreadable chunk is treated as empty.
         let _ = chunk::decode(encoding, chunk, TimeRange::new(at, at), &mut buffer);
         return buffer
             .histograms
@@ -87,8 +87,8 @@ fn look_up(encoding: u8, chunk: &[u8], at: Timestamp) -> Lookup {
     Lookup::Absent
 }
 
-/// Whether two histograms are the same sample. What is stored may know more about resets and have more empty buckets than what was
-/// sent.
+/// Returns whether two histograms are the same sample. Ignores counter reset hints and empty buckets, which storage may
+/// add.
 pub(crate) fn is_same_histogram(a: &Histogram, b: &Histogram) -> bool {
     if a.is_stale() || b.is_stale() {
         return a.is_stale() && b.is_stale();

@@ -1,4 +1,4 @@
-//! What a question reads of a series: the chunks that reach into its time, and no others.
+//! Reads the chunks of a series that overlap a query's time range.
 
 use super::Shard;
 use crate::head::{
@@ -15,20 +15,20 @@ use std::collections::HashSet;
 use storage::chunk::{Chunks, digest};
 
 impl Shard {
-    /// Appends the bytes of the open chunk, if there is one that reaches into `range`.
+    /// Appends the bytes of the open chunk if it overlaps `range`.
     pub(crate) fn copy_open_in(&self, place: usize, range: TimeRange, out: &mut Vec<u8>) {
         if self.open_in(place, range).is_some() {
             self.copy_open(place, out);
         }
     }
 
-    /// The open chunk of a series if it reaches into `range`.
+    /// Returns the series' open chunk if it overlaps `range`.
     fn open_in(&self, place: usize, range: TimeRange) -> Option<ChunkInfo> {
-        let reaches = |info: &ChunkInfo| range.overlaps(TimeRange::new(info.min_time, info.max_time));
-        self.open_chunk(place).filter(reaches)
+        let overlaps = |info: &ChunkInfo| range.overlaps(TimeRange::new(info.min_time, info.max_time));
+        self.open_chunk(place).filter(overlaps)
     }
 
-    /// The newest sample of the series when that is a float of its open chunk and lies in `range`.
+    /// Returns the series' newest sample if it is a float in the open chunk and lies in `range`.
     #[inline]
     pub(crate) fn newest_float(&self, place: usize, range: TimeRange) -> Option<(Timestamp, f64)> {
         let hot = &self.hot[place];
@@ -36,7 +36,8 @@ impl Shard {
         known.then(|| (hot.last_at, f64::from_bits(hot.last_bits)))
     }
 
-    /// The part of `range` in which the newest of its samples is, if there are any. Every chunk has a sample where it begins.
+    /// Narrows `range` to a suffix that still contains its newest sample, using the fact that every chunk starts with a
+    /// sample.
     pub(crate) fn newest_part(&self, place: usize, range: TimeRange) -> TimeRange {
         let open = self.open_chunk(place).map(|open| open.min_time);
         let begins = self.cold[place].sealed.iter().map(|chunk| chunk.min_time).chain(open);
@@ -44,16 +45,16 @@ impl Shard {
         TimeRange::new(last.map_or(range.min, |last| last.max(range.min)), range.max)
     }
 
-    /// The complete chunks of a series that reach into `range`. They ascend, so those behind it are not looked at.
+    /// Returns the series' sealed chunks that overlap `range`. They are sorted, so the scan stops after the range.
     fn sealed_in(&self, place: usize, range: TimeRange) -> impl Iterator<Item = &Sealed> + Clone {
         let begun = self.cold[place]
             .sealed
             .iter()
             .take_while(move |chunk| chunk.min_time <= range.max);
-        begun.filter(move |chunk| chunk.reaches(range))
+        begun.filter(move |chunk| chunk.overlaps(range))
     }
 
-    /// Has fetched what tells which chunks of a series reach into `range`, and the open one if it does.
+    /// Prefetches a series' list of sealed chunks, and its open chunk if that overlaps `range`.
     pub(crate) fn prefetch_in(&self, place: usize, range: TimeRange) {
         let cold = &self.cold[place];
         cold.sealed.first().inspect(|sealed| prefetch(*sealed));
@@ -62,12 +63,12 @@ impl Shard {
         }
     }
 
-    /// Whether any complete chunks lie in files.
+    /// Returns whether any sealed chunks are in files.
     pub(crate) fn has_spilled(&self) -> bool {
         self.sealed.in_files().next().is_some()
     }
 
-    /// Has fetched what [`Self::copy_chunks`] will read of files.
+    /// Prefetches the spilled chunks that [`Self::copy_chunks`] will read.
     pub(crate) fn prefetch_spilled(&self, place: usize, range: TimeRange) {
         self.sealed_in(place, range)
             .for_each(|chunk| self.sealed.prefetch_in_file(chunk));
@@ -91,7 +92,8 @@ impl Shard {
             .for_each(|chunk| self.sealed.prefetch(chunk));
     }
 
-    /// The contents of what [`Self::copy_chunks`] gives. Only histograms and late samples are copied for that.
+    /// Returns the digest of the chunks that [`Self::copy_chunks`] gives. Copies them only for series with histograms,
+    /// start timestamps or out-of-order samples.
     pub(crate) fn contents(&mut self, place: usize, range: TimeRange, key: u64) -> Contents {
         let (hot, mut contents) = (&self.hot[place], Contents::default());
         if hot.flags != 0 || self.late.has_samples(place, range) {
@@ -116,18 +118,18 @@ impl Shard {
         contents
     }
 
-    /// Whether the series has a sample in `range`, as far as its chunks tell.
+    /// Returns whether any of the series' chunks or buffered samples overlap `range`.
     pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
         self.open_in(place, range).is_some()
             || self.sealed_in(place, range).next().is_some()
             || self.late.has_samples(place, range)
     }
 
-    /// Appends the chunks of a series that reach into `range`: those in order ascending, then the late ones. `open` is what
-    /// [`Self::copy_open_in`] gave.
+    /// Appends the series' chunks that overlap `range`: the in-order ones ascending, then the out-of-order ones. `open`
+    /// is the output of [`Self::copy_open_in`].
     pub(crate) fn copy_chunks(&self, place: usize, range: TimeRange, open: Bytes, out: &mut Chunks) {
         let (sealed, info) = (self.sealed_in(place, range), self.open_in(place, range));
-        // No room for the others: a question about one moment needs one of dozens.
+        // Reserve only for the overlapping chunks: an instant query needs one out of dozens.
         out.reserve_exact(sealed.clone().count() + usize::from(info.is_some()));
         sealed.for_each(|sealed| out.push(sealed.chunk(&self.sealed)));
         if let Some(info) = info {
@@ -141,7 +143,7 @@ impl Shard {
         self.late.copy_chunks(place, range, &HashSet::new(), &self.sealed, out);
     }
 
-    /// All chunks of a series.
+    /// Returns all chunks of a series.
     #[cfg(test)]
     pub(crate) fn all_chunks(&self, place: usize) -> Chunks {
         let (mut open, mut chunks) = (Vec::new(), Chunks::new());
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn one_moment_costs_one_chunk_and_no_room_for_others() {
+    fn instant_read_copies_one_chunk_without_heap_allocation() {
         let mut shard = Shard::counting(Arc::default());
         shard.insert(0, Hot::new(1, 0));
         for second in 0..2000 {

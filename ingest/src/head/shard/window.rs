@@ -1,4 +1,5 @@
-//! The chunks of a window on their way into a block: marked, copied, and forgotten once the block is safe, or unmarked when it failed.
+//! A shard's part in a cut. A window's chunks are marked with a block, copied, and then dropped once the block is safe,
+//! or unmarked if the cut failed.
 
 use super::Shard;
 use crate::head::chunk::FLAG_FREE;
@@ -9,17 +10,17 @@ use model::{
 use std::collections::HashSet;
 use storage::block::SummedChunk;
 
-/// What [`Shard::mark_window`] found.
+/// The result of [`Shard::mark_window`].
 #[derive(Debug)]
 pub(crate) struct Marked {
     pub(crate) places: Vec<usize>,
-    /// From the first to the last sample; empty without chunks.
+    /// The time range of the marked chunks; empty if there are none.
     pub(crate) range: TimeRange,
 }
 
 impl Shard {
-    /// Marks all chunks in the window `[begin, end)` of the series of a tenant at `places` that are in no block yet as belonging to
-    /// `block`; open ones are completed first. Gives the places that have some, and the span of the chunks.
+    /// Marks the unmarked chunks in `[begin, end)` of the tenant's series at `places` with `block`, sealing open chunks
+    /// first. Returns the rows that had such chunks, and the chunks' time range.
     pub(crate) fn mark_window(
         &mut self,
         tenant: u32,
@@ -60,12 +61,12 @@ impl Shard {
                 }
             }
         }
-        // Mostly all open chunks were of this window; their memory is taken again when the block holds them.
+        // Usually all open chunks were in this window. Free their memory for writing the block.
         self.blocks.shrink();
         marked
     }
 
-    /// Has the complete chunks of some series fetched: first where it stands where they are, then they themselves.
+    /// Prefetches the sealed chunks of several series, one level of indirection at a time.
     pub(crate) fn prefetch_sealed(&self, places: impl Iterator<Item = usize> + Clone) {
         for place in places.clone() {
             self.cold.get(place).inspect(|cold| prefetch(*cold));
@@ -78,7 +79,8 @@ impl Shard {
         }
     }
 
-    /// Appends the chunks of a series that belong to `block`. Tells whether there are late ones among them, which may overlap.
+    /// Appends the series' chunks that are marked with `block`. Returns whether any are out-of-order chunks, which may
+    /// overlap.
     pub(crate) fn marked_chunks(&self, place: usize, block: u32, out: &mut Vec<SummedChunk>) -> bool {
         let sealed = self.sealed(place).iter().filter(|sealed| sealed.block == block);
         out.extend(sealed.map(|sealed| sealed.summed(&self.sealed)));
@@ -98,7 +100,7 @@ impl Shard {
         self.late.remark(place, block, to);
     }
 
-    /// Takes back the marks of a block that was not written.
+    /// Removes the marks of a block that was not written.
     pub(crate) fn unmark(&mut self, block: u32) {
         self.late.unmark(block);
         for cold in &mut self.cold {
@@ -109,7 +111,7 @@ impl Shard {
         }
     }
 
-    /// Forgets the chunks that are in one of `blocks`.
+    /// Drops the chunks that are marked with one of `blocks`.
     pub(crate) fn forget(&mut self, blocks: &HashSet<u32>) {
         self.late.forget(blocks, &mut self.sealed);
         for cold in &mut self.cold {

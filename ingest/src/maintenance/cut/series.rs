@@ -1,13 +1,13 @@
-//! The series of a window on their way from the head into a block.
+//! Copies the series of a window from the head into a block.
 //!
-//! A block has them in the order of labels, in which neighbours lie far apart in memory, and waiting for memory is most of what a series
-//! costs. So the chunks of some thousand series are taken together in the order of their places, where chunks that were completed
-//! one after the other lie side by side, and then written in the order of labels.
+//! A block stores series in label order, in which neighbours are far apart in memory, and cache misses dominate the
+//! cost. The chunks of about a thousand series are therefore collected in slot order, where chunks sealed in succession
+//! are adjacent, and then written in label order.
 
 use crate::{
     head::{
         late::merged,
-        shard::{FETCHED, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, Shard, place, shard_of},
     },
     lock::Mutex,
     maintenance::symbol_order::{Chosen, Ranks, Sorted},
@@ -20,13 +20,13 @@ use storage::{
     chunk,
 };
 
-/// Series whose chunks are taken together: with four chunks each they fit into the cache of a core.
+/// Series whose chunks are collected at once. At four chunks each, they fit a core's cache.
 const STEP: usize = 1024;
 
 /// About so many chunks of a series are decoded together.
 const MERGED_CHUNKS: usize = 256;
 
-/// Writes the chunks of `chosen` that bear `mark` into a block in `folder`, which is yet to be finished.
+/// Writes the chunks of `chosen` that are marked with `mark` to an unfinished block in `folder`.
 pub(super) fn write_series(
     core: &Core,
     folder: &Path,
@@ -38,20 +38,20 @@ pub(super) fn write_series(
     let fs = Arc::clone(&core.env.fs);
     let mut writer = BlockWriter::create(fs, folder, meta, ranks.texts(chosen))?;
     writer.expect(chosen.len(), chosen.labels);
-    let (shards, mut taken) = (core.head.shards(), Taken::default());
+    let (shards, mut collected) = (core.head.shards(), Collected::default());
     ranks.visit(&core.head, chosen, |series| {
         for begin in (0..series.len()).step_by(STEP) {
             let step = begin..series.len().min(begin + STEP);
-            taken.take(&shards, series, step.clone(), mark);
-            for (index, chunks) in step.clone().zip(&taken.series) {
-                if (index - begin) % FETCHED == 0 {
-                    series.prefetch(index..step.end.min(index + FETCHED));
-                    taken.prefetch(index - begin);
+            collected.take(&shards, series, step.clone(), mark);
+            for (index, chunks) in step.clone().zip(&collected.series) {
+                if (index - begin) % PREFETCH_SERIES == 0 {
+                    series.prefetch(index..step.end.min(index + PREFETCH_SERIES));
+                    collected.prefetch(index - begin);
                 }
                 write_one(
                     &mut writer,
                     series.labels(index),
-                    &taken.chunks[chunks.range()],
+                    &collected.chunks[chunks.range()],
                     chunks.mixed,
                 )?;
             }
@@ -70,28 +70,28 @@ fn write_one(
     if !mixed {
         return writer.add_numbered_series(labels, chunks);
     }
-    // What came late goes between what came in order; chunks of a block do not overlap.
+    // Merge out-of-order with in-order samples, because a block's chunks must not overlap.
     let mut chunks: Vec<Chunk> = chunks.iter().map(|summed| summed.chunk.clone()).collect();
     chunks.sort_by_key(|chunk| chunk.min_time);
     let (mut rest, mut encoded) = (&mut chunks[..], Vec::new());
     while !rest.is_empty() {
         // Chunks of different windows never overlap, so a long backfill is decoded a few windows at a time.
         let last = block_start(rest[rest.len().min(MERGED_CHUNKS) - 1].min_time);
-        let (part, behind) = rest.split_at_mut(rest.partition_point(|chunk| block_start(chunk.min_time) <= last));
+        let (part, tail) = rest.split_at_mut(rest.partition_point(|chunk| block_start(chunk.min_time) <= last));
         let samples = merged(part).map_err(|error| writer.unreadable(labels, error))?;
         encoded.extend(chunk::encode_samples(&samples).into_iter().map(SummedChunk::of));
-        rest = behind;
+        rest = tail;
     }
     writer.add_numbered_series(labels, &encoded)
 }
 
-/// Chunks taken out of the head. Its memory is used again.
+/// Reusable buffers for chunks collected from the head.
 #[derive(Default)]
-struct Taken {
+struct Collected {
     chunks: Vec<SummedChunk>,
-    /// Which of them each series has, in the order of labels.
+    /// The range of `chunks` of each series, in label order.
     series: Vec<SeriesChunks>,
-    /// Slot and position in `series`, by slot.
+    /// Pairs of slot and position in `series`, sorted by slot.
     by_slot: Vec<(u32, u32)>,
 }
 
@@ -99,7 +99,7 @@ struct Taken {
 struct SeriesChunks {
     begin: u32,
     end: u32,
-    /// Whether there are late samples among them.
+    /// Whether the range includes out-of-order chunks.
     mixed: bool,
 }
 
@@ -109,8 +109,8 @@ impl SeriesChunks {
     }
 }
 
-impl Taken {
-    /// Takes the marked chunks of the series in `step`.
+impl Collected {
+    /// Collects the marked chunks of the series in `step`.
     fn take(&mut self, shards: &[Arc<Mutex<Shard>>], series: &Sorted<'_>, step: Range<usize>, mark: u32) {
         let Self {
             chunks,
@@ -127,10 +127,10 @@ impl Taken {
             let Some(shard) = shards.get(shard_of(run[0].0)) else {
                 continue;
             };
-            let shard = shard.lock_behind();
-            for near in run.chunks(FETCHED) {
-                shard.prefetch_sealed(near.iter().map(|(slot, _)| place(*slot)));
-                for &(slot, position) in near {
+            let shard = shard.lock_fair();
+            for group in run.chunks(PREFETCH_SERIES) {
+                shard.prefetch_sealed(group.iter().map(|(slot, _)| place(*slot)));
+                for &(slot, position) in group {
                     let begin = chunks.len() as u32;
                     let mixed = shard.marked_chunks(place(slot), mark, chunks);
                     found[position as usize] = SeriesChunks {
@@ -143,10 +143,10 @@ impl Taken {
         }
     }
 
-    /// Has the chunks of some series fetched, those from `position` on, which are written next.
+    /// Prefetches the chunks of the next series to be written, starting at `position`.
     fn prefetch(&self, position: usize) {
-        let near = self.series[position..].iter().take(FETCHED);
-        let chunks = near.flat_map(|series| &self.chunks[series.range()]);
+        let group = self.series[position..].iter().take(PREFETCH_SERIES);
+        let chunks = group.flat_map(|series| &self.chunks[series.range()]);
         chunks.for_each(|summed| prefetch(&*summed.chunk.data));
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     head::{
         lookup::Found,
         projection::Projection,
-        shard::{FETCHED, place, shard_of},
+        shard::{PREFETCH_SERIES, place, shard_of},
     },
     select::BATCH_SERIES,
 };
@@ -56,15 +56,15 @@ impl HeadInventory {
     }
 
     /// Appends those of some series in one shard that have samples.
-    fn digest<'f>(&self, near: &'f [Found], out: &mut Vec<(&'f Found, Contents)>) {
-        let Some(shard) = self.series.core.head.shard(near[0].slot) else {
+    fn digest<'f>(&self, group: &'f [Found], out: &mut Vec<(&'f Found, Contents)>) {
+        let Some(shard) = self.series.core.head.shard(group[0].slot) else {
             return;
         };
-        let (mut shard, wanted) = (shard.lock_behind(), &self.series.wanted);
-        near.iter().for_each(|found| shard.prefetch_list(place(found.slot)));
+        let (mut shard, wanted) = (shard.lock_fair(), &self.series.wanted);
+        group.iter().for_each(|found| shard.prefetch_list(place(found.slot)));
         // The range in which the chunks of each series are needed; `None` if it has left.
-        let mut ranges = [None; FETCHED];
-        for (found, range) in near.iter().zip(&mut ranges) {
+        let mut ranges = [None; PREFETCH_SERIES];
+        for (found, range) in group.iter().zip(&mut ranges) {
             let place = place(found.slot);
             *range = shard.series(place, found.number).map(|_| wanted.range);
             if let Some(range) = range
@@ -77,7 +77,7 @@ impl HeadInventory {
                 shard.prefetch_sums(place, *range);
             }
         }
-        for (found, range) in near.iter().zip(ranges) {
+        for (found, range) in group.iter().zip(ranges) {
             let (place, Some(range)) = (place(found.slot), range) else {
                 continue;
             };
@@ -98,16 +98,17 @@ impl Inventory for HeadInventory {
         let found = self.series.scan.next(4 * BATCH_SERIES);
         let mut sampled = Vec::with_capacity(found.len());
         for run in found.chunk_by(|a, b| shard_of(a.slot) == shard_of(b.slot)) {
-            run.chunks(FETCHED).for_each(|near| self.digest(near, &mut sampled));
+            run.chunks(PREFETCH_SERIES)
+                .for_each(|group| self.digest(group, &mut sampled));
         }
         let (index, mut pairs) = (self.series.core.head.index.read(), Vec::new());
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
             self.describer.forget();
         }
-        for near in sampled.chunks(FETCHED) {
-            index.prefetch(near.iter().map(|(found, _)| found.slot));
+        for group in sampled.chunks(PREFETCH_SERIES) {
+            index.prefetch(group.iter().map(|(found, _)| found.slot));
             let exists = |(found, _): &&(&Found, Contents)| index.number(found.slot) == found.number;
-            for &(found, contents) in near.iter().filter(exists) {
+            for &(found, contents) in group.iter().filter(exists) {
                 pairs.clear();
                 index.append_pairs(found.slot, &mut pairs);
                 let Ok(labels) = (self.describer).describe(&pairs, |symbol| Ok::<_, Infallible>(index.text(symbol)));

@@ -1,17 +1,17 @@
-//! Who reads head and blocks at the moment, and which blocks they know.
+//! Tracks running queries and the local blocks that each has seen.
 //!
-//! A query takes the list of blocks first and copies from the head afterwards. Meanwhile a block may come that it does not know; as long as
-//! such a query runs, the head must not forget what is in that block, or the query would find it nowhere.
+//! A query lists the blocks first and copies from the head afterwards. If a block is added in between, the head must
+//! keep that block's samples while the query runs, or the query would miss them.
 
 use crate::lock::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Queries that run, by how many blocks had been added when they took their list.
+/// The number of running queries, keyed by how many blocks had been added when they listed them.
 #[derive(Debug, Default)]
 pub(crate) struct Readers(Mutex<BTreeMap<u64, usize>>);
 
 impl Readers {
-    /// A reader that knows the first `added` blocks, until the pin is dropped.
+    /// Registers a reader that has seen the first `added` blocks, until the pin is dropped.
     pub(super) fn pin(self: &Arc<Self>, added: u64) -> Pin {
         *self.0.lock().entry(added).or_default() += 1;
         Pin {
@@ -20,13 +20,13 @@ impl Readers {
         }
     }
 
-    /// Whether every reader knows the block that was added as number `added`.
+    /// Returns whether every reader has seen the block with sequence number `added`.
     pub(super) fn all_know(&self, added: u64) -> bool {
         self.0.lock().first_key_value().is_none_or(|(known, _)| *known >= added)
     }
 }
 
-/// Keeps the head from forgetting what is in blocks that a reader does not know.
+/// Keeps the head from dropping the samples of blocks that a reader has not seen.
 #[derive(Debug)]
 pub(crate) struct Pin {
     readers: Arc<Readers>,
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_known_to_all_when_the_last_older_reader_is_gone() {
+    fn block_is_known_to_all_once_older_readers_finish() {
         let readers = Arc::new(Readers::default());
         assert!(readers.all_know(7));
         let (old, also_old, young) = (readers.pin(6), readers.pin(6), readers.pin(7));

@@ -1,4 +1,4 @@
-//! Reading float records, for replay: whole runs at a time, so that what comes out is hardly more than the values.
+//! Decodes float records for replay, keeping runs intact so that the output is little more than the values.
 
 use super::{
     CODE_SMALL, CODE_SMALL_ZERO, CODE_STEP, FLAG_COLUMN, FLAG_JUMP, FLAG_TIME, VALUE_BYTES_MAX, XOR_BASE, fold, mix,
@@ -6,35 +6,36 @@ use super::{
 use crate::codec::{Cursor, Damage};
 use model::time::Timestamp;
 
-/// The previous values of series while records are decoded.
+/// The previous value of each series during decoding.
 pub(crate) trait Bases {
-    /// The bits of the previous values, in this segment, of series `first` and of those behind it as far as they lie together: at least
-    /// one, at most `count`. They are 0 where there is none, and who decodes puts the next ones in their place.
+    /// Returns the previous values in this segment of series `first` and the following ones that are stored
+    /// contiguously: at least one, at most `count`. A missing value is 0. The decoder overwrites them with the new
+    /// values.
     fn of(&mut self, first: u64, count: usize) -> &mut [u64];
 }
 
-/// Samples of consecutive series at one time, or of one series at several times.
+/// Samples of consecutive series at one timestamp, or of one series at several.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FloatRun {
-    /// Number of the first series.
+    /// The number of the first series.
     pub(crate) first: u64,
     pub(crate) count: u32,
-    /// Timestamp of the first sample.
+    /// The timestamp of the first sample.
     pub(crate) at: Timestamp,
-    /// Where the timestamps lie in [`FloatRuns::times`] when all samples are of one series.
+    /// The offset of the timestamps in [`FloatRuns::times`], if all samples belong to one series.
     pub(crate) times: Option<u32>,
 }
 
-/// The samples of a record.
+/// The decoded samples of a record.
 #[derive(Debug, Default)]
 pub(crate) struct FloatRuns {
     pub(crate) runs: Vec<FloatRun>,
-    /// Bits of the values of all runs, one behind the other.
+    /// The value bits of all runs, concatenated.
     pub(crate) bits: Vec<u64>,
     pub(crate) times: Vec<Timestamp>,
 }
 
-/// A sample of its own.
+/// A single decoded sample.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FloatEntry {
@@ -50,7 +51,7 @@ impl FloatRuns {
         self.times.clear();
     }
 
-    /// Sample by sample.
+    /// Returns the samples one by one.
     #[cfg(test)]
     pub(crate) fn entries(&self) -> impl Iterator<Item = FloatEntry> {
         let expand = |run: &FloatRun| {
@@ -60,15 +61,15 @@ impl FloatRuns {
                 None => (run.first.wrapping_add(index), run.at),
             })
         };
-        let places = self.runs.iter().flat_map(expand);
-        places
+        let keys = self.runs.iter().flat_map(expand);
+        keys
             .zip(&self.bits)
             .map(|((number, at), &bits)| FloatEntry { number, at, bits })
     }
 }
 
-/// Decodes the payload of a float record into `out`, which is cleared. The answer tells whether the previous values were
-/// those that the writer had; otherwise the samples are wrong and must be dropped.
+/// Decodes a float record's payload into `out`, which is cleared first. Returns whether `bases` matched the writer's
+/// previous values; if not, the samples are wrong and must be dropped.
 pub(crate) fn decode(payload: &[u8], bases: &mut impl Bases, out: &mut FloatRuns) -> Result<bool, Damage> {
     out.clear();
     let (body, runs_len) = payload
@@ -108,9 +109,9 @@ pub(crate) fn decode(payload: &[u8], bases: &mut impl Bases, out: &mut FloatRuns
         } else {
             last_at.wrapping_add(runs.varint()?)
         };
-        // A payload has less than 4 GiB, so a count that passed has 32 bits.
+        // A payload is under 4 GiB, so the checked count fits 32 bits.
         if flags & FLAG_COLUMN == 0 {
-            decoder.row(first, begin, count as u32)?;
+            decoder.across_series(first, begin, count as u32)?;
             (expected, last_at) = (first.wrapping_add(count), begin);
         } else {
             last_at = decoder.column(first, begin, count as u32, &mut runs)?;
@@ -131,7 +132,7 @@ struct Decoder<'a, B> {
 }
 
 impl<B: Bases> Decoder<'_, B> {
-    fn row(&mut self, first: u64, at: Timestamp, count: u32) -> Result<(), Damage> {
+    fn across_series(&mut self, first: u64, at: Timestamp, count: u32) -> Result<(), Damage> {
         self.out.runs.push(FloatRun {
             first,
             count,
@@ -141,7 +142,7 @@ impl<B: Bases> Decoder<'_, B> {
         let mut done = 0;
         while done < count {
             let bases = self.bases.of(first.wrapping_add(done.into()), (count - done) as usize);
-            // Kept in registers for the length of a run.
+            // Local copies stay in registers during the loop.
             let (mut rest, mut mixed) = (self.values, self.check);
             for base in &mut *bases {
                 mixed = mix(mixed, *base);
@@ -188,57 +189,58 @@ impl<B: Bases> Decoder<'_, B> {
     }
 }
 
-/// What a code says about the bytes behind it.
+/// How the bytes after a code are interpreted.
 #[derive(Clone, Copy)]
 struct Form {
-    /// How many bytes follow.
+    /// The number of bytes that follow.
     len: u8,
-    /// How many zero bytes are behind the changed ones; [`STEP`] for a difference, [`UNKNOWN`] for no code.
-    behind: u8,
+    /// The number of trailing zero bytes of the XOR; [`STEP`] for an integer difference, [`UNKNOWN`] for an invalid
+    /// code.
+    trailing: u8,
 }
 
 const STEP: u8 = 0xff;
 const UNKNOWN: u8 = 0xfe;
 
-/// By code.
+/// The form of each code.
 const FORMS: [Form; 256] = forms();
 
 const fn forms() -> [Form; 256] {
     let mut forms = [Form {
         len: 0,
-        behind: UNKNOWN,
+        trailing: UNKNOWN,
     }; 256];
-    // The same bits: nothing changed.
-    forms[0].behind = 0;
-    let mut front = 0;
-    while front < 8 {
+    // Code 0 is an XOR of zero: the value is unchanged.
+    forms[0].trailing = 0;
+    let mut leading = 0;
+    while leading < 8 {
         let mut len = 1;
-        while front + len <= 8 {
-            forms[XOR_BASE[front] as usize + len - 1] = Form {
+        while leading + len <= 8 {
+            forms[XOR_BASE[leading] as usize + len - 1] = Form {
                 len: len as u8,
-                behind: (8 - front - len) as u8,
+                trailing: (8 - leading - len) as u8,
             };
             len += 1;
         }
-        front += 1;
+        leading += 1;
     }
     let mut len = 1;
     while len <= 4 {
         forms[CODE_STEP as usize + len - 1] = Form {
             len: len as u8,
-            behind: STEP,
+            trailing: STEP,
         };
         len += 1;
     }
     let mut code = CODE_SMALL as usize;
     while code < 256 {
-        forms[code] = Form { len: 0, behind: STEP };
+        forms[code] = Form { len: 0, trailing: STEP };
         code += 1;
     }
     forms
 }
 
-/// Reads one value that follows `base`.
+/// Decodes one value, given the previous value `base`.
 #[inline(always)]
 fn read_value(values: &mut &[u8], base: u64) -> Result<u64, Damage> {
     let (&code, rest) = values
@@ -246,25 +248,25 @@ fn read_value(values: &mut &[u8], base: u64) -> Result<u64, Damage> {
         .ok_or(Damage("unexpected end of data in a value"))?;
     let form = FORMS[usize::from(code)];
     let len = usize::from(form.len);
-    // Eight bytes are read whatever the length, and cut to it: cheaper than reading as many as there are.
+    // Always read eight bytes and mask them, which is cheaper than a variable-length read.
     let word = match values.first_chunk::<VALUE_BYTES_MAX>() {
         Some([_, word @ ..]) => u64::from_le_bytes(*word),
         None => short_word(rest, len)?,
     };
     *values = rest.get(len..).ok_or(Damage("unexpected end of data in a value"))?;
     let word = word & MASKS[len & 15];
-    match form.behind {
+    match form.trailing {
         STEP if len == 0 => add_step(base, i64::from(code) - CODE_SMALL_ZERO),
         STEP => {
-            let spare = 64 - 8 * len as u32;
-            add_step(base, (word << spare) as i64 >> spare)
+            let unused_bits = 64 - 8 * len as u32;
+            add_step(base, (word << unused_bits) as i64 >> unused_bits)
         }
         UNKNOWN => Err(Damage("a value has an unknown code")),
-        behind => Ok(base ^ word << (behind * 8)),
+        trailing => Ok(base ^ word << (trailing * 8)),
     }
 }
 
-/// The low bytes of a word, by their number.
+/// Masks for the low bytes of a word, indexed by byte count.
 const MASKS: [u64; 16] = {
     let mut masks = [u64::MAX; 16];
     let mut len = 0;
@@ -275,7 +277,7 @@ const MASKS: [u64; 16] = {
     masks
 };
 
-/// A word of `len` bytes, near the end of the payload.
+/// Reads a word of `len` bytes near the end of the payload, where eight bytes are not available.
 #[cold]
 fn short_word(rest: &[u8], len: usize) -> Result<u64, Damage> {
     let mut word = [0; 8];
@@ -285,7 +287,7 @@ fn short_word(rest: &[u8], len: usize) -> Result<u64, Damage> {
 
 #[inline(always)]
 fn add_step(base: u64, step: i64) -> Result<u64, Damage> {
-    // With a wrong previous value the result is wrong as well, and the check over the record tells.
+    // A wrong previous value gives a wrong result, which the record's check value detects.
     let before = f64::from_bits(base) as i64;
     Ok((before.wrapping_add(step) as f64).to_bits())
 }
