@@ -136,13 +136,13 @@ async fn real_records() -> [Vec<(RecordKind, Vec<u8>)>; 2] {
     world.settings.image_bytes = 1;
     world.settings.maintenance_interval = std::time::Duration::from_millis(10);
     let ingester = world.open_when_free().await;
-    wait_until("there is an image", || !records(&fs, FileKind::Image).is_empty()).await;
+    wait_until("there is an image", || !records(&fs, FileKind::Checkpoint).is_empty()).await;
     ingester.shutdown().await;
-    let mut image = records(&fs, FileKind::Image);
+    let mut checkpoint = records(&fs, FileKind::Checkpoint);
     let end = |number| End::new(identity(&tenant, &series(number)), NOW + 500_000, Some(1));
     let ends = Ends::default().with(vec![end(1), end(2), end(3)], 0);
-    image.extend(ends.encode(&tenant).map(|payload| (RecordKind::ImageEnds, payload)));
-    [log, image]
+    checkpoint.extend(ends.encode(&tenant).map(|payload| (RecordKind::CheckpointEnds, payload)));
+    [log, checkpoint]
 }
 
 /// Reads all data of the tenant whose records were corrupted. A corrupt chunk may cause an error, but no panic.
@@ -162,16 +162,16 @@ async fn read(ingester: &crate::Ingester) {
 
 #[tokio::test(start_paused = true)]
 async fn replay_survives_corrupt_payloads_with_valid_checksums() {
-    let [log, image] = real_records().await;
+    let [log, checkpoint] = real_records().await;
     for kind in (1..=7).chain(32..=34) {
-        let found = log.iter().chain(&image).any(|(found, _)| *found as u8 == kind);
+        let found = log.iter().chain(&checkpoint).any(|(found, _)| *found as u8 == kind);
         assert!(found, "no record of kind {kind} is there to be damaged");
     }
     let seeds = std::env::var("NARTHEX_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(600u64) {
         let mut rng = Rng(seed);
-        let (mut log, mut image) = (log.clone(), image.clone());
-        let damaged = if seed % 2 == 0 { &mut log } else { &mut image };
+        let (mut log, mut checkpoint) = (log.clone(), checkpoint.clone());
+        let damaged = if seed % 2 == 0 { &mut log } else { &mut checkpoint };
         for _ in 0..=rng.below(2) {
             let index = rng.below(damaged.len());
             rng.mutate(&mut damaged[index].1);
@@ -181,7 +181,7 @@ async fn replay_survives_corrupt_payloads_with_valid_checksums() {
         let put = |name: String, bytes: Vec<u8>| fs.create(&Path::new(WAL).join(name)).unwrap().append(&bytes).unwrap();
         put(FileKind::Segment.file_name(1), file(FileKind::Segment, &log));
         if seed % 2 == 1 {
-            put(FileKind::Image.file_name(1), file(FileKind::Image, &image));
+            put(FileKind::Checkpoint.file_name(1), file(FileKind::Checkpoint, &checkpoint));
         }
         let world = World::in_memory(&fs);
         let ingester = world.open().await;

@@ -38,7 +38,7 @@ const PAYLOAD_BYTES: usize = 256 << 10;
 
 /// The summary record of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct ImageSummary {
+pub(crate) struct CheckpointSummary {
     /// Blocks whose samples are in neither the checkpoint nor the segments that follow it.
     pub(crate) absorbed: Vec<Ulid>,
     /// The time up to which each tenant has been cut.
@@ -47,7 +47,7 @@ pub(crate) struct ImageSummary {
     pub(crate) next_number: u64,
 }
 
-impl ImageSummary {
+impl CheckpointSummary {
     fn encode(&self, out: &mut Vec<u8>) {
         put_uvarint(out, self.next_number);
         put_uvarint(out, self.absorbed.len() as u64);
@@ -85,7 +85,7 @@ pub(crate) enum ChunkState {
     /// An open float chunk with its encoder state, so that appending resumes without decoding it.
     Paused(Paused),
     /// A chunk of out-of-order samples, which may overlap others.
-    Late,
+    OutOfOrder,
 }
 
 impl ChunkState {
@@ -93,7 +93,7 @@ impl ChunkState {
         match self {
             Self::Sealed => out.push(0),
             Self::Open => out.push(1),
-            Self::Late => out.push(2),
+            Self::OutOfOrder => out.push(2),
             Self::Paused(paused) => {
                 out.extend_from_slice(&[3, paused.bits, paused.leading, paused.trailing]);
                 put_uvarint(out, paused.delta.into());
@@ -106,7 +106,7 @@ impl ChunkState {
         Ok(match cursor.u8()? {
             0 => Self::Sealed,
             1 => Self::Open,
-            2 => Self::Late,
+            2 => Self::OutOfOrder,
             3 => Self::Paused(Paused {
                 bits: cursor.u8()?,
                 leading: cursor.u8()?,
@@ -121,7 +121,7 @@ impl ChunkState {
 
 /// A chunk in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ImageChunk<'a> {
+pub(crate) struct CheckpointChunk<'a> {
     pub(crate) min_time: Timestamp,
     pub(crate) max_time: Timestamp,
     pub(crate) samples: u16,
@@ -132,17 +132,17 @@ pub(crate) struct ImageChunk<'a> {
 
 /// A series in a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ImageSeries<'a> {
+pub(crate) struct CheckpointSeries<'a> {
     pub(crate) number: u64,
     /// The timestamp and value bits of the newest sample, which need not be in any chunk.
     pub(crate) last_at: Timestamp,
     pub(crate) last_bits: u64,
     /// Whether the newest sample is a histogram.
     pub(crate) histogram: bool,
-    pub(crate) chunks: Vec<ImageChunk<'a>>,
+    pub(crate) chunks: Vec<CheckpointChunk<'a>>,
 }
 
-impl ImageSeries<'_> {
+impl CheckpointSeries<'_> {
     fn encode(&self, out: &mut Vec<u8>) {
         put_uvarint(out, self.number);
         put_varint(out, self.last_at);
@@ -161,7 +161,7 @@ impl ImageSeries<'_> {
 }
 
 /// Decodes a checkpoint record of series and calls `visit` for each.
-pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_>)) -> Result<(), Damage> {
+pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeries<'_>)) -> Result<(), Damage> {
     let mut cursor = Cursor::new(payload);
     while !cursor.is_empty() {
         let number = cursor.uvarint()?;
@@ -171,7 +171,7 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_
         let mut chunks = Vec::with_capacity(cursor.count(6)?);
         for _ in 0..chunks.capacity() {
             let min_time = cursor.varint()?;
-            chunks.push(ImageChunk {
+            chunks.push(CheckpointChunk {
                 min_time,
                 max_time: min_time.wrapping_add(cursor.varint()?),
                 samples: cursor.uvarint()? as u16,
@@ -180,7 +180,7 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_
                 data: cursor.bytes()?,
             });
         }
-        visit(ImageSeries {
+        visit(CheckpointSeries {
             number,
             last_at,
             last_bits,
@@ -196,20 +196,20 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(ImageSeries<'_
 const SERIES_PER_LOCK: usize = 16;
 
 /// Writes checkpoint records to a file and computes their parity.
-struct ImageWriter<'a> {
+struct CheckpointWriter<'a> {
     file: &'a mut dyn File,
     parity: Parity,
     sequence: u64,
 }
 
-impl<'a> ImageWriter<'a> {
+impl<'a> CheckpointWriter<'a> {
     fn new(file: &'a mut dyn File, header: &SegmentHeader) -> io::Result<Self> {
         let mut writer = Self {
             file,
             parity: Parity::default(),
             sequence: 0,
         };
-        writer.put(&header.encode(FileKind::Image))?;
+        writer.put(&header.encode(FileKind::Checkpoint))?;
         Ok(writer)
     }
 
@@ -237,7 +237,7 @@ pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock
         Err(_) => {}
         Ok(()) => fs.sync_dir(dir)?,
     }
-    let written = write_atomically(fs, &named(FileKind::Image), |file| {
+    let written = write_atomically(fs, &named(FileKind::Checkpoint), |file| {
         write_records(core, number, safe, file)
     });
     let parity = written?.encode();
@@ -245,7 +245,7 @@ pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock
     if let Err(error) = parity_written {
         tracing::warn!(%error, "cannot write parity for the new head checkpoint; it cannot be repaired if damaged");
     }
-    fs.size(&named(FileKind::Image))
+    fs.size(&named(FileKind::Checkpoint))
 }
 
 /// Writes the records of a checkpoint and returns its parity.
@@ -256,7 +256,7 @@ fn write_records(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut 
         previous_end: 0,
         continues: false,
     };
-    let mut writer = ImageWriter::new(file, &header)?;
+    let mut writer = CheckpointWriter::new(file, &header)?;
     // The samples of quarantined blocks are either back in the head or lost.
     let quarantined = core.blocks.quarantine.blocks()?;
     write_summary(core, safe, &quarantined, &mut writer)?;
@@ -273,14 +273,14 @@ fn write_summary(
     core: &Core,
     safe: &[Arc<LocalBlock>],
     quarantined: &[Ulid],
-    writer: &mut ImageWriter<'_>,
+    writer: &mut CheckpointWriter<'_>,
 ) -> io::Result<()> {
     let committer = core.committer.lock();
     let cut = committer
         .tenants
         .iter()
         .filter_map(|tenant| Some((tenant.tenant.clone(), tenant.cut_until?)));
-    let summary = ImageSummary {
+    let summary = CheckpointSummary {
         absorbed: safe
             .iter()
             .map(|block| block.ulid)
@@ -292,7 +292,7 @@ fn write_summary(
     drop(committer);
     let mut payload = Vec::new();
     summary.encode(&mut payload);
-    writer.record(RecordKind::ImageSummary, &payload)
+    writer.record(RecordKind::CheckpointSummary, &payload)
 }
 
 /// Writes the series of one shard: first their labels, then their chunks.
@@ -301,7 +301,7 @@ fn write_shard(
     first: u32,
     shard: &Mutex<Shard>,
     safe_marks: &HashSet<u32>,
-    writer: &mut ImageWriter<'_>,
+    writer: &mut CheckpointWriter<'_>,
 ) -> io::Result<()> {
     let (live, series_per_lock): (Vec<(u32, u64)>, usize) = {
         let shard = shard.lock();
@@ -316,20 +316,20 @@ fn write_shard(
     }
     let (mut payload, mut data) = (Vec::new(), Vec::new());
     for series in live.chunks(series_per_lock) {
-        let places = series.iter().map(|(slot, number)| ((slot - first) as usize, *number));
+        let rows = series.iter().map(|(slot, number)| ((slot - first) as usize, *number));
         let shard = shard.lock_fair();
-        places.clone().for_each(|(place, _)| shard.prefetch_chunks(place));
-        for (place, number) in places {
-            write_series(&shard, place, number, safe_marks, &mut data, &mut payload)?;
+        rows.clone().for_each(|(row, _)| shard.prefetch_chunks(row));
+        for (row, number) in rows {
+            write_series(&shard, row, number, safe_marks, &mut data, &mut payload)?;
         }
         drop(shard);
         if payload.len() >= PAYLOAD_BYTES {
-            writer.record(RecordKind::ImageSeries, &payload)?;
+            writer.record(RecordKind::CheckpointSeries, &payload)?;
             payload.clear();
         }
     }
     if !payload.is_empty() {
-        writer.record(RecordKind::ImageSeries, &payload)?;
+        writer.record(RecordKind::CheckpointSeries, &payload)?;
     }
     Ok(())
 }
@@ -361,19 +361,19 @@ fn encode_labels(core: &Core, live: &[(u32, u64)]) -> Vec<Vec<u8>> {
 /// Appends a series to `payload`. `data` is a scratch buffer.
 fn write_series(
     shard: &Shard,
-    place: usize,
+    row: usize,
     number: u64,
     safe_marks: &HashSet<u32>,
     data: &mut Vec<u8>,
     payload: &mut Vec<u8>,
 ) -> io::Result<()> {
-    let Some(hot) = shard.series(place, number) else {
+    let Some(hot) = shard.series(row, number) else {
         return Ok(());
     };
     let is_needed = |block: u32| block == 0 || !safe_marks.contains(&block);
-    let sealed = shard.sealed(place).iter().filter(|sealed| is_needed(sealed.block));
-    let mut chunks: Vec<ImageChunk<'_>> = sealed
-        .map(|sealed| ImageChunk {
+    let sealed = shard.sealed(row).iter().filter(|sealed| is_needed(sealed.block));
+    let mut chunks: Vec<CheckpointChunk<'_>> = sealed
+        .map(|sealed| CheckpointChunk {
             min_time: sealed.min_time,
             max_time: sealed.max_time(),
             samples: sealed.samples,
@@ -383,9 +383,9 @@ fn write_series(
         })
         .collect();
     data.clear();
-    if let Some(open) = shard.open_chunk(place) {
-        shard.copy_open(place, data);
-        chunks.push(ImageChunk {
+    if let Some(open) = shard.open_chunk(row) {
+        shard.copy_open(row, data);
+        chunks.push(CheckpointChunk {
             min_time: open.min_time,
             max_time: open.max_time,
             samples: open.samples,
@@ -397,14 +397,14 @@ fn write_series(
             data,
         });
     }
-    let mut late = Vec::new();
-    shard.copy_late(place, safe_marks, &mut late);
-    chunks.extend(late.iter().map(|chunk| ImageChunk {
+    let mut ooo = Vec::new();
+    shard.copy_ooo(row, safe_marks, &mut ooo);
+    chunks.extend(ooo.iter().map(|chunk| CheckpointChunk {
         min_time: chunk.min_time,
         max_time: chunk.max_time,
         samples: storage::chunk::sample_count(chunk.encoding, &chunk.data).unwrap_or_default(),
         encoding: chunk.encoding,
-        state: ChunkState::Late,
+        state: ChunkState::OutOfOrder,
         data: &chunk.data,
     }));
     if chunks.iter().any(|chunk| chunk.data.is_empty()) {
@@ -413,8 +413,8 @@ fn write_series(
     }
     let histogram = hot.flags & FLAG_HISTOGRAM != 0;
     // In that case `last_bits` is unused, and may be the value of a purged sample.
-    let is_outdated = histogram && shard.open_chunk(place).is_none();
-    ImageSeries {
+    let is_outdated = histogram && shard.open_chunk(row).is_none();
+    CheckpointSeries {
         number,
         last_at: hot.last_at,
         last_bits: if is_outdated { 0 } else { hot.last_bits },
@@ -425,7 +425,7 @@ fn write_series(
     Ok(())
 }
 
-fn write_extras(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
+fn write_extras(core: &Core, writer: &mut CheckpointWriter<'_>) -> io::Result<()> {
     let tenants: Vec<Tenant> = core
         .head
         .index
@@ -456,7 +456,7 @@ fn write_extras(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn write_ends(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
+fn write_ends(core: &Core, writer: &mut CheckpointWriter<'_>) -> io::Result<()> {
     let committer = core.committer.lock();
     let tenants = committer.tenants.iter().filter(|state| state.ends.newest().is_some());
     let all: Vec<_> = tenants
@@ -464,7 +464,7 @@ fn write_ends(core: &Core, writer: &mut ImageWriter<'_>) -> io::Result<()> {
         .collect();
     drop(committer);
     let mut payloads = all.iter().flat_map(|(tenant, ends)| ends.encode(tenant));
-    payloads.try_for_each(|payload| writer.record(RecordKind::ImageEnds, &payload))
+    payloads.try_for_each(|payload| writer.record(RecordKind::CheckpointEnds, &payload))
 }
 
 #[cfg(test)]
@@ -473,15 +473,15 @@ mod tests {
 
     #[test]
     fn series_and_summary_round_trip() {
-        let summary = ImageSummary {
+        let summary = CheckpointSummary {
             absorbed: vec![Ulid::from_parts(1, 2), Ulid::from_parts(3, 4)],
             cut_until: vec![(Tenant::default(), -5), (Tenant::new("x").unwrap(), 7_200_000)],
             next_number: 99,
         };
         let mut out = Vec::new();
         summary.encode(&mut out);
-        assert_eq!(ImageSummary::decode(&out), Ok(summary));
-        (0..out.len()).for_each(|end| assert!(ImageSummary::decode(&out[..end]).is_err()));
+        assert_eq!(CheckpointSummary::decode(&out), Ok(summary));
+        (0..out.len()).for_each(|end| assert!(CheckpointSummary::decode(&out[..end]).is_err()));
 
         let paused = Paused {
             delta: u32::MAX,
@@ -490,15 +490,15 @@ mod tests {
             leading: 31,
             trailing: 9,
         };
-        let chunk = ImageChunk {
+        let chunk = CheckpointChunk {
             min_time: -10,
             max_time: 20,
             samples: 3,
             encoding: 1,
-            state: ChunkState::Late,
+            state: ChunkState::OutOfOrder,
             data: b"bits",
         };
-        let series = ImageSeries {
+        let series = CheckpointSeries {
             number: 7,
             last_at: 20,
             last_bits: u64::MAX,
@@ -507,12 +507,12 @@ mod tests {
                 ChunkState::Sealed,
                 ChunkState::Open,
                 ChunkState::Paused(paused),
-                ChunkState::Late,
+                ChunkState::OutOfOrder,
             ]
-            .map(|state| ImageChunk { state, ..chunk })
+            .map(|state| CheckpointChunk { state, ..chunk })
             .to_vec(),
         };
-        let empty = ImageSeries {
+        let empty = CheckpointSeries {
             chunks: vec![],
             histogram: true,
             ..series.clone()

@@ -14,8 +14,8 @@ pub(crate) mod delete;
 use crate::{
     head::{
         chunk::FLAG_FREE,
-        late::LateValue,
-        shard::{Shard, place, shard_of},
+        late::OooValue,
+        shard::{Shard, row_of, shard_of},
     },
     lock::{Mutex, MutexGuard},
     state::{Acceptable, Committer, Core, starts::StartUse},
@@ -26,7 +26,7 @@ use model::{
     time::{SECONDS, Timestamp},
     verdict::{Reason, Verdict},
 };
-use out_of_order::{Judged, LateStep};
+use out_of_order::{Judged, OooStep};
 use std::{ops::Range, sync::Arc};
 
 /// Slot sentinel: the series was given by labels and not created.
@@ -45,7 +45,7 @@ pub(crate) struct Committed {
     /// Number of floats and histograms stored.
     pub(crate) written: u64,
     /// Number of stored samples that took the out-of-order path.
-    pub(crate) late: u64,
+    pub(crate) ooo: u64,
     /// Whether some samples were refused for now and can be retried. The rest of the batch is still stored.
     pub(crate) refused: bool,
 }
@@ -96,12 +96,12 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
         step.admit_history();
     }
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
-    let mut late = LateStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
+    let mut ooo = OooStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
     // Create series first, so that they precede their samples in the WAL.
     step.resolve(&mut committer, &mut log, &mut committed);
-    step.floats(&mut committer, &mut log, &mut committed, &mut late);
-    step.histograms(&mut committer, &mut log, &mut committed, &mut late);
-    step.late(late, &mut committer, &mut log, &mut committed);
+    step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
+    step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
+    step.ooo(ooo, &mut committer, &mut log, &mut committed);
     step.exemplars(&mut committer, &mut log, &mut committed);
     step.metadata(&mut log);
     let state = &mut committer.tenants[tenant as usize];
@@ -140,7 +140,7 @@ fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
 
 /// The second pass: stores the batch's undecided samples, which the local blocks up to `read_until` do not have. Their
 /// exceptions get final verdicts, except where a block was cut in the meantime; those stay undecided.
-pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Committed, read_until: u32, now: Timestamp) {
+pub(crate) fn commit_undecided(core: &Core, batch: &WriteBatch, committed: &mut Committed, read_until: u32, now: Timestamp) {
     let Some(wal) = core.wal() else { return };
     let durable = wal.durable();
     let starts = core.starts.use_for(batch);
@@ -158,10 +158,10 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
         starts,
     };
     let oldest_before = std::mem::replace(&mut committer.tenants[tenant as usize].oldest, i64::MAX);
-    let mut late = LateStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
+    let mut ooo = OooStep::new(core, &batch.tenant, acceptable, Some(read_until), 0);
     for pending in std::mem::take(&mut committed.undecided) {
         let exception = &mut committed.outcome.exceptions[pending.exception as usize];
-        match step.recheck_sample(&committer, exception, pending, &mut late) {
+        match step.recheck_sample(&committer, exception, pending, &mut ooo) {
             Some(Judged::Verdict(verdict)) => exception.verdict = verdict,
             Some(Judged::Open { verdict, storable }) => {
                 exception.verdict = verdict;
@@ -173,7 +173,7 @@ pub(crate) fn commit_late(core: &Core, batch: &WriteBatch, committed: &mut Commi
             None => committed.refused |= pending.storable,
         }
     }
-    step.late(late, &mut committer, &mut log, committed);
+    step.ooo(ooo, &mut committer, &mut log, committed);
     committer.tenants[tenant as usize].end_commit(oldest_before);
     committed.sequence = log.sequence();
     wal.submit(&mut log);
@@ -207,10 +207,10 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
         starts,
     };
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
-    let mut late = LateStep::refusing(core, &batch.tenant, acceptable);
+    let mut ooo = OooStep::refusing(core, &batch.tenant, acceptable);
     step.resolve(&mut committer, &mut log, &mut committed);
-    step.floats(&mut committer, &mut log, &mut committed, &mut late);
-    step.histograms(&mut committer, &mut log, &mut committed, &mut late);
+    step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
+    step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
     committer.tenants[tenant as usize].end_commit(oldest_before);
     wal.submit(&mut log);
     committed.written
@@ -280,7 +280,7 @@ impl Step<'_> {
         committer: &Committer,
         exception: &Exception,
         pending: UndecidedSample,
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
     ) -> Option<Judged> {
         let series = self.batch.series.get(exception.series as usize)?;
         let (slot, generation) = match &series.id {
@@ -291,8 +291,8 @@ impl Step<'_> {
             SeriesId::New(labels) => (self.core.head.index.read().find(self.tenant, labels)?, None),
         };
         let mut shard = committer.shards.get(shard_of(slot))?.lock();
-        let place = place(slot);
-        if !is_series(&shard, place, generation, self.tenant) {
+        let row = row_of(slot);
+        if !is_series(&shard, row, generation, self.tenant) {
             return None;
         }
         let index = exception.sample as usize;
@@ -301,43 +301,43 @@ impl Step<'_> {
                 let sample = self.batch.floats.get(index)?;
                 (
                     sample.at,
-                    LateValue::Float(sample.value.to_bits()).starting(self.starts.stored(sample.start)),
+                    OooValue::Float(sample.value.to_bits()).starting(self.starts.stored(sample.start)),
                 )
             }
             SampleKind::Histogram => {
                 let sample = self.batch.histograms.get(index)?;
                 (
                     sample.at,
-                    LateValue::Histogram(Arc::clone(&sample.histogram)).starting(self.starts.stored(sample.start)),
+                    OooValue::Histogram(Arc::clone(&sample.histogram)).starting(self.starts.stored(sample.start)),
                 )
             }
             SampleKind::Exemplar => return None,
         };
         if pending.storable {
-            return Some(late.sample(&mut shard, place, at, value));
+            return Some(ooo.sample(&mut shard, row, at, value));
         }
         // Too old to store, but it may duplicate a sample of this batch that has been stored since.
-        let verdict = out_of_order::known(&shard, place, at, &value).unwrap_or(exception.verdict);
+        let verdict = out_of_order::known(&shard, row, at, &value).unwrap_or(exception.verdict);
         Some(Judged::Verdict(verdict))
     }
 
     /// Logs the stored out-of-order samples to the WAL and updates the tenant's state.
-    fn late(&self, late: LateStep<'_>, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
-        committed.refused |= late.refused;
-        if late.taken.is_empty() {
+    fn ooo(&self, ooo: OooStep<'_>, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
+        committed.refused |= ooo.refused;
+        if ooo.taken.is_empty() {
             return;
         }
         let tenant = &mut committer.tenants[self.tenant as usize];
-        for &at in &late.taken {
+        for &at in &ooo.taken {
             tenant.note_chunk(at);
             tenant.newest = tenant.newest.max(at);
             tenant.oldest = tenant.oldest.min(at);
         }
         log.record(RecordKind::OutOfOrder, self.durable, |out| {
-            out.extend_from_slice(late.encoder.payload())
+            out.extend_from_slice(ooo.encoder.payload())
         });
-        committed.late += late.encoder.samples();
-        committed.written += late.encoder.samples();
+        committed.ooo += ooo.encoder.samples();
+        committed.written += ooo.encoder.samples();
     }
 
     /// Whether a zero belongs at `start`, before a sample at `at` of a series whose newest sample is at `newest`. It is
@@ -386,10 +386,10 @@ impl<'a> ShardWalk<'a> {
     }
 }
 
-/// Returns whether `place` holds a live series of this tenant and, if it was given by reference, of this generation.
+/// Returns whether `row` holds a live series of this tenant and, if it was given by reference, of this generation.
 #[inline(always)]
-fn is_series(shard: &Shard, place: usize, generation: Option<u32>, tenant: u32) -> bool {
-    shard.hot.get(place).is_some_and(|hot| {
+fn is_series(shard: &Shard, row: usize, generation: Option<u32>, tenant: u32) -> bool {
+    shard.hot.get(row).is_some_and(|hot| {
         hot.flags & FLAG_FREE == 0
             && hot.tenant == tenant
             && generation.is_none_or(|generation| generation == hot.number as u32)

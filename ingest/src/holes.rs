@@ -11,7 +11,7 @@ use crate::{
     commit::append_missed,
     head::{
         late::Plain,
-        shard::{Sample, decode_samples, is_same_histogram, place},
+        shard::{Sample, decode_samples, is_same_histogram, row_of},
     },
     state::Core,
 };
@@ -58,14 +58,14 @@ pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
     series: Vec<Compared>,
-    /// How many of the given slots it covers.
+    /// The number of the given slots that the page covers.
     slots: usize,
     pub(crate) requests: BTreeMap<usize, Vec<u8>>,
     _charge: Charge,
 }
 
 struct Compared {
-    /// Its position among the given slots.
+    /// The series' position among the given slots.
     position: usize,
     slot: u32,
     number: u64,
@@ -73,7 +73,7 @@ struct Compared {
     peers: Vec<usize>,
 }
 
-/// What became of a page.
+/// The result of filling a page.
 pub(crate) struct Filled {
     /// How many of its slots are done. The others did not fit into a response.
     pub(crate) slots: usize,
@@ -97,7 +97,7 @@ fn oldest_fillable(core: &Core, tenant: &Tenant) -> Option<Timestamp> {
 }
 
 impl Page {
-    /// Describes the first of the series in `slots` to their other owners.
+    /// Builds the requests that describe the first series in `slots` to their other owners.
     pub(crate) fn new(
         core: &Core,
         tenant: Tenant,
@@ -234,8 +234,8 @@ fn identify(core: &Core, tenant: &Tenant, slot: u32) -> Option<(u64, Labels)> {
 fn own_chunks(core: &Core, (slot, number): (u32, u64), from: Timestamp) -> Option<(Chunks, Timestamp)> {
     let shard = core.head.shard(slot)?;
     let shard = shard.lock_fair();
-    let newest = shard.series(place(slot), number)?.last_at;
-    Some((chunks_since(&shard, place(slot), from), newest))
+    let newest = shard.series(row_of(slot), number)?.last_at;
+    Some((chunks_since(&shard, row_of(slot), from), newest))
 }
 
 /// The selectors and time ranges of the tenant's recorded deletions. Peers may not have applied them yet.
@@ -299,7 +299,7 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
 struct Filler<'a> {
     core: &'a Core,
     batch: WriteBatch,
-    /// Covers the batch and the current series.
+    /// The memory charge for the batch and the current series.
     charge: Charge,
     /// The oldest inserted sample of each two-hour window.
     windows: BTreeMap<Timestamp, Timestamp>,
@@ -323,7 +323,7 @@ impl<'a> Filler<'a> {
     fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp) {
         let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
         if let Some(shard) = self.core.head.shard(series.slot) {
-            shard.lock_fair().splice(place(series.slot), &mut missed);
+            shard.lock_fair().splice(row_of(series.slot), &mut missed);
         }
         self.samples += missed.len() as u64;
         for (at, _) in missed {
@@ -331,7 +331,7 @@ impl<'a> Filler<'a> {
             *oldest = at.min(*oldest);
         }
         let id = SeriesId::Known(self.core.series_ref(series.slot, series.number));
-        // A commit takes floats first, so it gets only one type of a series.
+        // A commit handles floats before histograms, so each commit gets only one sample type of a series.
         for run in newer.chunk_by(|(_, one), (_, other)| discriminant(&one.plain()) == discriminant(&other.plain())) {
             if run[0].0 > newer[0].0 {
                 self.commit();

@@ -1,7 +1,7 @@
 //! The ingester's public interface: it opens a data directory, accepts batches and serves queries.
 
 use crate::{
-    commit::{Committed, UndecidedSample, commit, commit_late},
+    commit::{Committed, UndecidedSample, commit, commit_undecided},
     head::{Head, HeadMemory, extras::Extras, shard::is_same_histogram},
     lock::Mutex,
     maintenance::{CutError, Maintenance, cut::CutBlock, recovery::Recovered},
@@ -15,7 +15,7 @@ use crate::{
     state::{
         Core, ReplayState,
         deletions::DeletionLog,
-        late_memory::LateMemory,
+        late_memory::OooMemory,
         local_blocks::{LocalBlock, LocalBlocks, read_series},
         replica_label, spill,
     },
@@ -196,7 +196,7 @@ impl Ingester {
             replay: ReplayState::default(),
             closing: watch::Sender::new(false),
             metrics,
-            late_memory: LateMemory::new(env.memory(), settings.out_of_order_bytes_max),
+            ooo_memory: OooMemory::new(env.memory(), settings.out_of_order_bytes_max),
             spilling: Mutex::default(),
             ended_history: Default::default(),
             blocks,
@@ -414,7 +414,7 @@ impl Ingester {
         durable.map_err(|reason| self.unavailable(&reason))?;
         self.resolve_undecided(batch, &mut committed, received, wal).await?;
         if committed.refused {
-            let reason = self.core.late_memory.refusal(&batch.tenant);
+            let reason = self.core.ooo_memory.refusal(&batch.tenant);
             let reason = reason.as_deref().unwrap_or("their series or its blocks just changed");
             return Err(self.unavailable(&format!(
                 "some samples that are old or out of order were not stored: {reason}; the other samples are stored"
@@ -450,7 +450,7 @@ impl Ingester {
             if committed.undecided.is_empty() {
                 break;
             }
-            let commit = || commit_late(&self.core, batch, committed, read_until, received);
+            let commit = || commit_undecided(&self.core, batch, committed, read_until, received);
             self.maintenance.unless_frozen(&batch.tenant, commit).await;
             let durable = wal.wait(committed.sequence).await;
             durable.map_err(|reason| self.unavailable(&reason))?;
@@ -566,9 +566,9 @@ impl Ingester {
         let metrics = &self.core.metrics;
         metrics.pushes.inc();
         metrics.samples_written.inc_by(committed.written);
-        if committed.late > 0 {
-            metrics.samples_out_of_order.inc_by(committed.late);
-            metrics.out_of_order_bytes.set(self.core.head.late_bytes() as i64);
+        if committed.ooo > 0 {
+            metrics.samples_out_of_order.inc_by(committed.ooo);
+            metrics.out_of_order_bytes.set(self.core.head.ooo_bytes() as i64);
         }
         for exception in &committed.outcome.exceptions {
             match exception.verdict {

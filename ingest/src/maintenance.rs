@@ -63,7 +63,7 @@ const PRESSURE_PAUSE: Duration = Duration::from_millis(250);
 const PERSISTENT_PRESSURE_PAUSE: Duration = Duration::from_secs(2);
 
 /// The pause after a failed checkpoint, since every attempt starts a new segment.
-const IMAGE_PAUSE: Duration = Duration::from_secs(60);
+const CHECKPOINT_PAUSE: Duration = Duration::from_secs(60);
 
 /// Maximum windows cut as one group. Bounds the chunks that are marked but unwritten, and the length of the disk burst.
 const CUT_GROUP_MAX: usize = 256;
@@ -115,7 +115,7 @@ pub(crate) struct Maintenance {
     /// Whether a round has searched for ended series. Replay restores those dropped since the last checkpoint.
     has_collected_series: AtomicBool,
     /// After a failure, the monotonic time before which no checkpoint is attempted.
-    image_not_before: Mutex<Duration>,
+    checkpoint_not_before: Mutex<Duration>,
     /// After a failure, the monotonic time before which the bucket is not checked.
     bucket_not_before: Mutex<Duration>,
     /// When [`Self::follow_bucket`] is due, by the monotonic clock.
@@ -138,7 +138,7 @@ impl Maintenance {
             more_blocks: Notify::new(),
             confirmed: Mutex::default(),
             has_collected_series: AtomicBool::new(false),
-            image_not_before: Mutex::default(),
+            checkpoint_not_before: Mutex::default(),
             bucket_not_before: Mutex::default(),
             follow_at: Mutex::default(),
             running: watch::Sender::new(true),
@@ -195,7 +195,7 @@ impl Maintenance {
             let relieve = move || {
                 spill::spill(&core);
                 if early_cut::is_due(&core) {
-                    core.late_memory.pressure.notify_one();
+                    core.ooo_memory.pressure.notify_one();
                 }
             };
             self.core.env.spawn.blocking("spill", Box::new(relieve)).await;
@@ -226,12 +226,12 @@ impl Maintenance {
     /// hundreds of megabytes between rounds, all of which a restart would have to replay.
     async fn pause(&self) {
         let clock = &self.core.env.clock;
-        let least = match self.core.late_memory.is_short(&self.core.head) {
+        let least = match self.core.ooo_memory.is_short(&self.core.head) {
             true => PERSISTENT_PRESSURE_PAUSE,
             false => PRESSURE_PAUSE,
         };
         let pressed = async {
-            self.core.late_memory.pressure.notified().await;
+            self.core.ooo_memory.pressure.notified().await;
             clock.sleep(least).await;
         };
         let pause = future::select(clock.sleep(self.core.settings.maintenance_interval), Box::pin(pressed));
@@ -243,7 +243,7 @@ impl Maintenance {
                 Either::Right((_, rest)) => pause = rest,
             }
             let _guard = self.round_lock.lock().await;
-            if self.wal_headroom(wal) == 0 && !(self.wants_image(wal) && self.try_image(wal).await.is_ok()) {
+            if self.wal_headroom(wal) == 0 && !(self.wants_checkpoint(wal) && self.try_checkpoint(wal).await.is_ok()) {
                 break;
             }
         }
@@ -564,7 +564,7 @@ impl Maintenance {
                 .collect();
             leave_to_bucket(&core);
             cut::forget(&core, &safe);
-            core.late_memory.recount(&core.head);
+            core.ooo_memory.recount(&core.head);
             core.blocks.close_unused();
             core.blocks.quarantine.refresh();
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
@@ -572,12 +572,12 @@ impl Maintenance {
             spill::spill(&core);
         })
         .await;
-        let image = match self.wants_image(wal) {
-            true => self.try_image(wal).await,
+        let checkpoint = match self.wants_checkpoint(wal) {
+            true => self.try_checkpoint(wal).await,
             false => Ok(()),
         };
         self.remove_confirmed().await;
-        image.err().into_iter().collect()
+        checkpoint.err().into_iter().collect()
     }
 
     /// Stops serving local copies of blocks that a compactor replaced, and deletes those that it removed.
@@ -632,8 +632,8 @@ impl Maintenance {
     }
 
     /// Returns whether a checkpoint is due: replay requires one, all new blocks are uploaded, or the WAL is too long.
-    fn wants_image(&self, wal: &Wal) -> bool {
-        let is_early = self.core.env.clock.monotonic() < *self.image_not_before.lock();
+    fn wants_checkpoint(&self, wal: &Wal) -> bool {
+        let is_early = self.core.env.clock.monotonic() < *self.checkpoint_not_before.lock();
         if is_early || self.core.is_closing() || self.core.blocks.must_keep_log() {
             return false;
         }
@@ -653,23 +653,23 @@ impl Maintenance {
     /// Returns how many more bytes the WAL may grow before a checkpoint is due. The limit is at least twice the last
     /// checkpoint's size, because a checkpoint much larger than the WAL it replaces costs more than it saves.
     fn wal_headroom(&self, wal: &Wal) -> u64 {
-        let image = self.core.replay.image_bytes.load(Ordering::Relaxed);
-        let bytes_max = self.core.settings.image_bytes.max(image.saturating_mul(2));
+        let checkpoint = self.core.replay.checkpoint_bytes.load(Ordering::Relaxed);
+        let bytes_max = self.core.settings.image_bytes.max(checkpoint.saturating_mul(2));
         bytes_max.saturating_sub(wal.bytes())
     }
 
     /// Writes a checkpoint, and backs off for a while if that fails.
-    async fn try_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
-        let written = self.write_image(wal).await;
+    async fn try_checkpoint(&self, wal: &Arc<Wal>) -> Result<(), String> {
+        let written = self.write_checkpoint(wal).await;
         written.map_err(|reason| {
-            self.core.metrics.image_failures.inc();
-            *self.image_not_before.lock() = self.core.env.clock.monotonic() + IMAGE_PAUSE;
+            self.core.metrics.checkpoint_failures.inc();
+            *self.checkpoint_not_before.lock() = self.core.env.clock.monotonic() + CHECKPOINT_PAUSE;
             tracing::warn!(reason, "cannot write a head checkpoint; keeping the WAL segments");
             format!("head checkpoint: {reason}")
         })
     }
 
-    async fn write_image(&self, wal: &Arc<Wal>) -> Result<(), String> {
+    async fn write_checkpoint(&self, wal: &Arc<Wal>) -> Result<(), String> {
         let number = wal.roll().await.map_err(|reason| reason.to_string())?;
         // The checkpoint omits the samples of blocks that were dropped from the head or uploaded.
         let is_omitted = |local: &Arc<LocalBlock>| local.state().forgotten || local.state().shipped.is_some();
@@ -685,7 +685,7 @@ impl Maintenance {
                 verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }
             let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
-            core.metrics.images.inc();
+            core.metrics.checkpoints.inc();
             core.replay.needs_checkpoint.store(false, Ordering::Relaxed);
             safe.iter()
                 .for_each(|local| local.change(|state| state.absorbed = true));
@@ -695,7 +695,7 @@ impl Maintenance {
         let bytes = written
             .await
             .unwrap_or_else(|| Err("the task was interrupted".into()))?;
-        self.core.replay.image_bytes.store(bytes, Ordering::Relaxed);
+        self.core.replay.checkpoint_bytes.store(bytes, Ordering::Relaxed);
         Ok(())
     }
 
@@ -738,7 +738,7 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
         }
     }
     let budget = core.env.memory();
-    let max = match core.late_memory.is_short(&core.head) || budget.available(Demand::LargeRead) < budget.limit() / 5 {
+    let max = match core.ooo_memory.is_short(&core.head) || budget.available(Demand::LargeRead) < budget.limit() / 5 {
         true => 0,
         false => core.settings.unshipped_blocks_in_memory_max,
     };
@@ -762,7 +762,7 @@ fn delete_segments(core: &Core, dir: &std::path::Path, wal: &Wal, number: u64) -
     wal.retire_segments(number);
     let mut deleted = Ok(());
     for entry in fs.list(dir)?.into_iter().filter(|entry| !entry.is_dir) {
-        let mut kinds = [FileKind::Segment, FileKind::Image, FileKind::Parity].into_iter();
+        let mut kinds = [FileKind::Segment, FileKind::Checkpoint, FileKind::Parity].into_iter();
         let replaced = kinds.find_map(|kind| kind.number_of(&entry.name));
         if replaced.is_some_and(|replaced| replaced < number) {
             deleted = fs.remove_file(&dir.join(&entry.name)).and(deleted);

@@ -65,7 +65,7 @@ pub(crate) struct Replayed {
     /// The segments on disk.
     pub(crate) segments: Vec<SegmentInfo>,
     /// The damage that was found.
-    pub(crate) wounds: DamageStats,
+    pub(crate) damage_stats: DamageStats,
     /// Samples dropped because a record that they depend on was lost.
     pub(crate) samples_dropped: u64,
     /// Samples added to the head.
@@ -88,8 +88,8 @@ impl StoredLog {
 
     /// Rebuilds the selected series in an empty head, in about `room` bytes at most.
     pub(crate) fn replay(&self, core: &Core, selection: &Selection<'_>, room: usize) -> Result<Replayed, Stopped> {
-        let Sources { image, segments, .. } = &self.sources;
-        let total: usize = segments.iter().chain(image).map(|source| source.len).sum();
+        let Sources { checkpoint, segments, .. } = &self.sources;
+        let total: usize = segments.iter().chain(checkpoint).map(|source| source.len).sum();
         core.replay.bytes_total.store(total as u64, Ordering::Relaxed);
         core.replay.bytes_done.store(0, Ordering::Relaxed);
         let mut replay = Replay::new(core, Rebuild::new(core, selection, self.blocks, room));
@@ -142,12 +142,12 @@ struct Unproven {
     /// The record's byte range in the segment.
     range: Range<usize>,
     /// The repaired bytes, if the record in the segment is corrupt.
-    mended: Option<Vec<u8>>,
+    repaired: Option<Vec<u8>>,
 }
 
 impl Unproven {
     fn bytes<'a>(&'a self, segment: &'a [u8]) -> &'a [u8] {
-        self.mended.as_deref().unwrap_or(&segment[self.range.clone()])
+        self.repaired.as_deref().unwrap_or(&segment[self.range.clone()])
     }
 }
 
@@ -169,10 +169,10 @@ impl<'a> Replay<'a> {
 
     fn all(&mut self, sources: &Sources) -> Result<(), Stopped> {
         self.rebuild.begin(&sources.summary)?;
-        if let Some(image) = &sources.image {
-            self.file(image, End::Known(image.len))?;
-            self.core.replay.image_bytes.store(image.len as u64, Ordering::Relaxed);
-            self.found.next_segment = image.number;
+        if let Some(checkpoint) = &sources.checkpoint {
+            self.file(checkpoint, End::Known(checkpoint.len))?;
+            self.core.replay.checkpoint_bytes.store(checkpoint.len as u64, Ordering::Relaxed);
+            self.found.next_segment = checkpoint.number;
             // A checkpoint has its own sequence numbers.
             self.found.sequence = 0;
             // A checkpoint is written only after its segment was started, so that segment must exist.
@@ -230,7 +230,7 @@ impl<'a> Replay<'a> {
 
     fn note_missing(&mut self, number: u64) {
         tracing::error!(missing = number, "segments of the write-ahead log are missing");
-        self.found.wounds.gaps += 1;
+        self.found.damage_stats.gaps += 1;
     }
 
     /// Replays one file. For the last segment, keeps the records that must be written again.
@@ -240,12 +240,12 @@ impl<'a> Replay<'a> {
             End::Known(len) => len.min(source.len),
             End::Guessed | End::Open => source.len,
         };
-        self.found.wounds.mended += u64::from(source.is_mended);
+        self.found.damage_stats.repaired += u64::from(source.is_repaired);
         let (continues, first_sequence) = match &source.header {
             Ok(header) => (header.continues, header.first_sequence),
             Err(damage) => {
                 tracing::error!(path = %source.path.display(), %damage, "reading a file with a damaged header");
-                self.found.wounds.gaps += 1;
+                self.found.damage_stats.gaps += 1;
                 let first = match source.kind {
                     FileKind::Segment => first_sequence(&bytes[..len], SEGMENT_HEADER_BYTES),
                     // A checkpoint's sequence numbers start at 1.
@@ -327,31 +327,31 @@ impl<'a> Replay<'a> {
     /// Records a file's damage and, for a segment, its extent and unsynced tail.
     fn note_file(&mut self, file: &ReadFile<'_>, records: &Records<'_>, mut unproven: Vec<Unproven>) {
         let source = file.source;
-        let mut wounds = records.wounds();
+        let mut damage_stats = records.damage_stats();
         let path = source.path.display();
         if let End::Known(len) = file.end
-            && (source.kind == FileKind::Image || self.core.settings.sync != SyncPolicy::Never)
+            && (source.kind == FileKind::Checkpoint || self.core.settings.sync != SyncPolicy::Never)
         {
             // The file was synced before its length was recorded, so missing data at its end is not a torn write.
             let missing = len.min(source.len).saturating_sub(records.good_end()) + len.saturating_sub(source.len);
-            wounds.gaps += u64::from(missing > 0);
-            wounds.gap_bytes += missing as u64;
-            wounds.torn_bytes = 0;
+            damage_stats.gaps += u64::from(missing > 0);
+            damage_stats.gap_bytes += missing as u64;
+            damage_stats.torn_bytes = 0;
         }
-        if wounds.gaps > 0 || wounds.mended > 0 {
+        if damage_stats.gaps > 0 || damage_stats.repaired > 0 {
             let DamageStats {
-                mended,
+                repaired,
                 gaps,
                 gap_bytes,
                 ..
-            } = wounds;
-            tracing::error!(%path, mended, gaps, gap_bytes, "the write-ahead log is damaged");
+            } = damage_stats;
+            tracing::error!(%path, mended = repaired, gaps, gap_bytes, "the write-ahead log is damaged");
         }
-        if wounds.torn_bytes > 0 {
-            tracing::info!(%path, bytes = wounds.torn_bytes, "ignoring an incomplete last write, which was never acknowledged");
+        if damage_stats.torn_bytes > 0 {
+            tracing::info!(%path, bytes = damage_stats.torn_bytes, "ignoring an incomplete last write, which was never acknowledged");
         }
-        self.found.wounds.add(wounds);
-        if source.kind == FileKind::Image {
+        self.found.damage_stats.add(damage_stats);
+        if source.kind == FileKind::Checkpoint {
             return;
         }
         let proven = self.proven;
@@ -384,8 +384,8 @@ impl<'a> Replay<'a> {
         let mut found = self.found;
         found.samples = rebuilt.samples;
         found.samples_dropped = rebuilt.dropped;
-        found.wounds.gaps += rebuilt.damaged;
-        found.wounds.gap_bytes += rebuilt.damaged_bytes;
+        found.damage_stats.gaps += rebuilt.damaged;
+        found.damage_stats.gap_bytes += rebuilt.damaged_bytes;
         if !is_final {
             return found;
         }
@@ -395,10 +395,10 @@ impl<'a> Replay<'a> {
                 "WAL samples are lost: the records of their series or of their previous values are damaged"
             );
         }
-        let (metrics, wounds) = (&self.core.metrics, found.wounds);
-        metrics.replay_records_mended.inc_by(wounds.mended);
-        metrics.replay_gaps.inc_by(wounds.gaps);
-        metrics.replay_gap_bytes.inc_by(wounds.gap_bytes);
+        let (metrics, damage_stats) = (&self.core.metrics, found.damage_stats);
+        metrics.replay_records_repaired.inc_by(damage_stats.repaired);
+        metrics.replay_gaps.inc_by(damage_stats.gaps);
+        metrics.replay_gap_bytes.inc_by(damage_stats.gap_bytes);
         metrics.replay_samples_dropped.inc_by(found.samples_dropped);
         found
     }
@@ -436,7 +436,7 @@ fn keep_unproven(unproven: &mut Vec<Unproven>, record: &Record<'_>, proven: u64)
     unproven.push(Unproven {
         sequence: header.sequence,
         range: begin..begin + record.bytes().len(),
-        mended: record.mended(),
+        repaired: record.repaired(),
     });
     // Drop the records that have since been proven synced, periodically to keep the cost linear.
     if unproven.len().is_multiple_of(1024) {

@@ -29,7 +29,7 @@ use model::{
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use std::sync::Arc;
 
-/// What refuses a series.
+/// The kind of limit that refused a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Limit {
     Selector,
@@ -40,11 +40,11 @@ enum Limit {
     Memory,
 }
 
-/// The state behind the admission of new series.
+/// The state of series admission.
 pub(crate) struct SeriesAdmission {
-    /// The memory of the head.
+    /// The budget charge for the head's memory.
     pub(crate) charge: Charge,
-    /// The memory of exemplars and metadata.
+    /// The budget charge for exemplars and metadata.
     pub(crate) extras: Charge,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
     pub(crate) notes: RefusalNotes,

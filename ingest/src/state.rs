@@ -16,7 +16,7 @@ use crate::{
         Head,
         chunk::Hot,
         extras::Extras,
-        shard::{Shard, place, shard_of},
+        shard::{Shard, row_of, shard_of},
     },
     lock::Mutex,
     metrics::Metrics,
@@ -27,7 +27,7 @@ use crate::{
 use changes::Changes;
 use ended_series::Ends;
 use futures::future::BoxFuture;
-use late_memory::LateMemory;
+use late_memory::OooMemory;
 use local_blocks::LocalBlocks;
 use model::{
     env::Env,
@@ -77,7 +77,7 @@ pub(crate) struct Core {
     pub(crate) head: Head,
     pub(crate) ended_history: ended_history::EndedHistory,
     pub(crate) series_admission: SeriesAdmission,
-    pub(crate) late_memory: LateMemory,
+    pub(crate) ooo_memory: OooMemory,
     pub(crate) starts: starts::Starts,
     pub(crate) extras: Mutex<Extras>,
     pub(crate) blocks: LocalBlocks,
@@ -110,7 +110,7 @@ pub(crate) struct ReplayState {
     pub(crate) bytes_done: AtomicU64,
     pub(crate) bytes_total: AtomicU64,
     /// The size in bytes of the newest head checkpoint.
-    pub(crate) image_bytes: AtomicU64,
+    pub(crate) checkpoint_bytes: AtomicU64,
     /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
     /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
     pub(crate) needs_checkpoint: AtomicBool,
@@ -197,7 +197,7 @@ pub(crate) struct Acceptable {
     pub(crate) min: Timestamp,
     pub(crate) max: Timestamp,
     /// The out-of-order window in milliseconds.
-    pub(crate) late_ms: i64,
+    pub(crate) ooo_window_ms: i64,
     /// The time for which the bounds were computed.
     pub(crate) now: Timestamp,
     /// Samples from here on that the limits above reject are stored as backfill; `i64::MAX` if it is disabled.
@@ -213,9 +213,9 @@ impl Acceptable {
 
     /// Returns the oldest timestamp accepted for a series whose newest is `newest`. A `newest` beyond `max` was
     /// accepted while a clock was wrong and would reject everything until that time, so `now` is used instead.
-    pub(crate) fn oldest_late(&self, newest: Timestamp) -> Timestamp {
+    pub(crate) fn oldest_out_of_order(&self, newest: Timestamp) -> Timestamp {
         let newest = if newest > self.max { self.now } else { newest };
-        newest.saturating_sub(self.late_ms)
+        newest.saturating_sub(self.ooo_window_ms)
     }
 }
 
@@ -320,8 +320,8 @@ impl TenantState {
             }
         };
         let (window, backfill) = settings.out_of_order.policy(&self.tenant);
-        let late_ms = millis(window);
-        let min = min.min(time - late_ms);
+        let ooo_window_ms = millis(window);
+        let min = min.min(time - ooo_window_ms);
         // Timestamps in seconds and zero are mistakes, not history.
         let (min, backfill_from) = match backfill && settings.age_max.is_none() {
             true => (min.max(self.backfill_before), SECONDS.end),
@@ -330,7 +330,7 @@ impl TenantState {
         Acceptable {
             min,
             max,
-            late_ms,
+            ooo_window_ms,
             now,
             backfill_from,
         }
@@ -487,7 +487,7 @@ impl Core {
         }
         let mut hot = Hot::new(number, tenant);
         hot.is_replicated = self.is_replica;
-        committer.shards[shard_of(slot)].lock().insert(place(slot), hot);
+        committer.shards[shard_of(slot)].lock().insert(row_of(slot), hot);
         committer.reserve_through(number);
         self.metrics.series.inc();
         self.metrics.series_created.inc();

@@ -40,7 +40,7 @@ pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion)
     let was_affected = |slot: &u32| {
         let deleted = core
             .head
-            .with(*slot, |shard, place| shard.delete(place, deletion.range));
+            .with(*slot, |shard, row| shard.delete(row, deletion.range));
         deleted.unwrap_or(false)
     };
     let series = slots.iter().filter(was_affected).count() as u64;

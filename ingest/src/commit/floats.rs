@@ -2,14 +2,14 @@
 
 use super::{
     Committed, ShardWalk, Step, is_series, open,
-    out_of_order::{Judged, LateStep},
+    out_of_order::{Judged, OooStep},
     record_exception,
 };
 use crate::{
     head::{
         chunk::NEVER,
-        late::LateValue,
-        shard::{SHARD_SLOTS, Shard, place, shard_of},
+        late::OooValue,
+        shard::{SHARD_SLOTS, Shard, row_of, shard_of},
     },
     state::Committer,
     wal::{floats::FloatsEncoder, format::RecordKind, log::Log, starts::StartsEncoder},
@@ -29,11 +29,11 @@ impl Step<'_> {
         committer: &mut Committer,
         log: &mut Log,
         committed: &mut Committed,
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
     ) {
         match self.starts.is_any() {
-            true => self.started_floats(committer, log, committed, late),
-            false => self.each_float::<false>(committer, log, committed, late),
+            true => self.started_floats(committer, log, committed, ooo),
+            false => self.each_float::<false>(committer, log, committed, ooo),
         }
     }
 
@@ -43,9 +43,9 @@ impl Step<'_> {
         committer: &mut Committer,
         log: &mut Log,
         committed: &mut Committed,
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
     ) {
-        self.each_float::<true>(committer, log, committed, late);
+        self.each_float::<true>(committer, log, committed, ooo);
     }
 
     /// With `STARTS` it looks at start timestamps, and takes no fast path.
@@ -55,7 +55,7 @@ impl Step<'_> {
         committer: &mut Committer,
         log: &mut Log,
         committed: &mut Committed,
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
     ) {
         if self.batch.floats.is_empty() {
             return self.find_unknown(committer, committed);
@@ -101,11 +101,11 @@ impl Step<'_> {
                 self.reject_missing_series(position, slot, generation.is_some(), range, committed);
                 continue;
             };
-            let place = place(slot);
+            let row = row_of(slot);
             if order.is_none() {
-                shard.prefetch_ahead(place);
+                shard.prefetch_ahead(row);
             }
-            if !is_series(shard, place, generation, self.tenant) {
+            if !is_series(shard, row, generation, self.tenant) {
                 committed.outcome.unknown.push(position as u32);
                 continue;
             }
@@ -114,7 +114,7 @@ impl Step<'_> {
                 && sample.at <= self.acceptable.max
                 && let known = (self.tenant, generation)
                 && let value = (sample.at, sample.value.to_bits())
-                && let Some((number, base)) = shard.try_append_fast(place, known, value, epoch)
+                && let Some((number, base)) = shard.try_append_fast(row, known, value, epoch)
             {
                 encoder.push(number, sample.at, value.1, base);
                 (newest, oldest) = (newest.max(sample.at), oldest.min(sample.at));
@@ -123,11 +123,11 @@ impl Step<'_> {
             for (offset, sample) in self.batch.floats[range.clone()].iter().enumerate() {
                 let mut store = |shard: &mut Shard, sample: &FloatSample| {
                     let encoders = (&mut encoder, &mut starts);
-                    self.float::<STARTS>(shard, place, sample, epoch, encoders, late, |at| tenant.note_chunk(at))
+                    self.float::<STARTS>(shard, row, sample, epoch, encoders, ooo, |at| tenant.note_chunk(at))
                 };
                 if STARTS
                     && !is_stale(sample.value)
-                    && self.needs_zero(shard.hot[place].last_at, sample.start, sample.at)
+                    && self.needs_zero(shard.hot[row].last_at, sample.start, sample.at)
                 {
                     let at = sample.start;
                     store(
@@ -194,10 +194,10 @@ impl Step<'_> {
             if series.floats_end != ends.start || shard_of(slot) != number || sample.at > self.acceptable.max {
                 break;
             }
-            let (place, bits) = (place(slot), sample.value.to_bits());
-            shard.prefetch_ahead(place);
+            let (row, bits) = (row_of(slot), sample.value.to_bits());
+            shard.prefetch_ahead(row);
             let Some((number, base)) =
-                shard.try_append_fast(place, (self.tenant, generation), (sample.at, bits), epoch)
+                shard.try_append_fast(row, (self.tenant, generation), (sample.at, bits), epoch)
             else {
                 break;
             };
@@ -231,25 +231,25 @@ impl Step<'_> {
     fn float<const STARTS: bool>(
         &self,
         shard: &mut Shard,
-        place: usize,
+        row: usize,
         sample: &FloatSample,
         epoch: u32,
         (encoder, starts): (&mut FloatsEncoder<'_>, &mut StartsEncoder),
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
         begun: impl FnOnce(Timestamp),
     ) -> Judged {
         let (at, bits) = (sample.at, sample.value.to_bits());
         let start = if STARTS { self.starts.stored(sample.start) } else { 0 };
-        let hot = &mut shard.hot[place];
+        let hot = &mut shard.hot[row];
         if at <= hot.last_at {
-            return old_float(shard, place, at, (bits, start), late);
+            return old_float(shard, row, at, (bits, start), ooo);
         }
         if at > self.acceptable.max {
             return Judged::Verdict(Verdict::Rejected(Reason::TooFarInFuture));
         }
         if at < self.acceptable.min {
             if self.acceptable.is_backfill(at) {
-                return old_float(shard, place, at, (bits, start), late);
+                return old_float(shard, row, at, (bits, start), ooo);
             }
             // Only a series' first sample can be too old: any later one is newer than an accepted sample.
             if hot.last_at == NEVER {
@@ -261,9 +261,9 @@ impl Step<'_> {
         hot.epoch = epoch;
         let begins = if STARTS {
             starts.push(start);
-            shard.append_started_float(place, at, bits, start)
+            shard.append_started_float(row, at, bits, start)
         } else {
-            shard.append_float(place, at, bits)
+            shard.append_float(row, at, bits)
         };
         if begins {
             begun(at);
@@ -302,7 +302,7 @@ impl Step<'_> {
             let SeriesId::Known(known) = series.id else { continue };
             let (slot, generation) = self.core.decode_ref(known);
             let shard = walk.shard(slot);
-            if !shard.is_some_and(|shard| is_series(shard, place(slot), Some(generation), self.tenant)) {
+            if !shard.is_some_and(|shard| is_series(shard, row_of(slot), Some(generation), self.tenant)) {
                 committed.outcome.unknown.push(position as u32);
             }
         }
@@ -313,10 +313,10 @@ impl Step<'_> {
 #[cold]
 fn old_float(
     shard: &mut Shard,
-    place: usize,
+    row: usize,
     at: Timestamp,
     (bits, start): (u64, Timestamp),
-    late: &mut LateStep<'_>,
+    ooo: &mut OooStep<'_>,
 ) -> Judged {
-    late.sample(shard, place, at, LateValue::Float(bits).starting(start))
+    ooo.sample(shard, row, at, OooValue::Float(bits).starting(start))
 }

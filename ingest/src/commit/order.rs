@@ -6,7 +6,7 @@
 //! once so that the cache misses overlap. Samples of one series keep their order.
 
 use super::{ShardWalk, Step};
-use crate::head::shard::{Shard, place, shard_of};
+use crate::head::shard::{Shard, row_of, shard_of};
 use model::push::{BatchSeries, SeriesId};
 
 /// Number of leading series examined to decide whether a batch is scattered.
@@ -73,7 +73,7 @@ impl Order {
             for position in upcoming.clone().map(|position| *position as usize) {
                 let slot = step.slot(&step.batch.series[position], position, resolved);
                 if let Some(shard) = walk.shard(slot) {
-                    prefetch(shard, place(slot));
+                    prefetch(shard, row_of(slot));
                 }
             }
         }

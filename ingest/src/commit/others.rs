@@ -2,22 +2,22 @@
 
 use super::{
     Committed, NOT_CREATED, ShardWalk, Step, open,
-    out_of_order::{Judged, LateStep},
+    out_of_order::{Judged, OooStep},
     record_exception,
 };
 use crate::{
     head::{
         chunk::{FLAG_HISTOGRAM, NEVER},
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
-        late::LateValue,
-        shard::{Shard, place},
+        late::OooValue,
+        shard::{Shard, row_of},
     },
     series_admission::{HistogramGate, histogram_bytes},
     state::{Committer, TenantState},
     wal::{
         format::RecordKind,
         histograms::put_histogram,
-        late::LateEncoder,
+        late::OooEncoder,
         log::Log,
         payload::{encode_metadata, put_exemplar},
     },
@@ -37,7 +37,7 @@ impl Step<'_> {
         committer: &mut Committer,
         log: &mut Log,
         committed: &mut Committed,
-        late: &mut LateStep<'_>,
+        ooo: &mut OooStep<'_>,
     ) {
         if self.batch.histograms.is_empty() {
             return;
@@ -51,7 +51,7 @@ impl Step<'_> {
         let tenant = &mut tenants[self.tenant as usize];
         let mut gate = HistogramGate::open(&self.core.series_admission, &self.core.settings, &self.batch.tenant);
         let mut walk = ShardWalk { shards, current: None };
-        let mut payloads = (Vec::new(), LateEncoder::default());
+        let mut payloads = (Vec::new(), OooEncoder::default());
         for (position, series) in self.batch.series.iter().enumerate() {
             let slot = match series.id {
                 SeriesId::Known(known) => self.core.decode_ref(known).0,
@@ -67,20 +67,20 @@ impl Step<'_> {
                     Some(_) if histogram.validate().is_err() => {
                         Judged::Verdict(Verdict::Rejected(Reason::InvalidHistogram))
                     }
-                    Some(shard) if *at <= shard.hot[place(slot)].last_at || self.acceptable.is_backfill(*at) => {
-                        let value = LateValue::Histogram(Arc::clone(histogram));
-                        late.sample(shard, place(slot), *at, value.starting(self.starts.stored(*start)))
+                    Some(shard) if *at <= shard.hot[row_of(slot)].last_at || self.acceptable.is_backfill(*at) => {
+                        let value = OooValue::Histogram(Arc::clone(histogram));
+                        ooo.sample(shard, row_of(slot), *at, value.starting(self.starts.stored(*start)))
                     }
                     Some(shard) => {
-                        let hot = &shard.hot[place(slot)];
+                        let hot = &shard.hot[row_of(slot)];
                         let is_histogram = hot.flags & FLAG_HISTOGRAM != 0;
                         let needs_zero = self.needs_zero(hot.last_at, *start, *at) && !histogram.is_stale();
                         let verdict = match gate.admit((slot, hot.number), is_histogram, histogram_bytes(histogram)) {
                             true => {
                                 if needs_zero {
-                                    self.histogram(shard, place(slot), &zero_before(sample), &mut payloads, tenant);
+                                    self.histogram(shard, row_of(slot), &zero_before(sample), &mut payloads, tenant);
                                 }
-                                self.histogram(shard, place(slot), sample, &mut payloads, tenant)
+                                self.histogram(shard, row_of(slot), sample, &mut payloads, tenant)
                             }
                             false => Verdict::Rejected(Reason::SeriesLimit),
                         };
@@ -111,27 +111,27 @@ impl Step<'_> {
     fn histogram(
         &self,
         shard: &mut Shard,
-        place: usize,
+        row: usize,
         &HistogramSample {
             at,
             start,
             ref histogram,
         }: &HistogramSample,
-        (payload, started): &mut (Vec<u8>, LateEncoder),
+        (payload, started): &mut (Vec<u8>, OooEncoder),
         tenant: &mut TenantState,
     ) -> Verdict {
         if at > self.acceptable.max {
             return Verdict::Rejected(Reason::TooFarInFuture);
         }
-        if at < self.acceptable.min && shard.hot[place].last_at == NEVER {
+        if at < self.acceptable.min && shard.hot[row].last_at == NEVER {
             return Verdict::Rejected(Reason::TooOld);
         }
-        let number = shard.hot[place].number;
+        let number = shard.hot[row].number;
         match self.starts.stores {
-            true => started.push(number, at, &LateValue::Histogram(Arc::clone(histogram)).starting(start)),
+            true => started.push(number, at, &OooValue::Histogram(Arc::clone(histogram)).starting(start)),
             false => put_histogram(payload, number, at, histogram),
         }
-        if shard.append_started_histogram(place, at, histogram, self.starts.stored(start)) {
+        if shard.append_started_histogram(row, at, histogram, self.starts.stored(start)) {
             tenant.note_chunk(at);
         }
         tenant.newest = tenant.newest.max(at);

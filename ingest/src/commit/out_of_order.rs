@@ -9,7 +9,7 @@
 use crate::{
     head::{
         chunk::FLAG_HISTOGRAM,
-        late::{LateValue, Plain},
+        late::{OooValue, Plain},
         shard::{Lookup, SHARD_SLOTS, Shard, is_same_histogram},
     },
     state::{
@@ -17,7 +17,7 @@ use crate::{
         late_memory::Refusal,
         local_blocks::{LocalBlock, read_series},
     },
-    wal::late::LateEncoder,
+    wal::late::OooEncoder,
 };
 use futures::executor::block_on;
 use model::{
@@ -46,7 +46,7 @@ pub(crate) enum Judged {
 }
 
 /// The state for committing the out-of-order samples of one batch.
-pub(crate) struct LateStep<'a> {
+pub(crate) struct OooStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
@@ -60,7 +60,7 @@ pub(crate) struct LateStep<'a> {
     open_windows: usize,
     /// Where the tenant's retention begins; looked up when the first sample needs it.
     expired_before: Option<Timestamp>,
-    pub(crate) encoder: LateEncoder,
+    pub(crate) encoder: OooEncoder,
     /// Timestamps of the stored samples, whose windows need a cut.
     pub(crate) taken: Vec<Timestamp>,
     /// Whether any sample was refused because the out-of-order memory or block limit was reached.
@@ -83,18 +83,18 @@ struct Room {
     refuses_all: bool,
 }
 
-impl Drop for LateStep<'_> {
+impl Drop for OooStep<'_> {
     fn drop(&mut self) {
         if let Some(room) = self.room.take() {
-            let used = self.core.head.late_bytes();
+            let used = self.core.head.ooo_bytes();
             self.core
-                .late_memory
+                .ooo_memory
                 .settle(self.tenant, room.bytes, used, room.refusal);
         }
     }
 }
 
-impl<'a> LateStep<'a> {
+impl<'a> OooStep<'a> {
     pub(crate) fn new(
         core: &'a Core,
         tenant: &'a Tenant,
@@ -110,7 +110,7 @@ impl<'a> LateStep<'a> {
             unread: None,
             open_windows,
             expired_before: None,
-            encoder: LateEncoder::default(),
+            encoder: OooEncoder::default(),
             taken: Vec::new(),
             refused: false,
             room: None,
@@ -124,21 +124,21 @@ impl<'a> LateStep<'a> {
     }
 
     /// Checks a sample that is not newer than the newest of its series, and stores it if it is new and acceptable.
-    pub(crate) fn sample(&mut self, shard: &mut Shard, place: usize, at: Timestamp, value: LateValue) -> Judged {
-        match known(shard, place, at, &value) {
+    pub(crate) fn sample(&mut self, shard: &mut Shard, row: usize, at: Timestamp, value: OooValue) -> Judged {
+        match known(shard, row, at, &value) {
             Some(verdict) => Judged::Verdict(verdict),
-            None => self.absent(shard, place, at, value),
+            None => self.absent(shard, row, at, value),
         }
     }
 
-    fn absent(&mut self, shard: &mut Shard, place: usize, at: Timestamp, value: LateValue) -> Judged {
-        let Acceptable { min, max, late_ms, .. } = self.acceptable;
-        let newest = shard.hot[place].last_at;
+    fn absent(&mut self, shard: &mut Shard, row: usize, at: Timestamp, value: OooValue) -> Judged {
+        let Acceptable { min, max, ooo_window_ms, .. } = self.acceptable;
+        let newest = shard.hot[row].last_at;
         // The bound depends only on this series, so a fast clock elsewhere rejects nothing. The second pass skips the
         // check: newer samples of the same batch are already stored and must not exclude those that preceded them.
-        let is_outside_window = at > newest || at < self.acceptable.oldest_late(newest);
+        let is_outside_window = at > newest || at < self.acceptable.oldest_out_of_order(newest);
         if self.read_until.is_none() && is_outside_window && at < self.oldest_backfill() {
-            let reason = match late_ms {
+            let reason = match ooo_window_ms {
                 0 if at >= min => Reason::OutOfOrder,
                 _ => Reason::TooOld,
             };
@@ -158,18 +158,18 @@ impl<'a> LateStep<'a> {
         }
         // A cut or a replay decodes these samples of a series together, and histograms then grow up to 64 times.
         let is_too_long = matches!(value.plain(), Plain::Histogram(_))
-            && shard.late_decodes_beyond(place, &value, self.core.env.memory().share(Consumer::Backfill));
+            && shard.ooo_decodes_beyond(row, &value, self.core.env.memory().share(Consumer::Backfill));
         if !self.has_room(at, is_too_long) {
             self.refused = true;
             return Judged::Verdict(Verdict::Rejected(Reason::OutOfOrder));
         }
-        self.encoder.push(shard.hot[place].number, at, &value);
+        self.encoder.push(shard.hot[row].number, at, &value);
         // No out-of-order sample may be newer than the newest of its series.
-        shard.catch_up(place, at, None);
-        let before = self.core.head.late_bytes();
-        shard.insert_late(place, at, value);
+        shard.catch_up(row, at, None);
+        let before = self.core.head.ooo_bytes();
+        shard.insert_ooo(row, at, value);
         if let Some(room) = &mut self.room {
-            room.bytes = (room.bytes + self.core.head.late_bytes()).saturating_sub(before);
+            room.bytes = (room.bytes + self.core.head.ooo_bytes()).saturating_sub(before);
         }
         self.taken.push(at);
         Judged::Verdict(Verdict::Written)
@@ -186,7 +186,7 @@ impl<'a> LateStep<'a> {
         let (core, tenant, now) = (self.core, self.tenant, self.acceptable.now);
         let room = self.room.get_or_insert_with(|| {
             Box::new(Room {
-                bytes: core.late_memory.held(tenant),
+                bytes: core.ooo_memory.held(tenant),
                 blocks: self.open_windows + core.blocks.of(tenant, TimeRange::ALL).len(),
                 new_blocks: BTreeSet::new(),
                 ranges: BlockRanges::new(now, core.expired_before(tenant, now)),
@@ -208,7 +208,7 @@ impl<'a> LateStep<'a> {
             core.env.memory().count_refusal(Demand::Backfill);
             let reason = "the histograms of one series would take a tenth of --memory.limit when they are cut";
             (reason.to_owned(), true)
-        } else if let Err(reason) = core.late_memory.admit(room.bytes, core.head.late_bytes(), is_backfill) {
+        } else if let Err(reason) = core.ooo_memory.admit(room.bytes, core.head.ooo_bytes(), is_backfill) {
             (reason, true)
         } else {
             return true;
@@ -243,8 +243,8 @@ impl<'a> LateStep<'a> {
 }
 
 /// Returns the verdict (duplicate or conflict) if the head already has a sample at `at`.
-pub(crate) fn known(shard: &Shard, place: usize, at: Timestamp, value: &LateValue) -> Option<Verdict> {
-    let same = match (shard.lookup(place, at), value.plain()) {
+pub(crate) fn known(shard: &Shard, row: usize, at: Timestamp, value: &OooValue) -> Option<Verdict> {
+    let same = match (shard.lookup(row, at), value.plain()) {
         (Lookup::Absent, _) => return None,
         (Lookup::Float(known), Plain::Float(bits)) => known == bits,
         (Lookup::Histogram(known), Plain::Histogram(histogram)) => is_same_histogram(&known, histogram),
@@ -259,15 +259,15 @@ pub(crate) fn known(shard: &Shard, place: usize, at: Timestamp, value: &LateValu
 /// Inserts an out-of-order sample from the WAL into its series unless it is present. Returns whether it was inserted.
 pub(crate) fn restore(
     shard: &mut Shard,
-    place: usize,
+    row: usize,
     at: Timestamp,
-    value: LateValue,
+    value: OooValue,
     tenant: &mut TenantState,
 ) -> bool {
-    if shard.lookup(place, at) != Lookup::Absent {
+    if shard.lookup(row, at) != Lookup::Absent {
         return false;
     }
-    shard.insert_late(place, at, value);
+    shard.insert_ooo(row, at, value);
     tenant.note_chunk(at);
     tenant.newest = tenant.newest.max(at);
     tenant.oldest = tenant.oldest.min(at);
@@ -284,42 +284,42 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
         }
     }
     for (number, shard) in core.head.shards().iter().enumerate() {
-        let places = shard.lock().late_places();
-        for place in places {
-            let slot = (number * SHARD_SLOTS + place) as u32;
+        let rows = shard.lock().ooo_rows();
+        for row in rows {
+            let slot = (number * SHARD_SLOTS + row) as u32;
             let index = core.head.index.read();
             let (labels, tenant) = (index.labels(slot), index.tenant_of(slot).cloned());
             drop(index);
             let (Some(labels), Some(tenant)) = (labels, tenant) else {
                 continue;
             };
-            let Some(ooo_range) = shard.lock().late_span(place) else {
+            let Some(ooo_range) = shard.lock().ooo_span(row) else {
                 continue;
             };
             let blocks = open.get(&tenant).map_or(&[][..], Vec::as_slice);
             if !blocks.iter().any(|local| local.range().overlaps(ooo_range))
-                && ooo_range.max < shard.lock().hot[place].last_at
+                && ooo_range.max < shard.lock().hot[row].last_at
             {
                 continue;
             }
-            let read = shard.lock().read_late(place);
-            let late = match read {
-                Ok(late) => late,
+            let read = shard.lock().read_ooo(row);
+            let ooo = match read {
+                Ok(ooo) => ooo,
                 Err(error) => {
                     tracing::error!(%error, series = %labels, "cannot read out-of-order samples; leaving them unchanged");
                     continue;
                 }
             };
-            let Some(span) = span(&late) else { continue };
+            let Some(span) = span(&ooo) else { continue };
             let known = block_on(read_series(blocks, &labels, span)).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read a local block; its out-of-order samples may be cut again");
                 SampleBuffer::default()
             });
             let mut shard = shard.lock();
             if !known.is_empty() {
-                shard.replace_late(place, &without(&late, &known));
+                shard.replace_ooo(row, &without(&ooo, &known));
             }
-            keep_newest(&mut shard, place, &late);
+            keep_newest(&mut shard, row, &ooo);
         }
     }
 }
@@ -350,21 +350,21 @@ fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
 
 /// Restores the invariant that no out-of-order sample is newer than the series' newest, which breaks if corruption
 /// destroyed the newer in-order samples.
-fn keep_newest(shard: &mut Shard, place: usize, late: &SampleBuffer) {
-    let Some(newest) = span(late).map(|span| span.max) else {
+fn keep_newest(shard: &mut Shard, row: usize, ooo: &SampleBuffer) {
+    let Some(newest) = span(ooo).map(|span| span.max) else {
         return;
     };
-    if newest < shard.hot[place].last_at {
+    if newest < shard.hot[row].last_at {
         return;
     }
-    shard.seal(place);
-    let is_histogram = late.timestamps.last() != Some(&newest);
-    let hot = &mut shard.hot[place];
+    shard.seal(row);
+    let is_histogram = ooo.timestamps.last() != Some(&newest);
+    let hot = &mut shard.hot[row];
     hot.last_at = newest;
     if is_histogram {
         hot.flags |= FLAG_HISTOGRAM;
     } else {
-        hot.last_bits = late.values.last().map_or(0, |value| value.to_bits());
+        hot.last_bits = ooo.values.last().map_or(0, |value| value.to_bits());
         hot.flags &= !FLAG_HISTOGRAM;
     }
 }

@@ -5,7 +5,7 @@ use super::{Columns, Committed, NOT_CREATED, Step, TOO_MANY};
 use crate::{
     head::{
         postings::NewSeries,
-        shard::{place, shard_of},
+        shard::{row_of, shard_of},
     },
     series_admission::{Candidate, Decision, Gate, NewBatch, histogram_bytes, series_bytes_max},
     state::{
@@ -80,7 +80,7 @@ impl Step<'_> {
                     let slot = resolved[position];
                     if slot != TOO_MANY {
                         let mut shard = committer.shards[shard_of(slot)].lock();
-                        shard.catch_up(place(slot), end.at, end.bits());
+                        shard.catch_up(row_of(slot), end.at, end.bits());
                     }
                 }
             }

@@ -387,8 +387,8 @@ impl Hot {
         let (mut block, mut left) = (first, usize::from(self.words));
         while left > 0 {
             let mut bytes = [0; 8 * WORDS_PER_BLOCK];
-            for (place, word) in bytes.chunks_exact_mut(8).zip(blocks.block(block)) {
-                place.copy_from_slice(&word.to_be_bytes());
+            for (out_word, word) in bytes.chunks_exact_mut(8).zip(blocks.block(block)) {
+                out_word.copy_from_slice(&word.to_be_bytes());
             }
             let words = left.min(WORDS_PER_BLOCK);
             out.extend_from_slice(&bytes[..8 * words]);
@@ -562,11 +562,11 @@ mod tests {
         let window = (-100i64..250_000_000).prop_map(|window| window * BLOCK_RANGE_MS);
         (window, proptest::collection::vec((step, value), 1..500)).prop_map(|(start, steps)| {
             let mut at = start - 1;
-            let place = |(step, value): (i64, u64)| {
+            let sample = |(step, value): (i64, u64)| {
                 at += step;
                 (at, value)
             };
-            steps.into_iter().map(place).collect()
+            steps.into_iter().map(sample).collect()
         })
     }
 
@@ -624,7 +624,7 @@ mod tests {
         }
 
         #[test]
-        fn resuming_from_corrupt_bytes_never_panics(samples in any_samples(), place in any::<prop::sample::Index>(), error in 1..=255u8) {
+        fn resuming_from_corrupt_bytes_never_panics(samples in any_samples(), position in any::<prop::sample::Index>(), error in 1..=255u8) {
             let (mut blocks, mut hot) = (Blocks::new(), Hot::new(1, 0));
             let first = samples.iter().take(60).fold(0, |first, &(at, bits)| match hot.append(&mut blocks, at, bits) {
                 true => hot.first_block(&blocks),
@@ -632,8 +632,8 @@ mod tests {
             });
             let mut bytes = Vec::new();
             hot.copy_open(&blocks, first, &mut bytes);
-            let place = place.index(bytes.len());
-            bytes[place] ^= error;
+            let position = position.index(bytes.len());
+            bytes[position] ^= error;
             let paused = Paused { bits: hot.register_bits ^ error, leading: hot.leading ^ error, ..hot.pause() };
             for paused in [hot.pause(), paused] {
                 for end in 0..=bytes.len() {

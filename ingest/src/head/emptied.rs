@@ -8,11 +8,11 @@ use model::{tenant::Tenant, time::TimeRange};
 use roaring::RoaringBitmap;
 
 impl Head {
-    /// Drops all series and tenants. Only before the replay has finished, when nobody reads the head.
+    /// Drops all series and tenants. Only allowed during replay, when the head has no readers.
     pub(crate) fn clear(&self, seed: u64) {
         *self.index.write() = super::index::Index::new(seed);
         self.shards.write().clear();
-        self.late_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
+        self.ooo_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Records that samples were deleted from these series.
@@ -30,7 +30,7 @@ impl Head {
         let candidates = emptied.entry(tenant.clone()).or_insert_with(|| all.unwrap_or_default());
         // A candidate may have left the head, and its shard may have shrunk since.
         let is_empty = |slot: &u32| {
-            let check = |shard: &mut Shard, place| place < shard.hot.len() && !shard.has_samples(place, TimeRange::ALL);
+            let check = |shard: &mut Shard, row| row < shard.hot.len() && !shard.has_samples(row, TimeRange::ALL);
             self.with(*slot, check) == Some(true)
         };
         *candidates = candidates.iter().filter(is_empty).collect();

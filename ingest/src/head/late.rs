@@ -1,4 +1,4 @@
-//! Out-of-order samples and backfill.
+//! Out-of-order ("OOO") samples and backfill.
 //!
 //! They are stored apart from their series' hot state, so in-order appends pay nothing for them. Each affected series
 //! has a small sorted buffer. A full buffer is encoded into chunks, which may overlap each other and the in-order
@@ -36,15 +36,15 @@ const SERIES_BYTES: usize = 192;
 
 /// The value of an out-of-order sample.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum LateValue {
+pub(crate) enum OooValue {
     /// The bit pattern of a float.
     Float(u64),
     Histogram(Arc<Histogram>),
     /// A float or histogram with its start timestamp. Boxed to keep the enum small.
-    Started(Box<(Timestamp, LateValue)>),
+    Started(Box<(Timestamp, OooValue)>),
 }
 
-/// A [`LateValue`] without its start timestamp.
+/// A [`OooValue`] without its start timestamp.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Plain<'a> {
     Float(u64),
@@ -53,18 +53,18 @@ pub(crate) enum Plain<'a> {
 
 /// A buffered out-of-order sample.
 #[derive(Debug, Clone)]
-struct LateSample {
+struct OooSample {
     at: Timestamp,
-    value: LateValue,
+    value: OooValue,
 }
 
-impl LateSample {
+impl OooSample {
     fn bytes(&self) -> usize {
         self.value.bytes()
     }
 }
 
-impl LateValue {
+impl OooValue {
     /// Attaches a start timestamp to the value, unless `start` is 0.
     pub(crate) fn starting(self, start: Timestamp) -> Self {
         match start {
@@ -113,15 +113,15 @@ impl LateValue {
                 size_of::<Histogram>() + 8 * (buckets + spans + histogram.custom_values.len())
             }
         };
-        size_of::<LateSample>() + heap_bytes
+        size_of::<OooSample>() + heap_bytes
     }
 }
 
 /// The out-of-order samples of one series.
 #[derive(Debug, Default)]
-struct LateSeries {
+struct OooSeries {
     /// Samples not yet encoded, in strictly ascending time order.
-    open: Vec<LateSample>,
+    open: Vec<OooSample>,
     /// Encoded chunks in order of creation, each within one two-hour window.
     sealed: Vec<Sealed>,
     /// A cached open interval that no sealed chunk overlaps. It saves a long backfill from scanning all chunks per
@@ -129,7 +129,7 @@ struct LateSeries {
     gap: Cell<(Timestamp, Timestamp)>,
 }
 
-impl LateSeries {
+impl OooSeries {
     fn add_sealed(&mut self, sealed: Sealed) {
         let (after, before) = self.gap.get();
         if sealed.min_time < before {
@@ -138,7 +138,7 @@ impl LateSeries {
         self.sealed.push(sealed);
     }
 
-    /// Whether `at` lies between the first and the last sample of a packed chunk.
+    /// Whether `at` is within the time range of a sealed chunk.
     fn is_packed(&self, at: Timestamp) -> bool {
         let (after, before) = self.gap.get();
         if after < at && at < before {
@@ -158,20 +158,20 @@ impl LateSeries {
 
     /// Estimates the series' memory in bytes.
     fn bytes(&self) -> usize {
-        let open: usize = self.open.iter().map(LateSample::bytes).sum();
+        let open: usize = self.open.iter().map(OooSample::bytes).sum();
         SERIES_BYTES + open + self.sealed.iter().map(packed_bytes).sum::<usize>()
     }
 }
 
 /// The out-of-order samples of a shard, by row.
 #[derive(Debug, Default)]
-pub(crate) struct LateSamples {
-    series: HashMap<usize, LateSeries>,
+pub(crate) struct OooSamples {
+    series: HashMap<usize, OooSeries>,
     /// Bytes of out-of-order samples in all shards.
     total: Arc<AtomicUsize>,
 }
 
-impl LateSamples {
+impl OooSamples {
     /// Returns an empty store that accounts its memory in `total`.
     pub(crate) fn counted(total: Arc<AtomicUsize>) -> Self {
         Self {
@@ -182,13 +182,13 @@ impl LateSamples {
 
     /// Returns the row and out-of-order bytes of each series that has such samples.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = (usize, usize)> {
-        self.series.iter().map(|(place, series)| (*place, series.bytes()))
+        self.series.iter().map(|(row, series)| (*row, series.bytes()))
     }
 
     /// Whether the samples of a series take more than `bytes` when they are decoded, if they are like `value`.
-    pub(crate) fn decodes_beyond(&self, place: usize, value: &LateValue, bytes: usize) -> bool {
+    pub(crate) fn decodes_beyond(&self, row: usize, value: &OooValue, bytes: usize) -> bool {
         let samples_max = bytes / value.bytes();
-        self.series.get(&place).is_some_and(|series| {
+        self.series.get(&row).is_some_and(|series| {
             let packed = series.sealed.iter().map(|sealed| usize::from(sealed.samples));
             // The first condition is a cheap bound that avoids the sum for most series.
             (series.sealed.len() + 1) * OPEN_SAMPLES_MAX > samples_max
@@ -197,9 +197,9 @@ impl LateSamples {
     }
 
     /// Adds a sample. The series must have none at `at`.
-    pub(crate) fn insert(&mut self, place: usize, at: Timestamp, value: LateValue, chunks: &mut SealedChunks) {
-        let series = self.series.entry(place).or_insert_with(|| new_series(&self.total));
-        let sample = LateSample { at, value };
+    pub(crate) fn insert(&mut self, row: usize, at: Timestamp, value: OooValue, chunks: &mut SealedChunks) {
+        let series = self.series.entry(row).or_insert_with(|| new_series(&self.total));
+        let sample = OooSample { at, value };
         self.total.fetch_add(sample.bytes(), Ordering::Relaxed);
         let position = series.open.partition_point(|held| held.at < at);
         series.open.insert(position, sample);
@@ -210,16 +210,16 @@ impl LateSamples {
     }
 
     /// Adds an already encoded chunk.
-    pub(crate) fn add_packed(&mut self, place: usize, info: ChunkInfo, data: &[u8], chunks: &mut SealedChunks) {
+    pub(crate) fn add_packed(&mut self, row: usize, info: ChunkInfo, data: &[u8], chunks: &mut SealedChunks) {
         let sealed = chunks.add(info, |out| out.extend_from_slice(data));
         self.total.fetch_add(packed_bytes(&sealed), Ordering::Relaxed);
-        let series = self.series.entry(place).or_insert_with(|| new_series(&self.total));
+        let series = self.series.entry(row).or_insert_with(|| new_series(&self.total));
         series.add_sealed(sealed);
     }
 
     /// Returns the series' out-of-order value at `at`.
-    pub(crate) fn lookup(&self, place: usize, at: Timestamp, chunks: &SealedChunks) -> Option<LateValue> {
-        let series = self.series.get(&place)?;
+    pub(crate) fn lookup(&self, row: usize, at: Timestamp, chunks: &SealedChunks) -> Option<OooValue> {
+        let series = self.series.get(&row)?;
         if let Ok(position) = series.open.binary_search_by_key(&at, |sample| sample.at) {
             return Some(series.open[position].value.clone());
         }
@@ -235,28 +235,28 @@ impl LateSamples {
     }
 
     /// Returns whether the series has buffered samples or chunks that overlap `range`.
-    pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
-        self.series.get(&place).is_some_and(|series| {
+    pub(crate) fn has_samples(&self, row: usize, range: TimeRange) -> bool {
+        self.series.get(&row).is_some_and(|series| {
             let packed = |sealed: &Sealed| sealed.overlaps(range);
             series.open.iter().any(|sample| range.contains(sample.at)) || series.sealed.iter().any(packed)
         })
     }
 
     /// Returns whether the series has any out-of-order samples.
-    pub(crate) fn has_any(&self, place: usize) -> bool {
-        self.series.contains_key(&place)
+    pub(crate) fn has_any(&self, row: usize) -> bool {
+        self.series.contains_key(&row)
     }
 
     /// Returns the rows of the series with out-of-order samples, ascending.
-    pub(crate) fn places(&self) -> Vec<usize> {
-        let mut places: Vec<usize> = self.series.keys().copied().collect();
-        places.sort_unstable();
-        places
+    pub(crate) fn rows(&self) -> Vec<usize> {
+        let mut rows: Vec<usize> = self.series.keys().copied().collect();
+        rows.sort_unstable();
+        rows
     }
 
     /// Returns the chunk count and time range of a series' out-of-order samples.
-    pub(crate) fn extent(&self, place: usize) -> Option<(u64, TimeRange)> {
-        let series = self.series.get(&place)?;
+    pub(crate) fn extent(&self, row: usize) -> Option<(u64, TimeRange)> {
+        let series = self.series.get(&row)?;
         let open = series.open.iter().map(|sample| TimeRange::new(sample.at, sample.at));
         let sealed = series
             .sealed
@@ -272,13 +272,13 @@ impl LateSamples {
     /// to a block in `skip` are omitted.
     pub(crate) fn copy_chunks(
         &self,
-        place: usize,
+        row: usize,
         range: TimeRange,
         skip: &HashSet<u32>,
         chunks: &SealedChunks,
         out: &mut impl Extend<Chunk>,
     ) {
-        let Some(series) = self.series.get(&place) else { return };
+        let Some(series) = self.series.get(&row) else { return };
         let overlaps =
             |sealed: &&Sealed| sealed.overlaps(range) && (sealed.block == 0 || !skip.contains(&sealed.block));
         out.extend(series.sealed.iter().filter(overlaps).map(|sealed| sealed.chunk(chunks)));
@@ -291,15 +291,15 @@ impl LateSamples {
     /// time range.
     pub(crate) fn mark_window(
         &mut self,
-        place: usize,
+        row: usize,
         (begin, end): (Timestamp, Timestamp),
         block: u32,
         chunks: &mut SealedChunks,
     ) -> Option<TimeRange> {
-        let series = self.series.get_mut(&place)?;
+        let series = self.series.get_mut(&row)?;
         let from = series.open.partition_point(|sample| sample.at < begin);
         let to = series.open.partition_point(|sample| sample.at < end);
-        let inside: Vec<LateSample> = series.open.drain(from..to).collect();
+        let inside: Vec<OooSample> = series.open.drain(from..to).collect();
         pack(series, &inside, chunks, &self.total);
         let mut span: Option<TimeRange> = None;
         let is_inside = |sealed: &&mut Sealed| sealed.block == 0 && sealed.min_time >= begin && sealed.min_time < end;
@@ -313,17 +313,17 @@ impl LateSamples {
     }
 
     /// Appends the series' chunks that are assigned to `block`.
-    pub(crate) fn marked_chunks(&self, place: usize, block: u32, chunks: &SealedChunks, out: &mut Vec<SummedChunk>) {
-        let Some(series) = self.series.get(&place) else { return };
+    pub(crate) fn marked_chunks(&self, row: usize, block: u32, chunks: &SealedChunks, out: &mut Vec<SummedChunk>) {
+        let Some(series) = self.series.get(&row) else { return };
         let marked = series.sealed.iter().filter(|sealed| sealed.block == block);
         out.extend(marked.map(|sealed| sealed.summed(chunks)));
     }
 
     /// Moves the chunks of a series from one block to another, or to none with 0.
-    pub(crate) fn remark(&mut self, place: usize, from: u32, to: u32) {
+    pub(crate) fn remark(&mut self, row: usize, from: u32, to: u32) {
         let sealed = self
             .series
-            .get_mut(&place)
+            .get_mut(&row)
             .into_iter()
             .flat_map(|series| &mut series.sealed);
         sealed
@@ -345,12 +345,12 @@ impl LateSamples {
         let total = &self.total;
         self.series.retain(|_, series| {
             series.sealed.retain(|sealed| {
-                let gone = blocks.contains(&sealed.block);
-                if gone {
+                let is_dropped = blocks.contains(&sealed.block);
+                if is_dropped {
                     chunks.remove(sealed);
                     total.fetch_sub(packed_bytes(sealed), Ordering::Relaxed);
                 }
-                !gone
+                !is_dropped
             });
             series.sealed.shrink_to(2 * series.sealed.len());
             series.open.shrink_to(2 * series.open.len());
@@ -364,8 +364,8 @@ impl LateSamples {
     }
 
     /// Drops all out-of-order samples of a series.
-    pub(crate) fn remove(&mut self, place: usize, chunks: &mut SealedChunks) {
-        let Some(series) = self.series.remove(&place) else {
+    pub(crate) fn remove(&mut self, row: usize, chunks: &mut SealedChunks) {
+        let Some(series) = self.series.remove(&row) else {
             return;
         };
         series.sealed.iter().for_each(|sealed| chunks.remove(sealed));
@@ -373,8 +373,8 @@ impl LateSamples {
     }
 
     /// Removes the series' samples in `range` and returns whether there were any.
-    pub(super) fn delete(&mut self, place: usize, range: TimeRange, chunks: &mut SealedChunks) -> bool {
-        let Some(series) = self.series.get_mut(&place) else {
+    pub(super) fn delete(&mut self, row: usize, range: TimeRange, chunks: &mut SealedChunks) -> bool {
+        let Some(series) = self.series.get_mut(&row) else {
             return false;
         };
         let count = series.open.len();
@@ -385,29 +385,29 @@ impl LateSamples {
         self.total.fetch_sub(before, Ordering::Relaxed);
         self.total.fetch_add(series.bytes(), Ordering::Relaxed);
         if series.open.is_empty() && series.sealed.is_empty() {
-            self.remove(place, chunks);
+            self.remove(row, chunks);
         }
         any
     }
 
     /// Decodes all out-of-order samples of a series, including those already written to a block, for use with
     /// `replace`.
-    pub(crate) fn read(&self, place: usize, chunks: &SealedChunks) -> Result<SampleBuffer, ChunkError> {
+    pub(crate) fn read(&self, row: usize, chunks: &SealedChunks) -> Result<SampleBuffer, ChunkError> {
         let mut all = Vec::new();
-        self.copy_chunks(place, TimeRange::ALL, &HashSet::new(), chunks, &mut all);
+        self.copy_chunks(row, TimeRange::ALL, &HashSet::new(), chunks, &mut all);
         merged(&mut all)
     }
 
     /// Replaces all out-of-order samples of a series with `samples`.
-    pub(crate) fn replace(&mut self, place: usize, samples: &SampleBuffer, chunks: &mut SealedChunks) {
-        self.remove(place, chunks);
-        LateValue::all_of(samples).for_each(|(at, value)| self.insert(place, at, value, chunks));
+    pub(crate) fn replace(&mut self, row: usize, samples: &SampleBuffer, chunks: &mut SealedChunks) {
+        self.remove(row, chunks);
+        OooValue::all_of(samples).for_each(|(at, value)| self.insert(row, at, value, chunks));
     }
 }
 
-fn new_series(total: &AtomicUsize) -> LateSeries {
+fn new_series(total: &AtomicUsize) -> OooSeries {
     total.fetch_add(SERIES_BYTES, Ordering::Relaxed);
-    LateSeries::default()
+    OooSeries::default()
 }
 
 /// Decodes and merges possibly overlapping chunks of one series. An unreadable chunk is an error, because callers
@@ -424,7 +424,7 @@ pub(crate) fn merged(chunks: &mut [Chunk]) -> Result<SampleBuffer, ChunkError> {
 }
 
 /// Encodes time-ordered samples into chunks, each within one two-hour window.
-fn pack(series: &mut LateSeries, samples: &[LateSample], chunks: &mut SealedChunks, total: &AtomicUsize) {
+fn pack(series: &mut OooSeries, samples: &[OooSample], chunks: &mut SealedChunks, total: &AtomicUsize) {
     for window in windows(samples) {
         for packed in encode(window) {
             let info = ChunkInfo {
@@ -438,17 +438,17 @@ fn pack(series: &mut LateSeries, samples: &[LateSample], chunks: &mut SealedChun
             series.add_sealed(sealed);
         }
     }
-    total.fetch_sub(samples.iter().map(LateSample::bytes).sum(), Ordering::Relaxed);
+    total.fetch_sub(samples.iter().map(OooSample::bytes).sum(), Ordering::Relaxed);
 }
 
 /// Splits samples at two-hour window boundaries, which no chunk may cross.
-fn windows(samples: &[LateSample]) -> impl Iterator<Item = &[LateSample]> {
+fn windows(samples: &[OooSample]) -> impl Iterator<Item = &[OooSample]> {
     samples.chunk_by(|a, b| block_start(a.at) == block_start(b.at))
 }
 
-fn encode(samples: &[LateSample]) -> Vec<Chunk> {
+fn encode(samples: &[OooSample]) -> Vec<Chunk> {
     let mut buffer = SampleBuffer::default();
-    for LateSample { at, value } in samples {
+    for OooSample { at, value } in samples {
         match value.plain() {
             Plain::Float(bits) => buffer.push_float_started(*at, f64::from_bits(bits), value.start()),
             Plain::Histogram(histogram) => buffer.histograms.push(HistogramSample {
@@ -461,15 +461,15 @@ fn encode(samples: &[LateSample]) -> Vec<Chunk> {
     chunk::encode_samples(&buffer)
 }
 
-fn value_in(encoding: u8, data: &[u8], at: Timestamp) -> Option<LateValue> {
+fn value_in(encoding: u8, data: &[u8], at: Timestamp) -> Option<OooValue> {
     let mut buffer = SampleBuffer::default();
     // An unreadable chunk is treated as empty.
     let _ = chunk::decode(encoding, data, TimeRange::new(at, at), &mut buffer);
-    let float = buffer.values.first().map(|value| LateValue::Float(value.to_bits()));
+    let float = buffer.values.first().map(|value| OooValue::Float(value.to_bits()));
     float.or(buffer
         .histograms
         .pop()
-        .map(|sample| LateValue::Histogram(sample.histogram)))
+        .map(|sample| OooValue::Histogram(sample.histogram)))
 }
 
 fn packed_bytes(sealed: &Sealed) -> usize {
@@ -483,9 +483,9 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn floats(late: &LateSamples, chunks: &SealedChunks, range: TimeRange) -> BTreeMap<i64, u64> {
+    fn floats(ooo: &OooSamples, chunks: &SealedChunks, range: TimeRange) -> BTreeMap<i64, u64> {
         let mut all = Vec::new();
-        late.copy_chunks(3, range, &HashSet::new(), chunks, &mut all);
+        ooo.copy_chunks(3, range, &HashSet::new(), chunks, &mut all);
         let read = merged(&mut all).unwrap();
         let pairs = read
             .timestamps
@@ -499,33 +499,33 @@ mod tests {
         #[test]
         fn samples_survive_lookup_and_cut_and_are_then_freed(times in proptest::collection::hash_set(-20i64..400, 1..200)) {
             let total = Arc::new(AtomicUsize::new(0));
-            let (mut late, mut chunks) = (LateSamples::counted(total.clone()), SealedChunks::default());
+            let (mut ooo, mut chunks) = (OooSamples::counted(total.clone()), SealedChunks::default());
             let mut expected = BTreeMap::new();
             for at in times {
                 let at = at * 60_000;
-                prop_assert_eq!(late.lookup(3, at, &chunks), None);
-                late.insert(3, at, LateValue::Float(at as u64), &mut chunks);
+                prop_assert_eq!(ooo.lookup(3, at, &chunks), None);
+                ooo.insert(3, at, OooValue::Float(at as u64), &mut chunks);
                 expected.insert(at, at as u64);
             }
             for &at in expected.keys() {
-                prop_assert_eq!(late.lookup(3, at, &chunks), Some(LateValue::Float(at as u64)));
+                prop_assert_eq!(ooo.lookup(3, at, &chunks), Some(OooValue::Float(at as u64)));
             }
-            prop_assert_eq!(&floats(&late, &chunks, TimeRange::ALL), &expected);
+            prop_assert_eq!(&floats(&ooo, &chunks, TimeRange::ALL), &expected);
             let part = TimeRange::new(BLOCK_RANGE_MS / 2, 2 * BLOCK_RANGE_MS);
             let inside: BTreeMap<_, _> = expected.range(part.min..=part.max).map(|(&a, &b)| (a, b)).collect();
-            prop_assert_eq!(floats(&late, &chunks, part), inside);
+            prop_assert_eq!(floats(&ooo, &chunks, part), inside);
 
-            late.mark_window(3, (0, BLOCK_RANGE_MS), 7, &mut chunks);
+            ooo.mark_window(3, (0, BLOCK_RANGE_MS), 7, &mut chunks);
             let mut marked = Vec::new();
-            late.marked_chunks(3, 7, &chunks, &mut marked);
+            ooo.marked_chunks(3, 7, &chunks, &mut marked);
             let cut: Vec<i64> = expected.range(0..BLOCK_RANGE_MS).map(|(&at, _)| at).collect();
             let mut marked: Vec<Chunk> = marked.into_iter().map(|summed| summed.chunk).collect();
             prop_assert_eq!(merged(&mut marked).unwrap().timestamps, cut);
-            prop_assert_eq!(&floats(&late, &chunks, TimeRange::ALL), &expected, "a cut takes nothing away");
-            late.forget(&HashSet::from([7]), &mut chunks);
+            prop_assert_eq!(&floats(&ooo, &chunks, TimeRange::ALL), &expected, "a cut takes nothing away");
+            ooo.forget(&HashSet::from([7]), &mut chunks);
             expected.retain(|at, _| !(0..BLOCK_RANGE_MS).contains(at));
-            prop_assert_eq!(&floats(&late, &chunks, TimeRange::ALL), &expected);
-            late.remove(3, &mut chunks);
+            prop_assert_eq!(&floats(&ooo, &chunks, TimeRange::ALL), &expected);
+            ooo.remove(3, &mut chunks);
             prop_assert_eq!(total.load(Ordering::Relaxed), 0, "every byte is accounted for");
         }
     }

@@ -25,7 +25,7 @@ use index::Index;
 use model::tenant::Tenant;
 use parking_lot::RwLock;
 use roaring::RoaringBitmap;
-use shard::{Shard, place, shard_of};
+use shard::{Shard, row_of, shard_of};
 use std::{
     collections::HashMap,
     sync::{
@@ -51,7 +51,7 @@ pub(crate) struct Head {
     pub(crate) index: RwLock<Index>,
     shards: RwLock<Vec<Arc<Mutex<Shard>>>>,
     /// Bytes of out-of-order samples.
-    late_bytes: Arc<AtomicUsize>,
+    ooo_bytes: Arc<AtomicUsize>,
     /// For each tenant whose labels were looked up, the series that may have no samples.
     emptied: Mutex<HashMap<Tenant, RoaringBitmap>>,
 }
@@ -62,14 +62,14 @@ impl Head {
         Self {
             index: RwLock::new(Index::new(seed)),
             shards: RwLock::new(Vec::new()),
-            late_bytes: Arc::default(),
+            ooo_bytes: Arc::default(),
             emptied: Mutex::default(),
         }
     }
 
     /// Returns the approximate memory of out-of-order samples in bytes.
-    pub(crate) fn late_bytes(&self) -> usize {
-        self.late_bytes.load(Ordering::Relaxed)
+    pub(crate) fn ooo_bytes(&self) -> usize {
+        self.ooo_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns all shards, for callers that visit many of them.
@@ -89,7 +89,7 @@ impl Head {
         }
         let mut shards = self.shards.write();
         while shards.len() <= shard_of(slot) {
-            let shard = Shard::counting(Arc::clone(&self.late_bytes));
+            let shard = Shard::counting(Arc::clone(&self.ooo_bytes));
             shards.push(Arc::new(Mutex::new(shard)));
         }
         Some(shards.clone())
@@ -114,6 +114,6 @@ impl Head {
     pub(crate) fn with<R>(&self, slot: u32, work: impl FnOnce(&mut Shard, usize) -> R) -> Option<R> {
         let shard = self.shard(slot)?;
         let mut shard = shard.lock();
-        Some(work(&mut shard, place(slot)))
+        Some(work(&mut shard, row_of(slot)))
     }
 }

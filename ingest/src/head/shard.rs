@@ -16,7 +16,7 @@ pub(crate) use splice::{Sample, decode_samples};
 
 use super::{
     chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, FLAG_STARTS, Hashed, Hot, NEVER, Paused},
-    late::{LateSamples, LateValue},
+    late::{OooSamples, OooValue},
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
 use model::{
@@ -40,7 +40,7 @@ const RESERVE_FULL_AT: usize = 256;
 
 /// Returns the row of `slot`: its position within its shard.
 #[inline]
-pub(crate) fn place(slot: u32) -> usize {
+pub(crate) fn row_of(slot: u32) -> usize {
     slot as usize % SHARD_SLOTS
 }
 
@@ -90,12 +90,12 @@ pub(crate) struct Shard {
     /// The start timestamps of the open chunks that have any.
     starts: HashMap<usize, StartRuns, foldhash::fast::FixedState>,
     /// Out-of-order samples and backfill.
-    late: LateSamples,
+    ooo: OooSamples,
 }
 
 impl Shard {
-    /// Returns an empty shard that accounts its out-of-order memory in `late_bytes`.
-    pub(crate) fn counting(late_bytes: Arc<AtomicUsize>) -> Self {
+    /// Returns an empty shard that accounts its out-of-order memory in `ooo_bytes`.
+    pub(crate) fn counting(ooo_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             hot: Vec::new(),
             cold: Vec::new(),
@@ -104,50 +104,50 @@ impl Shard {
             sealed: SealedChunks::default(),
             histograms: HashMap::new(),
             starts: HashMap::default(),
-            late: LateSamples::counted(late_bytes),
+            ooo: OooSamples::counted(ooo_bytes),
         }
     }
 
     /// Puts a new series into a free row.
-    pub(crate) fn insert(&mut self, place: usize, hot: Hot) {
-        if place == RESERVE_FULL_AT && self.hot.capacity() < SHARD_SLOTS {
+    pub(crate) fn insert(&mut self, row: usize, hot: Hot) {
+        if row == RESERVE_FULL_AT && self.hot.capacity() < SHARD_SLOTS {
             // Such a shard usually fills up, and untouched capacity takes no physical memory.
             self.hot.reserve_exact(SHARD_SLOTS - self.hot.len());
             self.cold.reserve_exact(SHARD_SLOTS - self.cold.len());
         }
-        while self.hot.len() <= place {
+        while self.hot.len() <= row {
             self.hot.push(Hot::free());
             self.cold.push(Cold::default());
         }
-        self.hot[place] = hot;
-        self.cold[place] = Cold::default();
+        self.hot[row] = hot;
+        self.cold[row] = Cold::default();
     }
 
-    /// Returns the hot state at `place`, if the row still holds series `number`.
-    pub(crate) fn series(&self, place: usize, number: u64) -> Option<&Hot> {
+    /// Returns the hot state at `row`, if the row still holds series `number`.
+    pub(crate) fn series(&self, row: usize, number: u64) -> Option<&Hot> {
         self.hot
-            .get(place)
+            .get(row)
             .filter(|hot| hot.number == number && hot.flags & FLAG_FREE == 0)
     }
 
-    /// Prefetches the hot state at `place`, if the row exists.
+    /// Prefetches the hot state at `row`, if the row exists.
     #[inline(always)]
-    pub(crate) fn prefetch_hot(&self, place: usize) {
-        self.hot.get(place).inspect(|hot| prefetch(*hot));
+    pub(crate) fn prefetch_hot(&self, row: usize) {
+        self.hot.get(row).inspect(|hot| prefetch(*hot));
     }
 
     /// Prefetches the block that receives the series' next bits.
     #[inline(always)]
-    pub(crate) fn prefetch_end(&self, place: usize) {
-        self.hot.get(place).inspect(|hot| hot.prefetch_end(&self.blocks));
+    pub(crate) fn prefetch_end(&self, row: usize) {
+        self.hot.get(row).inspect(|hot| hot.prefetch_end(&self.blocks));
     }
 
-    /// Prefetches for the rows after `place`, for callers that append in row order. Hot states are fetched further
+    /// Prefetches for the rows after `row`, for callers that append in row order. Hot states are fetched further
     /// ahead, because they hold the addresses of the chunk ends.
     #[inline(always)]
-    pub(crate) fn prefetch_ahead(&self, place: usize) {
-        self.prefetch_hot(place + 2 * PREFETCH_DISTANCE);
-        self.prefetch_end(place + PREFETCH_DISTANCE);
+    pub(crate) fn prefetch_ahead(&self, row: usize) {
+        self.prefetch_hot(row + 2 * PREFETCH_DISTANCE);
+        self.prefetch_end(row + PREFETCH_DISTANCE);
     }
 
     /// Fast path: appends a float that simply continues the open chunk of a series of this tenant and generation.
@@ -156,12 +156,12 @@ impl Shard {
     #[inline(always)]
     pub(crate) fn try_append_fast(
         &mut self,
-        place: usize,
+        row: usize,
         (tenant, generation): (u32, u32),
         (at, bits): (Timestamp, u64),
         epoch: u32,
     ) -> Option<(u64, u64)> {
-        let hot = self.hot.get_mut(place)?;
+        let hot = self.hot.get_mut(row)?;
         if hot.flags != 0 || hot.tenant != tenant || hot.number as u32 != generation {
             return None;
         }
@@ -176,89 +176,89 @@ impl Shard {
     /// Fast path for replay: appends a float that simply continues the open chunk. Otherwise returns false and changes
     /// nothing.
     #[inline(always)]
-    pub(crate) fn try_replay_fast(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
-        let hot = &mut self.hot[place];
+    pub(crate) fn try_replay_fast(&mut self, row: usize, at: Timestamp, bits: u64) -> bool {
+        let hot = &mut self.hot[row];
         hot.flags == 0 && hot.try_append_fast(&mut self.blocks, at, bits)
     }
 
     /// Appends a float that is newer than the newest sample. Returns whether it started a chunk.
     #[inline(always)]
-    pub(crate) fn append_float(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
-        let hot = &mut self.hot[place];
+    pub(crate) fn append_float(&mut self, row: usize, at: Timestamp, bits: u64) -> bool {
+        let hot = &mut self.hot[row];
         if hot.flags == 0 && hot.open_count() > 0 && !hot.must_cut(at) {
             return hot.append(&mut self.blocks, at, bits);
         }
-        self.append_other_float(place, at, bits)
+        self.append_other_float(row, at, bits)
     }
 
     /// The slow path of [`Self::append_float`]: a chunk must be started, or the open one has start timestamps.
     #[cold]
-    fn append_other_float(&mut self, place: usize, at: Timestamp, bits: u64) -> bool {
-        if self.hot[place].flags & FLAG_STARTS != 0 {
-            return self.append_started_float(place, at, bits, 0);
+    fn append_other_float(&mut self, row: usize, at: Timestamp, bits: u64) -> bool {
+        if self.hot[row].flags & FLAG_STARTS != 0 {
+            return self.append_started_float(row, at, bits, 0);
         }
-        self.begin_chunk(place, at, bits);
+        self.begin_chunk(row, at, bits);
         true
     }
 
     /// Begins a chunk with a float.
     #[cold]
-    fn begin_chunk(&mut self, place: usize, at: Timestamp, bits: u64) {
-        if self.hot[place].flags != 0 {
-            self.leave_histograms(place);
+    fn begin_chunk(&mut self, row: usize, at: Timestamp, bits: u64) {
+        if self.hot[row].flags != 0 {
+            self.leave_histograms(row);
         } else {
-            self.seal(place);
+            self.seal(row);
         }
-        let hot = &mut self.hot[place];
+        let hot = &mut self.hot[row];
         hot.append(&mut self.blocks, at, bits);
-        self.cold[place].first_block = hot.first_block(&self.blocks);
+        self.cold[row].first_block = hot.first_block(&self.blocks);
     }
 
     #[cold]
-    fn leave_histograms(&mut self, place: usize) {
-        self.seal(place);
-        self.hot[place].flags &= !FLAG_HISTOGRAM;
+    fn leave_histograms(&mut self, row: usize) {
+        self.seal(row);
+        self.hot[row].flags &= !FLAG_HISTOGRAM;
     }
 
     /// Appends a histogram that is newer than the newest sample. Returns whether it started a chunk.
     pub(crate) fn append_started_histogram(
         &mut self,
-        place: usize,
+        row: usize,
         at: Timestamp,
         histogram: &Histogram,
         start: Timestamp,
     ) -> bool {
         let continues = |chunk: &HistogramChunk| !chunk.is_full() && block_start(chunk.first_at()) == block_start(at);
-        let open = self.histograms.get_mut(&place).filter(|chunk| continues(chunk));
+        let open = self.histograms.get_mut(&row).filter(|chunk| continues(chunk));
         let appended = open.is_some_and(|chunk| chunk.append(at, histogram));
         if !appended {
             // The previous histogram chunk, if any, is needed to detect a counter reset.
-            let previous = self.histograms.get(&place).cloned();
-            self.seal(place);
+            let previous = self.histograms.get(&row).cloned();
+            self.seal(row);
             self.histograms
-                .insert(place, HistogramChunk::begin(at, histogram, previous.as_ref()));
+                .insert(row, HistogramChunk::begin(at, histogram, previous.as_ref()));
         }
-        let hot = &mut self.hot[place];
+        let hot = &mut self.hot[row];
         let previous = std::mem::replace(&mut hot.last_at, at);
         hot.flags |= FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS;
         if start != 0 || hot.flags & FLAG_STARTS != 0 {
-            let index = self.histograms.get(&place).map_or(0, |chunk| chunk.count() - 1);
-            self.note_start(place, index, (previous, at), start);
+            let index = self.histograms.get(&row).map_or(0, |chunk| chunk.count() - 1);
+            self.note_start(row, index, (previous, at), start);
         }
         !appended
     }
 
     /// Reopens a histogram chunk for appending. Returns false if it cannot be decoded.
-    pub(crate) fn restore_histograms(&mut self, place: usize, encoding: u8, data: &[u8]) -> bool {
+    pub(crate) fn restore_histograms(&mut self, row: usize, encoding: u8, data: &[u8]) -> bool {
         let Ok(chunk) = HistogramChunk::resume(encoding, data) else {
             return false;
         };
-        self.seal(place);
-        let hot = &mut self.hot[place];
+        self.seal(row);
+        let hot = &mut self.hot[row];
         hot.last_at = chunk.last_at();
         hot.flags |= FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS;
-        self.histograms.insert(place, chunk);
-        self.restore_starts(place, encoding, data);
+        self.histograms.insert(row, chunk);
+        self.restore_starts(row, encoding, data);
         true
     }
 
@@ -266,32 +266,32 @@ impl Shard {
     /// the series has samples or the chunk is invalid.
     pub(crate) fn restore_floats(
         &mut self,
-        place: usize,
+        row: usize,
         data: &[u8],
         paused: Paused,
         span: u32,
         newest: (Timestamp, u64),
     ) -> bool {
-        let hot = &mut self.hot[place];
+        let hot = &mut self.hot[row];
         if hot.flags != 0 || hot.last_at != NEVER || hot.open_count() > 0 {
             return false;
         }
         let Some(first_block) = hot.resume(&mut self.blocks, data, paused, span, newest) else {
             return false;
         };
-        self.cold[place].first_block = first_block;
+        self.cold[row].first_block = first_block;
         true
     }
 
     /// Seals the open chunk, if there is one.
     #[cold]
-    pub(crate) fn seal(&mut self, place: usize) {
-        let starts = self.take_starts(place);
+    pub(crate) fn seal(&mut self, row: usize) {
+        let starts = self.take_starts(row);
         let trailer = |out: &mut Vec<u8>| starts.iter().for_each(|starts| starts.write(out));
-        let (hot, cold) = (&mut self.hot[place], &mut self.cold[place]);
+        let (hot, cold) = (&mut self.hot[row], &mut self.cold[row]);
         if hot.flags & FLAG_OPEN_HISTOGRAMS != 0 {
             hot.flags &= !FLAG_OPEN_HISTOGRAMS;
-            if let Some(chunk) = self.histograms.remove(&place) {
+            if let Some(chunk) = self.histograms.remove(&row) {
                 let info = histogram_info(&chunk);
                 cold.push(self.sealed.add(info, |out| {
                     out.extend_from_slice(chunk.data());
@@ -315,16 +315,16 @@ impl Shard {
         });
         hot.close(&mut self.blocks, cold.first_block);
         cold.push(sealed);
-        if let Some(hashed) = self.hashed.get_mut(place) {
+        if let Some(hashed) = self.hashed.get_mut(row) {
             *hashed = Hashed::default();
         }
     }
 
     /// Returns the metadata of the series' open chunk, if there is one.
-    pub(crate) fn open_chunk(&self, place: usize) -> Option<ChunkInfo> {
-        let hot = &self.hot[place];
+    pub(crate) fn open_chunk(&self, row: usize) -> Option<ChunkInfo> {
+        let hot = &self.hot[row];
         if hot.flags & FLAG_OPEN_HISTOGRAMS != 0 {
-            return self.histograms.get(&place).map(histogram_info);
+            return self.histograms.get(&row).map(histogram_info);
         }
         (hot.open_count() > 0).then(|| ChunkInfo {
             min_time: hot.open_begin(),
@@ -335,92 +335,92 @@ impl Shard {
     }
 
     /// Prefetches a series' open chunk and its list of sealed chunks.
-    pub(crate) fn prefetch_chunks(&self, place: usize) {
-        if let (Some(hot), Some(cold)) = (self.hot.get(place), self.cold.get(place)) {
+    pub(crate) fn prefetch_chunks(&self, row: usize) {
+        if let (Some(hot), Some(cold)) = (self.hot.get(row), self.cold.get(row)) {
             cold.sealed.first().inspect(|sealed| prefetch(*sealed));
             hot.prefetch_open(&self.blocks, cold.first_block);
         }
     }
 
     /// Appends the bytes of the open chunk to `out`.
-    pub(crate) fn copy_open(&self, place: usize, out: &mut Vec<u8>) {
-        let hot = &self.hot[place];
+    pub(crate) fn copy_open(&self, row: usize, out: &mut Vec<u8>) {
+        let hot = &self.hot[row];
         if hot.flags & FLAG_OPEN_HISTOGRAMS == 0 {
-            hot.copy_open(&self.blocks, self.cold[place].first_block, out);
-        } else if let Some(chunk) = self.histograms.get(&place) {
+            hot.copy_open(&self.blocks, self.cold[row].first_block, out);
+        } else if let Some(chunk) = self.histograms.get(&row) {
             out.extend_from_slice(chunk.data());
         }
         if hot.flags & FLAG_STARTS != 0 {
-            self.starts.get(&place).inspect(|starts| starts.write(out));
+            self.starts.get(&row).inspect(|starts| starts.write(out));
         }
     }
 
     /// Adds a sealed chunk that is newer than all others. Does not update the series' newest sample.
-    pub(crate) fn add_sealed(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
+    pub(crate) fn add_sealed(&mut self, row: usize, info: ChunkInfo, data: &[u8]) {
         let sealed = self.sealed.add(info, |out| out.extend_from_slice(data));
-        self.cold[place].push(sealed);
+        self.cold[row].push(sealed);
     }
 
     /// Adds an out-of-order sample. [`Self::lookup`] must have found no sample at `at`.
-    pub(crate) fn insert_late(&mut self, place: usize, at: Timestamp, value: LateValue) {
-        self.late.insert(place, at, value, &mut self.sealed);
+    pub(crate) fn insert_ooo(&mut self, row: usize, at: Timestamp, value: OooValue) {
+        self.ooo.insert(row, at, value, &mut self.sealed);
     }
 
-    /// See [`LateSamples::decodes_beyond`].
-    pub(crate) fn late_decodes_beyond(&self, place: usize, value: &LateValue, bytes: usize) -> bool {
-        self.late.decodes_beyond(place, value, bytes)
+    /// See [`OooSamples::decodes_beyond`].
+    pub(crate) fn ooo_decodes_beyond(&self, row: usize, value: &OooValue, bytes: usize) -> bool {
+        self.ooo.decodes_beyond(row, value, bytes)
     }
 
     /// Adds an already encoded chunk of out-of-order samples.
-    pub(crate) fn add_late(&mut self, place: usize, info: ChunkInfo, data: &[u8]) {
-        self.late.add_packed(place, info, data, &mut self.sealed);
+    pub(crate) fn add_ooo(&mut self, row: usize, info: ChunkInfo, data: &[u8]) {
+        self.ooo.add_packed(row, info, data, &mut self.sealed);
     }
 
     /// Returns a series' sealed chunks, the shard's out-of-order samples, and the chunk storage of both.
-    pub(super) fn chunks_of(&mut self, place: usize) -> (&mut Vec<Sealed>, &mut LateSamples, &mut SealedChunks) {
-        (&mut self.cold[place].sealed, &mut self.late, &mut self.sealed)
+    pub(super) fn chunks_of(&mut self, row: usize) -> (&mut Vec<Sealed>, &mut OooSamples, &mut SealedChunks) {
+        (&mut self.cold[row].sealed, &mut self.ooo, &mut self.sealed)
     }
 
     /// Returns the rows of the series with out-of-order samples.
-    pub(crate) fn late_places(&self) -> Vec<usize> {
-        self.late.places()
+    pub(crate) fn ooo_rows(&self) -> Vec<usize> {
+        self.ooo.rows()
     }
 
     /// Adds each series' out-of-order bytes to its tenant's entry in `by_tenant`.
-    pub(crate) fn count_late(&self, by_tenant: &mut BTreeMap<u32, usize>) {
-        for (place, bytes) in self.late.sizes() {
-            *by_tenant.entry(self.hot[place].tenant).or_default() += bytes;
+    pub(crate) fn count_ooo(&self, by_tenant: &mut BTreeMap<u32, usize>) {
+        for (row, bytes) in self.ooo.sizes() {
+            *by_tenant.entry(self.hot[row].tenant).or_default() += bytes;
         }
     }
 
     /// Returns the time range of a series' out-of-order samples.
-    pub(crate) fn late_span(&self, place: usize) -> Option<TimeRange> {
-        self.late.extent(place).map(|(_, span)| span)
+    pub(crate) fn ooo_span(&self, row: usize) -> Option<TimeRange> {
+        self.ooo.extent(row).map(|(_, span)| span)
     }
 
     /// Decodes the out-of-order samples of a series.
-    pub(crate) fn read_late(&self, place: usize) -> Result<SampleBuffer, ChunkError> {
-        self.late.read(place, &self.sealed)
+    pub(crate) fn read_ooo(&self, row: usize) -> Result<SampleBuffer, ChunkError> {
+        self.ooo.read(row, &self.sealed)
     }
 
     /// Replaces the out-of-order samples of a series.
-    pub(crate) fn replace_late(&mut self, place: usize, samples: &SampleBuffer) {
-        self.late.replace(place, samples, &mut self.sealed);
+    pub(crate) fn replace_ooo(&mut self, row: usize, samples: &SampleBuffer) {
+        self.ooo.replace(row, samples, &mut self.sealed);
     }
 
     /// Appends the series' out-of-order chunks that are in none of `blocks`.
-    pub(crate) fn copy_late(&self, place: usize, blocks: &HashSet<u32>, out: &mut Vec<Chunk>) {
-        self.late.copy_chunks(place, TimeRange::ALL, blocks, &self.sealed, out);
+    pub(crate) fn copy_ooo(&self, row: usize, blocks: &HashSet<u32>, out: &mut Vec<Chunk>) {
+        self.ooo.copy_chunks(row, TimeRange::ALL, blocks, &self.sealed, out);
     }
 
     /// Frees the row of a series returned by [`Self::idle`].
-    pub(crate) fn remove(&mut self, place: usize) {
-        self.late.remove(place, &mut self.sealed);
-        self.seal(place);
-        for sealed in std::mem::take(&mut self.cold[place].sealed) {
+    pub(crate) fn remove(&mut self, row: usize) {
+        self.ooo.remove(row, &mut self.sealed);
+        self.seal(row);
+        for sealed in std::mem::take(&mut self.cold[row].sealed) {
             self.sealed.remove(&sealed);
         }
-        self.hot[place] = Hot::free();
+        self.hot[row] = Hot::free();
     }
 
     /// Releases memory after series were removed.
@@ -443,8 +443,8 @@ impl Shard {
     }
 
     /// Returns the sealed chunks of a series.
-    pub(crate) fn sealed(&self, place: usize) -> &[Sealed] {
-        self.cold.get(place).map_or(&[], |cold| &cold.sealed)
+    pub(crate) fn sealed(&self, row: usize) -> &[Sealed] {
+        self.cold.get(row).map_or(&[], |cold| &cold.sealed)
     }
 
     /// Returns the storage of sealed chunks, for spilling it to files.
@@ -458,9 +458,9 @@ impl Shard {
     }
 
     /// Returns a series' chunk count and the time range of its samples, or `None` for a free row.
-    pub(crate) fn extent(&self, place: usize) -> Option<(u64, Option<(Timestamp, Timestamp)>)> {
-        self.hot.get(place).filter(|hot| hot.flags & FLAG_FREE == 0)?;
-        let (sealed, open) = (&self.cold[place].sealed, self.open_chunk(place));
+    pub(crate) fn extent(&self, row: usize) -> Option<(u64, Option<(Timestamp, Timestamp)>)> {
+        self.hot.get(row).filter(|hot| hot.flags & FLAG_FREE == 0)?;
+        let (sealed, open) = (&self.cold[row].sealed, self.open_chunk(row));
         let min = sealed
             .first()
             .map(|first| first.min_time)
@@ -468,11 +468,11 @@ impl Shard {
         let max = open.map(|open| open.max_time).or(sealed.last().map(Sealed::max_time));
         let in_order = min.zip(max);
         let chunks = sealed.len() as u64 + u64::from(open.is_some());
-        let Some((late_chunks, late)) = self.late.extent(place) else {
+        let Some((ooo_chunks, ooo)) = self.ooo.extent(row) else {
             return Some((chunks, in_order));
         };
-        let (min, max) = in_order.unwrap_or((late.min, late.max));
-        Some((chunks + late_chunks, Some((min.min(late.min), max.max(late.max)))))
+        let (min, max) = in_order.unwrap_or((ooo.min, ooo.max));
+        Some((chunks + ooo_chunks, Some((min.min(ooo.min), max.max(ooo.max)))))
     }
 
     /// The memory that a cut would free: open float chunks, and the list entries of complete chunks in no block.
@@ -546,7 +546,7 @@ mod tests {
 
         let marked = shard.mark_window(0, &[4, 5, 6], (0, BLOCK_RANGE_MS), 7);
         assert_eq!(
-            (marked.places, marked.range),
+            (marked.rows, marked.range),
             (vec![5], TimeRange::new(15_000, BLOCK_RANGE_MS - 15_000))
         );
         let mut chunks = Vec::new();
@@ -554,15 +554,15 @@ mod tests {
         let chunks: Vec<Chunk> = chunks.into_iter().map(|summed| summed.chunk).collect();
         assert_eq!(samples(&chunks), expected[..479]);
         assert!(
-            shard.mark_window(0, &[5], (0, BLOCK_RANGE_MS), 8).places.is_empty(),
+            shard.mark_window(0, &[5], (0, BLOCK_RANGE_MS), 8).rows.is_empty(),
             "a chunk is in one block only"
         );
         assert!(
-            shard.mark_window(1, &[5], (0, i64::MAX), 8).places.is_empty(),
+            shard.mark_window(1, &[5], (0, i64::MAX), 8).rows.is_empty(),
             "the series is of another tenant"
         );
         shard.unmark(7);
-        assert_eq!(shard.mark_window(0, &[5], (0, BLOCK_RANGE_MS), 8).places, [5]);
+        assert_eq!(shard.mark_window(0, &[5], (0, BLOCK_RANGE_MS), 8).rows, [5]);
         shard.forget(&HashSet::from([8]));
         let rest = shard.all_chunks(5);
         assert_eq!(samples(&rest), expected[479..]);
@@ -572,12 +572,12 @@ mod tests {
     #[test]
     fn a_shard_without_series_takes_no_memory() {
         let mut shard = Shard::counting(Arc::default());
-        for place in 0..1000 {
-            shard.insert(place, Hot::new(place as u64 + 1, 0));
-            shard.append_float(place, 1, 0);
+        for row in 0..1000 {
+            shard.insert(row, Hot::new(row as u64 + 1, 0));
+            shard.append_float(row, 1, 0);
         }
         let full = shard.memory();
-        (1..1000).for_each(|place| shard.remove(place));
+        (1..1000).for_each(|row| shard.remove(row));
         shard.shrink();
         assert!(shard.memory() < full / 2, "{} of {full}", shard.memory());
         assert!(shard.series(0, 1).is_some() && shard.series(999, 1000).is_none());

@@ -9,7 +9,7 @@
 
 use crate::{
     codec::{Cursor, Damage, put_bytes, put_uvarint, put_varint},
-    head::shard::{Shard, place},
+    head::shard::{Shard, row_of},
     state::Core,
     wal::payload::{LabelsReader, LabelsWriter, put_tenant, read_tenant},
 };
@@ -27,10 +27,10 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 512 << 10;
 pub(super) type ChunkData<'a> = (u8, &'a [u8]);
 
 /// The chunks of a series that reach `from` or later.
-pub(super) fn chunks_since(shard: &Shard, place: usize, from: Timestamp) -> Chunks {
+pub(super) fn chunks_since(shard: &Shard, row: usize, from: Timestamp) -> Chunks {
     let (range, mut open, mut chunks) = (TimeRange::new(from, Timestamp::MAX), Vec::new(), Chunks::new());
-    shard.copy_open_in(place, range, &mut open);
-    shard.copy_chunks(place, range, open.into(), &mut chunks);
+    shard.copy_open_in(row, range, &mut open);
+    shard.copy_chunks(row, range, open.into(), &mut chunks);
     chunks
 }
 
@@ -103,8 +103,8 @@ fn find_chunks(core: &Core, tenant: u32, labels: &Labels, from: Timestamp) -> Op
     drop(index);
     let shard = core.head.shard(slot)?;
     let shard = shard.lock_fair();
-    shard.series(place(slot), number)?;
-    Some(chunks_since(&shard, place(slot), from))
+    shard.series(row_of(slot), number)?;
+    Some(chunks_since(&shard, row_of(slot), from))
 }
 
 /// Reads the chunks of the next series of a response.

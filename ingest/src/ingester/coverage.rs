@@ -1,4 +1,4 @@
-//! What the head and the local blocks can answer without the bucket.
+//! Reports which data the head and the local blocks can serve without the bucket.
 
 use super::Ingester;
 use model::{

@@ -81,7 +81,8 @@ impl Ingester {
         self.core.deletions.all()
     }
 
-    /// The time from which on a deletion without a record was missed. The first call on a data directory sets it.
+    /// Returns the time from which a deletion without a record counts as missed. The first call on a data directory
+    /// sets it.
     pub fn deletions_since(&self) -> Timestamp {
         let (log, now) = (&self.core.deletions, self.core.env.clock.now());
         if log.since().is_none()
@@ -92,7 +93,7 @@ impl Ingester {
         log.since().unwrap_or(now)
     }
 
-    /// The newest sample time that the head has taken for the tenant.
+    /// Returns the tenant's newest timestamp in the head.
     pub fn newest_of(&self, tenant: &Tenant) -> Option<Timestamp> {
         let committer = self.core.committer.lock();
         let state = committer.tenants.iter().find(|state| state.tenant == *tenant);

@@ -3,11 +3,11 @@
 use super::Ingester;
 use std::time::Duration;
 
-/// A disk hangs once a write of the WAL has taken this long.
+/// A disk counts as hanging once a WAL write has taken this long.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 impl Ingester {
-    /// Keeps blocks from being uploaded, or lets them be again.
+    /// Pauses or resumes block uploads.
     pub fn set_uploads_paused(&self, is_paused: bool) {
         self.core
             .are_uploads_paused

@@ -14,8 +14,8 @@ use model::{
 use std::{collections::BTreeMap, sync::Arc};
 
 impl Ingester {
-    /// Compares the series of the head with their other replicas, and inserts the samples that a write quorum of those
-    /// hold. Returns how many that were. A tenant that fails does not stop the others.
+    /// Compares the head's series with their other replicas, and inserts the samples that a write quorum of those hold.
+    /// Returns the number inserted. A tenant that fails does not stop the others.
     pub async fn fill_holes(&self, replicas: Arc<dyn Replicas>) -> Result<u64, String> {
         let (mut samples, mut failure) = (0, None);
         for (tenant, _) in self.series_by_tenant().into_iter().filter(|(_, series)| *series > 0) {

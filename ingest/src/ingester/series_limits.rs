@@ -41,7 +41,7 @@ pub(super) fn follow_head(core: &Arc<Core>) {
     core.env.spawn.task("series-memory", Box::pin(follow));
 }
 
-/// Does not wait for replay, which holds the index for long.
+/// Updates the charge during replay, unless replay holds the index lock.
 fn estimate(core: &Core) {
     let ledger = core.series_admission.ledger.lock();
     if let Some(index) = core.head.index.try_read() {
@@ -69,9 +69,9 @@ fn measure(core: &Core) {
 fn add_replayed_histograms(core: &Core) {
     for (number, shard) in core.head.shards().iter().enumerate() {
         let mut ledger = core.series_admission.ledger.lock_fair();
-        for (place, hot) in shard.lock().hot.iter().enumerate() {
+        for (row, hot) in shard.lock().hot.iter().enumerate() {
             if hot.flags & (FLAG_OPEN_HISTOGRAMS | FLAG_FREE) == FLAG_OPEN_HISTOGRAMS {
-                let slot = (number * SHARD_SLOTS + place) as u32;
+                let slot = (number * SHARD_SLOTS + row) as u32;
                 ledger.footprint.add_replayed_histogram(slot, hot.number);
             }
         }

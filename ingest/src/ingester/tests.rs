@@ -14,7 +14,7 @@ async fn stale_ref_does_not_resolve_to_the_new_series_in_its_slot() {
     assert_eq!(ingester.labels_of(&by_ref, 0), Some(series(1)));
     let core = ingester.core();
     let (slot, _) = core.decode_ref(old);
-    core.head.with(slot, |shard, place| shard.remove(place));
+    core.head.with(slot, |shard, row| shard.remove(row));
     core.head.index.write().drop_series(slot);
     let new = push(&ingester, &batch(&[(series(2), one)])).await.refs[0].1;
     assert_eq!(core.decode_ref(new).0, slot);

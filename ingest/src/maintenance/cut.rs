@@ -13,7 +13,7 @@ use super::symbol_order::Ranks;
 use crate::{
     head::{
         extras::StoredExemplar,
-        shard::{SHARD_SLOTS, place, shard_of},
+        shard::{SHARD_SLOTS, row_of, shard_of},
     },
     state::{BlockRanges, Core, TenantState, Window, late_memory::Urgency, local_blocks::LocalBlock, millis, new_ulid},
 };
@@ -117,7 +117,7 @@ impl Job {
 pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
-    let mut urgent = core.late_memory.urgent(&core.head);
+    let mut urgent = core.ooo_memory.urgent(&core.head);
     for tenant in core.ended_history.tenants() {
         urgent.entry(tenant).or_insert(Urgency::Early);
     }
@@ -222,13 +222,13 @@ pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     let mark = core.blocks.next_mark();
     let span = (job.window, job.end);
     let (mut slots, mut range) = (Vec::new(), TimeRange::new(i64::MAX, i64::MIN));
-    for (number, places) in places_of(core, job.tenant_id) {
+    for (number, rows) in rows_by_shard(core, job.tenant_id) {
         let Some(shard) = core.head.shard((number * SHARD_SLOTS) as u32) else {
             continue;
         };
-        let marked = shard.lock().mark_window(job.tenant_id, &places, span, mark);
+        let marked = shard.lock().mark_window(job.tenant_id, &rows, span, mark);
         range = TimeRange::new(range.min.min(marked.range.min), range.max.max(marked.range.max));
-        slots.extend(marked.places.iter().map(|place| (number * SHARD_SLOTS + place) as u32));
+        slots.extend(marked.rows.iter().map(|row| (number * SHARD_SLOTS + row) as u32));
     }
     Marking {
         begin,
@@ -260,7 +260,7 @@ fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marki
         let (slots, mark) = (marking.slots.split_off(at), core.blocks.next_mark());
         for slot in &slots {
             core.head
-                .with(*slot, |shard, place| shard.remark_series(place, marking.mark, mark));
+                .with(*slot, |shard, row| shard.remark_series(row, marking.mark, mark));
         }
         parts.push(Marking {
             mark,
@@ -454,7 +454,7 @@ fn fill_ranked(
         let kept: HashSet<u32> = chosen.slots().collect();
         for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
             core.head
-                .with(*slot, |shard, place| shard.remark_series(place, mark, 0));
+                .with(*slot, |shard, row| shard.remark_series(row, mark, 0));
         }
         let reset = |(start, _): &(Timestamp, Window)| (*start, Window::default());
         requeue_windows(core, job, &marking.windows.iter().map(reset).collect::<Vec<_>>());
@@ -489,17 +489,17 @@ fn fill_ranked(
 }
 
 /// Returns the rows of a tenant's series, by shard.
-fn places_of(core: &Core, tenant: u32) -> BTreeMap<usize, Vec<usize>> {
+fn rows_by_shard(core: &Core, tenant: u32) -> BTreeMap<usize, Vec<usize>> {
     let index = core.head.index.read();
-    let mut places = BTreeMap::<usize, Vec<usize>>::new();
+    let mut rows = BTreeMap::<usize, Vec<usize>>::new();
     if let Some(tenant) = index.tenants().get(tenant as usize) {
         tenant
             .postings
             .all()
             .iter()
-            .for_each(|slot| places.entry(shard_of(slot)).or_default().push(place(slot)));
+            .for_each(|slot| rows.entry(shard_of(slot)).or_default().push(row_of(slot)));
     }
-    places
+    rows
 }
 
 /// Drops from the head the samples of blocks that are stored safely.
@@ -509,7 +509,7 @@ pub(crate) fn forget(core: &Core, blocks: &[Arc<LocalBlock>]) {
         return;
     }
     core.head.shards().iter().for_each(|shard| shard.lock().forget(&marks));
-    core.metrics.out_of_order_bytes.set(core.head.late_bytes() as i64);
+    core.metrics.out_of_order_bytes.set(core.head.ooo_bytes() as i64);
     blocks
         .iter()
         .for_each(|block| block.change(|state| state.forgotten = true));

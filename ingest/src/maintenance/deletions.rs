@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use ulid::Ulid;
 
 /// A ring member keeps a record for this long, for members that missed the deletion.
-const RECORD_LIFE_MS: i64 = 30 * 24 * 3_600_000;
+const RECORD_RETENTION_MS: i64 = 30 * 24 * 3_600_000;
 
 /// How long a purge waits to learn which uploaded blocks the bucket has.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ fn failed<E: Display>(what: &'static str) -> impl Fn(E) -> AdminError {
     move |error| AdminError::Storage(format!("{what}: {error}"))
 }
 
-/// Keeps a tenant's writes waiting while it lives.
+/// A guard that makes a tenant's writes wait until it is dropped.
 struct Frozen<'a>(&'a watch::Sender<Option<Tenant>>);
 
 impl Drop for Frozen<'_> {
@@ -91,7 +91,7 @@ impl Maintenance {
             .await
     }
 
-    /// Applies a request to series whose external labels are `visible`. `missed` is the state of one that comes late.
+    /// Applies a request to series whose external labels are `visible`. `missed` is its state if this node missed it.
     pub(crate) async fn apply_request(
         self: &Arc<Self>,
         request: DeletionRequest,
@@ -206,7 +206,8 @@ impl Maintenance {
         })
     }
 
-    /// Call after the last block, and after a failure too: results cached meanwhile may show half of the deletion.
+    /// Invalidates cached query results. Call it after the last block, also after a failure: results cached meanwhile
+    /// may show half of the deletion.
     pub(super) fn note_change(&self, deletion: &Deletion) {
         let mut committer = self.core.committer.lock();
         let mut tenants = committer.tenants.iter_mut();
@@ -284,7 +285,7 @@ impl Maintenance {
             let reason = "the WAL holds the only copy of a damaged block; restart the process and repeat the request";
             return Err(AdminError::Unavailable(reason.to_owned()));
         }
-        let written = self.write_image(self.core.wal().ok_or_else(interrupted)?).await;
+        let written = self.write_checkpoint(self.core.wal().ok_or_else(interrupted)?).await;
         written.map_err(failed("write a head checkpoint"))?;
         self.with_core(move |core| {
             local_retention::remove(core, &superseded);
@@ -403,7 +404,7 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
     let sequences = records.iter().flat_map(|record| &record.undo);
     let oldest_undo = sequences.map(|(_, sequence)| *sequence).min().unwrap_or(u64::MAX);
     let is_spent = |record: &&Arc<DeletionRecord>| {
-        let is_old = !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_LIFE_MS;
+        let is_old = !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_RETENTION_MS;
         let is_done = record.state != DeletionState::Undecided && !record.has_undo() && record.uncovered.is_none();
         is_old && is_done && record.sequence < oldest_undo
     };

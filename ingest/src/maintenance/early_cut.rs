@@ -1,7 +1,7 @@
 //! Decides whether the head must be cut before its window ends.
 //!
-//! A series is charged for typical chunks. Values that do not compress take several times as much, and only a cut
-//! frees that memory while current samples go on.
+//! A series is charged for typical chunks. Values that do not compress take several times as much, and only a cut frees
+//! that memory while writes continue.
 
 use crate::{series_admission::CHUNK_BYTES, state::Core};
 use model::memory::{Consumer, Demand};

@@ -18,7 +18,7 @@ const FREE_BYTES_MIN: u64 = 4 << 20;
 /// A block stops standing in for its copy in the bucket this long before it expires.
 const NOTICE_MS: i64 = 60_000;
 
-/// A round deletes at most so many blocks, so that cuts do not wait for long.
+/// A round deletes at most this many blocks, so that cuts do not wait for long.
 const EXPIRED_MAX: usize = 4096;
 
 /// Returns the local blocks that are believed to have been in the bucket long enough for its readers to have found

@@ -32,7 +32,7 @@ const REST_PERCENT: usize = 45;
 const PASS_PERCENT: usize = 35;
 const UTMOST_PERCENT: usize = 78;
 
-/// A tenant is divided into at most so many passes. What is still too large then is in a few series.
+/// The maximum number of passes for a tenant. Whatever still does not fit then belongs to a few large series.
 const PASSES_MAX: u64 = 4096;
 
 /// The pause before another attempt when blocks cannot be written.
@@ -47,7 +47,7 @@ pub(crate) struct Recovered {
 
 enum Failure {
     Log(io::Error),
-    /// What does not fit in memory could not be written.
+    /// The series that do not fit in memory could not be written to blocks.
     Blocks(String),
 }
 
@@ -56,13 +56,13 @@ impl Maintenance {
     pub(crate) async fn recover(self: &Arc<Self>) -> Result<Recovered, String> {
         loop {
             let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());
-            let (tell, told) = tokio::sync::oneshot::channel();
+            let (sender, receiver) = tokio::sync::oneshot::channel();
             let work = move || {
                 remove_unfinished(&core);
-                drop(tell.send(recover(&core, &dir)));
+                drop(sender.send(recover(&core, &dir)));
             };
             self.core.env.spawn.blocking("replay", Box::new(work)).await;
-            let reason = match told.await.map_err(|_| "the WAL replay was interrupted")? {
+            let reason = match receiver.await.map_err(|_| "the WAL replay was interrupted")? {
                 Ok(recovered) => return Ok(recovered),
                 Err(Failure::Log(error)) => return Err(error.to_string()),
                 Err(Failure::Blocks(reason)) => reason,
@@ -86,7 +86,7 @@ impl Maintenance {
     pub(crate) async fn replace_log(&self, wal: &Arc<Wal>) {
         self.core.replay.needs_checkpoint.store(true, Ordering::Relaxed);
         let _guard = self.round_lock.lock().await;
-        let _ = self.try_image(wal).await;
+        let _ = self.try_checkpoint(wal).await;
     }
 }
 
@@ -143,7 +143,7 @@ fn attempt(core: &Core, log: &StoredLog, selection: &Selection<'_>, room: usize)
 
 /// The largest tenants of an incomplete head, which together have at least half of it.
 fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
-    core.late_memory.recount(&core.head);
+    core.ooo_memory.recount(&core.head);
     let committer = core.committer.lock();
     let tenants = committer
         .tenants
@@ -152,7 +152,7 @@ fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
     let mut sizes: Vec<_> = tenants
         .map(|state| {
             (
-                state.replayed_bytes + core.late_memory.held(&state.tenant),
+                state.replayed_bytes + core.ooo_memory.held(&state.tenant),
                 &state.tenant,
             )
         })
@@ -170,7 +170,7 @@ fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
 
 /// Writes all that the WAL has of some tenants to blocks, and leaves the head empty.
 fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) -> Result<(), Failure> {
-    // A block must not outlive a crash that the records of its samples do not.
+    // Sync the WAL first: a block must not survive a crash that loses the records of its samples.
     sync_folders(&*core.env.fs, [dir]).map_err(|error| Failure::Blocks(error.to_string()))?;
     let mut groups = vec![tenants];
     while let Some(group) = groups.pop() {
@@ -187,7 +187,7 @@ fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) ->
             written.map_err(Failure::Blocks)?;
             if fits {
                 from += width;
-                // If one large series made the passes narrow, the rest is not that slow.
+                // If one large series made the passes narrow, widen them again for the rest.
                 if room == usize::MAX {
                     width = 1 << from.trailing_zeros();
                 }
@@ -205,7 +205,7 @@ fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) ->
 fn cut_all(core: &Core) -> Result<(), String> {
     let jobs = cut::due(core, true);
     let mut workspace = Workspace::new(&core.head, core.env.memory());
-    for group in jobs.chunks(super::TOGETHER_MAX) {
+    for group in jobs.chunks(super::CUT_GROUP_MAX) {
         let marked = group.iter().map(|job| (job.clone(), cut::mark(core, job))).collect();
         if let Some((tenant, reason)) = cut::write_together(core, marked, &mut workspace).pop_first() {
             return Err(format!("cut tenant {tenant}: {reason}"));
@@ -225,7 +225,7 @@ fn clear(core: &Core) {
     *core.committer.lock() = Committer::default();
     *core.extras.lock() = Extras::default();
     core.head.clear(core.env.rng.next_u64());
-    core.late_memory.recount(&core.head);
+    core.ooo_memory.recount(&core.head);
     core.metrics.series.set(0);
     for local in core.blocks.all() {
         local.change(|state| state.forgotten = true);

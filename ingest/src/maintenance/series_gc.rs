@@ -5,7 +5,7 @@
 //! not changed in between.
 
 use crate::{
-    head::shard::{SHARD_SLOTS, place, shard_of},
+    head::shard::{SHARD_SLOTS, row_of, shard_of},
     state::{
         Core, TenantState,
         ended_series::{End, Ends, identity},
@@ -88,7 +88,7 @@ fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<En
         for step in idle.chunks(STEP) {
             let index = core.head.index.read();
             for series in step {
-                let (slot, tenant) = ((number * SHARD_SLOTS + series.place) as u32, series.tenant as usize);
+                let (slot, tenant) = ((number * SHARD_SLOTS + series.row) as u32, series.tenant as usize);
                 if series.last_at >= all_bounds[tenant].oldest {
                     let Some(labels) = index.labels(slot) else { continue };
                     let identity = identity(&index.tenants()[tenant].tenant, &labels);
@@ -109,12 +109,12 @@ fn remove(core: &Core, slots: &[u32], all_bounds: &[Bounds]) {
     let mut index = core.head.index.write();
     let mut shard = committer.shards[shard_of(slots[0])].lock();
     for &slot in slots {
-        let hot = &shard.hot[place(slot)];
+        let hot = &shard.hot[row_of(slot)];
         // The head's exemplars are found through their series, so it has to stay.
         let is_needed =
             extras.has_exemplars(hot.tenant, hot.number) && hot.last_at >= all_bounds[hot.tenant as usize].oldest;
-        if shard.is_idle(place(slot)) && !is_needed {
-            shard.remove(place(slot));
+        if shard.is_idle(row_of(slot)) && !is_needed {
+            shard.remove(row_of(slot));
             index.drop_series(slot);
             core.metrics.series.dec();
             core.metrics.series_dropped.inc();

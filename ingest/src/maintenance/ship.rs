@@ -51,7 +51,7 @@ const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 /// each would rewrite it thousands of times.
 const SAVE_AFTER: usize = 256;
 
-/// An error lists at most so many failed uploads.
+/// An error lists at most this many failed uploads.
 const FAILURES_NAMED_MAX: usize = 100;
 
 /// The message for a damaged block whose samples are still in the WAL.

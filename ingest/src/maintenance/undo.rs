@@ -60,14 +60,14 @@ struct Copier<'a> {
     memory: Charge,
 }
 
-/// Where a copy goes.
+/// The destination of a copy.
 #[derive(Clone, Copy)]
 enum Target {
-    /// To the undo blocks of this deletion.
+    /// The undo blocks of this deletion.
     Undo(Ulid),
-    /// The same for samples that the bucket has too.
+    /// The undo blocks of this deletion, for samples that the bucket has too.
     UndoOfUploaded(Ulid),
-    /// To the local blocks.
+    /// The local blocks.
     Local,
 }
 
@@ -97,7 +97,7 @@ impl<'a> Copier<'a> {
         self.memory.try_grow(demand, bytes).map_err(text)
     }
 
-    /// The series of a block that match any selector and reach into `range`, in label order.
+    /// Returns the series of a block that match any selector and overlap `range`, in label order.
     fn find(&self, block: &Block, selectors: &[Vec<Matcher>], range: TimeRange) -> Result<Vec<FoundSeries>, String> {
         let (index, mut found) = (block.index(), BTreeMap::new());
         self.memory.set(0);
@@ -212,7 +212,7 @@ pub(super) fn copy_blocks(core: &Core, deletion: &Deletion, id: Ulid) -> Result<
     Ok(written)
 }
 
-/// The same for the head, which must not change meanwhile.
+/// Copies what the deletion removes from the head, which must not change meanwhile.
 pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Vec<Ulid>, String> {
     let (tenant, now) = (&deletion.tenant, core.env.clock.now());
     let (copier, mut slots) = (Copier::new(core, tenant), RoaringBitmap::new());
@@ -221,9 +221,9 @@ pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Ve
     }
     let read = |slot: u32, range: TimeRange| {
         let (mut open, mut chunks) = (Vec::new(), Chunks::new());
-        core.head.with(slot, |shard, place| {
-            shard.copy_open_in(place, range, &mut open);
-            shard.copy_chunks(place, range, std::mem::take(&mut open).into(), &mut chunks);
+        core.head.with(slot, |shard, row| {
+            shard.copy_open_in(row, range, &mut open);
+            shard.copy_chunks(row, range, std::mem::take(&mut open).into(), &mut chunks);
         });
         let mut inside = SampleBuffer::default();
         for chunk in encode_samples(&merged(&mut chunks).map_err(text)?) {
@@ -275,7 +275,7 @@ fn matches_any(selectors: &[Vec<Matcher>], labels: &Labels) -> bool {
     selectors.iter().any(|selector| selector.iter().all(matches))
 }
 
-/// Opens an undo block. The inner error says that it is damaged for good.
+/// Opens an undo block. The inner error means that it is permanently damaged.
 pub(super) fn open(core: &Core, id: Ulid, ulid: Ulid) -> Result<Result<Block, String>, String> {
     match Block::open(&*core.env.fs, &core.deletions.undo_dir(id).join(ulid.to_string())) {
         Err(BlockError::Io(error)) if is_process_error(&error) => Err(error.to_string()),
@@ -346,7 +346,7 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
         };
         let mut later = Vec::from_iter(&others);
         later.retain(|(record, _)| record.sequence > sequence && record.range().overlaps(content_span(block.meta())));
-        // What the first `count` of the later deletions cover, and what was corrected.
+        // The ranges covered by the first `count` later deletions, and those replaced by corrections.
         let omitted = |count: usize, labels: &Labels, samples: &SampleBuffer| {
             let mut intervals = Vec::new();
             if !cancelled.corrections.is_empty() {

@@ -12,14 +12,14 @@ use super::{
     series_table::Slots,
 };
 use crate::{
-    checkpoint::ImageSummary,
+    checkpoint::CheckpointSummary,
     codec::Damage,
     commit::{delete, out_of_order},
     head::{
         chunk::NEVER,
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
         late::Plain,
-        shard::{PREFETCH_SERIES, SHARD_SLOTS, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, SHARD_SLOTS, Shard, row_of, shard_of},
     },
     series_admission::posting_bytes,
     state::{
@@ -27,7 +27,7 @@ use crate::{
         ended_series::identity,
         local_blocks::{LocalBlock, is_absorbed},
     },
-    wal::{floats::FloatRuns, histograms::HistogramEntry, late::LateEntry},
+    wal::{floats::FloatRuns, histograms::HistogramEntry, late::OooEntry},
 };
 use model::{
     label::Labels,
@@ -95,7 +95,7 @@ pub(crate) struct Rebuild<'a> {
     /// The most recently found slot.
     last: u32,
     /// Checkpoint payloads that are not yet applied.
-    images: Vec<Vec<u8>>,
+    checkpoint_payloads: Vec<Vec<u8>>,
     /// Floats that are not yet applied.
     floats: Floats,
     /// Cuts by series identity, from blocks whose samples may still be in the checkpoint or the segments.
@@ -138,7 +138,7 @@ impl<'a> Rebuild<'a> {
             side_bytes: 0,
             slot_cuts: Cuts::default(),
             last: 0,
-            images: Vec::new(),
+            checkpoint_payloads: Vec::new(),
             floats: Floats::default(),
             cuts: HashMap::new(),
             free_buffers: Vec::new(),
@@ -149,7 +149,7 @@ impl<'a> Rebuild<'a> {
 
     /// Applies the checkpoint's summary and finds the blocks that it does not list as absorbed. Their samples may still
     /// be in the checkpoint or the segments, and must not enter the head again.
-    pub(crate) fn begin(&mut self, summary: &ImageSummary) -> io::Result<()> {
+    pub(crate) fn begin(&mut self, summary: &CheckpointSummary) -> io::Result<()> {
         self.committer.reserve_through(summary.next_number.saturating_sub(1));
         for (tenant, until) in &summary.cut_until {
             self.tenant(tenant).cut_until = Some(*until);
@@ -276,7 +276,7 @@ impl<'a> Rebuild<'a> {
         let index = self.core.head.index.read();
         let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
         let uncounted = uncounted.max(posting_bytes(index.posting_counts()));
-        let used = head.index + head.samples + uncounted + encoders + self.core.head.late_bytes();
+        let used = head.index + head.samples + uncounted + encoders + self.core.head.ooo_bytes();
         // Series that stay are charged for the samples that they will get, and that must leave room for writes.
         let charged = match self.selection.is_final() {
             true => (ledger.footprint.bytes(&index) + encoders) / 10 * 9,
@@ -299,9 +299,9 @@ impl<'a> Rebuild<'a> {
         // Floats and checkpoint series are applied in batches. Flush those before any step that must be ordered after
         // them.
         let must_flush = match step {
-            Step::Histograms(_) | Step::Started(_) | Step::Late(_) | Step::Delete(_) => true,
-            Step::Floats(_) | Step::Exemplars(_) => !self.images.is_empty(),
-            Step::ImageSeries(_) => !self.floats.is_empty(),
+            Step::Histograms(_) | Step::Started(_) | Step::OutOfOrder(_) | Step::Delete(_) => true,
+            Step::Floats(_) | Step::Exemplars(_) => !self.checkpoint_payloads.is_empty(),
+            Step::CheckpointSeries(_) => !self.floats.is_empty(),
             _ => false,
         };
         if must_flush {
@@ -336,12 +336,12 @@ impl<'a> Rebuild<'a> {
             Step::Exemplars(all) => all
                 .into_iter()
                 .for_each(|(number, exemplar)| self.exemplar(number, exemplar)),
-            Step::Late(entries) => entries.into_iter().for_each(|entry| self.late(entry)),
+            Step::OutOfOrder(entries) => entries.into_iter().for_each(|entry| self.ooo(entry)),
             Step::Delete(deletion) => {
                 self.core.head.index.write().build_postings();
                 delete::apply(self.core, &mut self.committer, &deletion);
             }
-            Step::ImageSeries(payload) => self.images.push(payload),
+            Step::CheckpointSeries(payload) => self.checkpoint_payloads.push(payload),
             Step::Ends(tenant, ends) => {
                 self.add_side_bytes(&tenant, size_of_val(&ends[..]));
                 self.tenant(&tenant).ends.restore(&ends);
@@ -435,8 +435,8 @@ impl<'a> Rebuild<'a> {
 
     /// Applies the queued checkpoint payloads and floats to the head.
     fn flush_pending(&mut self) {
-        if !self.images.is_empty() {
-            self.put_images();
+        if !self.checkpoint_payloads.is_empty() {
+            self.put_checkpoint_payloads();
         }
         let Committer { shards, tenants, .. } = &mut self.committer;
         self.rebuilt.samples += self
@@ -446,17 +446,17 @@ impl<'a> Rebuild<'a> {
 
     fn histogram(&mut self, entry: &HistogramEntry) {
         let HistogramEntry { number, at, histogram } = entry;
-        self.append(*number, *at, None, |shard, place| {
-            shard.append_histogram(place, *at, histogram)
+        self.append(*number, *at, None, |shard, row| {
+            shard.append_histogram(row, *at, histogram)
         });
     }
 
-    fn started(&mut self, LateEntry { number, at, value }: &LateEntry) {
+    fn started(&mut self, OooEntry { number, at, value }: &OooEntry) {
         let bits = match value.plain() {
             Plain::Float(bits) => Some(bits),
             Plain::Histogram(_) => None,
         };
-        self.append(*number, *at, bits, |shard, place| shard.append(place, *at, value));
+        self.append(*number, *at, bits, |shard, row| shard.append(row, *at, value));
     }
 
     /// Calls `append` for an in-order sample, unless the head or a block has it. `bits` are those of a float.
@@ -471,32 +471,32 @@ impl<'a> Rebuild<'a> {
             return self.unknown(number, 1);
         };
         let Committer { shards, tenants, .. } = &mut self.committer;
-        let (mut shard, place) = (shards[shard_of(slot)].lock(), place(slot));
-        if at <= shard.hot[place].last_at {
+        let (mut shard, row) = (shards[shard_of(slot)].lock(), row_of(slot));
+        if at <= shard.hot[row].last_at {
             return;
         }
         if is_cut(self.slot_cuts.of(slot), at) {
-            return shard.catch_up(place, at, bits);
+            return shard.catch_up(row, at, bits);
         }
         self.rebuilt.samples += 1;
-        let tenant = &mut tenants[shard.hot[place].tenant as usize];
-        let begins = append(&mut shard, place);
+        let tenant = &mut tenants[shard.hot[row].tenant as usize];
+        let begins = append(&mut shard, row);
         note(tenant, begins.then_some(at), (at, at));
     }
 
-    fn late(&mut self, LateEntry { number, at, value }: LateEntry) {
+    fn ooo(&mut self, OooEntry { number, at, value }: OooEntry) {
         let Some(slot) = self.slots.find(&mut self.last, number) else {
             return self.unknown(number, 1);
         };
         let Committer { shards, tenants, .. } = &mut self.committer;
-        let (mut shard, place) = (shards[shard_of(slot)].lock(), place(slot));
-        let tenant = &mut tenants[shard.hot[place].tenant as usize];
-        self.rebuilt.samples += u64::from(out_of_order::restore(&mut shard, place, at, value, tenant));
+        let (mut shard, row) = (shards[shard_of(slot)].lock(), row_of(slot));
+        let tenant = &mut tenants[shard.hot[row].tenant as usize];
+        self.rebuilt.samples += u64::from(out_of_order::restore(&mut shard, row, at, value, tenant));
     }
 
     /// Applies the queued checkpoint payloads to the head.
-    fn put_images(&mut self) {
-        let payloads = std::mem::take(&mut self.images);
+    fn put_checkpoint_payloads(&mut self) {
+        let payloads = std::mem::take(&mut self.checkpoint_payloads);
         let Committer { shards, tenants, .. } = &mut self.committer;
         for mut restored in restore(&payloads, shards, &self.slots, &self.slot_cuts) {
             restored.update_tenants(tenants);
@@ -512,7 +512,7 @@ impl<'a> Rebuild<'a> {
         let Some(slot) = self.slots.find(&mut self.last, number) else {
             return;
         };
-        let tenant = self.committer.shards[shard_of(slot)].lock().hot[place(slot)].tenant;
+        let tenant = self.committer.shards[shard_of(slot)].lock().hot[row_of(slot)].tenant;
         let max = self
             .core
             .settings
@@ -542,9 +542,9 @@ impl<'a> Rebuild<'a> {
     /// newer than those must not be appended in order, because the next replay would skip it as already cut.
     fn catch_up_with_blocks(&mut self) {
         for (slot, cuts) in &self.slot_cuts.0 {
-            let (mut shard, place) = (self.committer.shards[shard_of(*slot)].lock(), place(*slot));
+            let (mut shard, row) = (self.committer.shards[shard_of(*slot)].lock(), row_of(*slot));
             let until = cuts.iter().map(|cut| cut.until).max().unwrap_or(NEVER);
-            shard.catch_up(place, until, None);
+            shard.catch_up(row, until, None);
         }
     }
 
@@ -554,14 +554,14 @@ impl<'a> Rebuild<'a> {
         let index = self.core.head.index.read();
         for (number, shard) in shards.iter().enumerate() {
             let mut shard = shard.lock();
-            for place in 0..shard.hot.len() {
-                let hot = &shard.hot[place];
+            for row in 0..shard.hot.len() {
+                let hot = &shard.hot[row];
                 if let Some(TenantState { tenant, ends, .. }) = tenants.get(hot.tenant as usize)
                     && ends.newest().is_some_and(|newest| hot.last_at < newest)
-                    && let Some(labels) = index.labels((number * SHARD_SLOTS + place) as u32)
+                    && let Some(labels) = index.labels((number * SHARD_SLOTS + row) as u32)
                     && let Some(end) = ends.find(identity(tenant, &labels))
                 {
-                    shard.catch_up(place, end.at, end.bits());
+                    shard.catch_up(row, end.at, end.bits());
                 }
             }
         }
@@ -591,7 +591,7 @@ impl<'a> Rebuild<'a> {
         }
         *self.core.committer.lock() = self.committer;
         out_of_order::forget_cut(self.core, self.blocks_added);
-        self.core.late_memory.recount(&self.core.head);
+        self.core.ooo_memory.recount(&self.core.head);
         self.rebuilt
     }
 }

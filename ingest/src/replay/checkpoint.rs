@@ -8,12 +8,12 @@ use super::{
     series_table::Slots,
 };
 use crate::{
-    checkpoint::{ChunkState, ImageChunk, ImageSeries, decode_series},
+    checkpoint::{ChunkState, CheckpointChunk, CheckpointSeries, decode_series},
     codec::{Cursor, Damage},
     head::{
         chunk::FLAG_HISTOGRAM,
         sealed::ChunkInfo,
-        shard::{Shard, decode_samples, place, shard_of},
+        shard::{Shard, decode_samples, row_of, shard_of},
     },
     lock::Mutex,
     state::TenantState,
@@ -73,48 +73,48 @@ pub(crate) fn restore(payloads: &[Vec<u8>], shards: &[Arc<Mutex<Shard>>], slots:
 
 impl Restored {
     /// Restores a series' chunks and its newest sample.
-    fn series(&mut self, shard: &mut Shard, slot: u32, cuts: &Cuts, series: &ImageSeries<'_>) {
-        let place = place(slot);
+    fn series(&mut self, shard: &mut Shard, slot: u32, cuts: &Cuts, series: &CheckpointSeries<'_>) {
+        let row = row_of(slot);
         for chunk in &series.chunks {
             // A block contains whole chunks, including samples appended after the checkpoint. Out-of-order chunks are
             // always restored, and compared with the blocks sample by sample at the end of replay.
-            if chunk.state == ChunkState::Late || !is_cut(cuts.of(slot), chunk.max_time) {
+            if chunk.state == ChunkState::OutOfOrder || !is_cut(cuts.of(slot), chunk.max_time) {
                 self.samples += u64::from(chunk.samples);
-                self.chunk(shard, place, chunk, series.last_bits);
+                self.chunk(shard, row, chunk, series.last_bits);
             }
         }
-        if shard.hot[place].last_at != series.last_at {
-            shard.seal(place);
-            shard.hot[place].last_at = series.last_at;
+        if shard.hot[row].last_at != series.last_at {
+            shard.seal(row);
+            shard.hot[row].last_at = series.last_at;
         }
-        shard.hot[place].last_bits = series.last_bits;
+        shard.hot[row].last_bits = series.last_bits;
         if series.histogram {
-            shard.hot[place].flags |= FLAG_HISTOGRAM;
+            shard.hot[row].flags |= FLAG_HISTOGRAM;
         }
     }
 
     /// Restores one chunk. `last_bits` is the series' newest float value.
-    fn chunk(&mut self, shard: &mut Shard, place: usize, chunk: &ImageChunk<'_>, last_bits: u64) {
+    fn chunk(&mut self, shard: &mut Shard, row: usize, chunk: &CheckpointChunk<'_>, last_bits: u64) {
         let info = ChunkInfo {
             min_time: chunk.min_time,
             max_time: chunk.max_time,
             samples: chunk.samples,
             encoding: chunk.encoding,
         };
-        let tenant = shard.hot[place].tenant;
+        let tenant = shard.hot[row].tenant;
         match chunk.state {
-            ChunkState::Sealed => shard.add_sealed(place, info, chunk.data),
-            ChunkState::Late => shard.add_late(place, info, chunk.data),
+            ChunkState::Sealed => shard.add_sealed(row, info, chunk.data),
+            ChunkState::OutOfOrder => shard.add_ooo(row, info, chunk.data),
             ChunkState::Open if is_histogram(chunk.encoding) => {
-                if !shard.restore_histograms(place, chunk.encoding, chunk.data) {
+                if !shard.restore_histograms(row, chunk.encoding, chunk.data) {
                     return;
                 }
             }
-            ChunkState::Open => return self.floats(shard, place, chunk.data),
+            ChunkState::Open => return self.floats(shard, row, chunk.data),
             ChunkState::Paused(paused) => {
                 let span = chunk.max_time.wrapping_sub(chunk.min_time) as u32;
-                if !shard.restore_floats(place, chunk.data, paused, span, (chunk.max_time, last_bits)) {
-                    return self.floats(shard, place, chunk.data);
+                if !shard.restore_floats(row, chunk.data, paused, span, (chunk.max_time, last_bits)) {
+                    return self.floats(shard, row, chunk.data);
                 }
             }
         }
@@ -123,15 +123,15 @@ impl Restored {
     }
 
     /// Appends the samples of an open float chunk one by one, when it cannot be resumed directly.
-    fn floats(&mut self, shard: &mut Shard, place: usize, data: &[u8]) {
+    fn floats(&mut self, shard: &mut Shard, row: usize, data: &[u8]) {
         let mut samples = Vec::new();
         if let Err(error) = decode_samples(ENCODING_XOR, data, &mut samples) {
             tracing::error!(%error, "cannot read an open chunk of the head checkpoint");
         }
         for (at, value) in samples {
-            if at > shard.hot[place].last_at {
-                let begins = shard.append(place, at, &value);
-                let tenant = shard.hot[place].tenant;
+            if at > shard.hot[row].last_at {
+                let begins = shard.append(row, at, &value);
+                let tenant = shard.hot[row].tenant;
                 self.notes.push((tenant, begins.then_some(at), (at, at)));
             }
         }

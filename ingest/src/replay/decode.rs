@@ -10,7 +10,7 @@ use crate::{
         floats::{self, Bases, FloatRuns},
         format::RecordKind,
         histograms::{HistogramEntry, decode_histograms},
-        late::{LateEntry, decode_late},
+        late::{OooEntry, decode_ooo},
         payload,
         reader::Record,
         starts,
@@ -28,15 +28,15 @@ pub(crate) enum Step {
     Floats(FloatRuns),
     Histograms(Vec<HistogramEntry>),
     /// In-order samples, some with start timestamps.
-    Started(Vec<LateEntry>),
+    Started(Vec<OooEntry>),
     Metadata(Tenant, Vec<Metadata>),
     Exemplars(Vec<(u64, Exemplar)>),
     /// Out-of-order samples and backfill.
-    Late(Vec<LateEntry>),
+    OutOfOrder(Vec<OooEntry>),
     /// A deletion, which applies to the samples logged before it.
     Delete(Deletion),
     /// The undecoded payload of a checkpoint record with series state.
-    ImageSeries(Vec<u8>),
+    CheckpointSeries(Vec<u8>),
     /// A checkpoint record with the last samples of ended series.
     Ends(Tenant, Vec<End>),
     /// The number of samples that cannot be decoded because an earlier record was lost.
@@ -100,26 +100,26 @@ impl Decoder {
                     false => Step::Dropped(runs.bits.len() as u64),
                 }
             }
-            RecordKind::StartedHistograms => Step::Started(decode_late(payload)?),
+            RecordKind::StartedHistograms => Step::Started(decode_ooo(payload)?),
             RecordKind::Histograms => Step::Histograms(decode_histograms(payload)?),
             RecordKind::Metadata => {
                 let (tenant, all) = payload::decode_metadata(payload)?;
                 Step::Metadata(tenant, all)
             }
             RecordKind::Exemplars => Step::Exemplars(payload::decode_exemplars(payload)?),
-            RecordKind::ImageSeries => Step::ImageSeries(payload.to_vec()),
-            RecordKind::ImageEnds => {
+            RecordKind::CheckpointSeries => Step::CheckpointSeries(payload.to_vec()),
+            RecordKind::CheckpointEnds => {
                 let (tenant, ends) = decode_ends(payload)?;
                 Step::Ends(tenant, ends)
             }
-            RecordKind::ImageSummary => Step::Nothing,
-            RecordKind::OutOfOrder => Step::Late(decode_late(payload)?),
+            RecordKind::CheckpointSummary => Step::Nothing,
+            RecordKind::OutOfOrder => Step::OutOfOrder(decode_ooo(payload)?),
             RecordKind::Tombstones => Step::Delete(Deletion::decode(payload)?),
         })
     }
 }
 
-/// Consecutive series numbers whose values lie together.
+/// The number of consecutive series whose values share a page.
 const PAGE: usize = 64;
 
 /// The bits of the previous value of each series, or 0. A replay needs them also for the series that it leaves out.

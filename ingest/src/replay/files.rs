@@ -4,11 +4,11 @@
 //! and are replayed otherwise.
 
 use crate::{
-    checkpoint::ImageSummary,
+    checkpoint::CheckpointSummary,
     codec::Damage,
     wal::{
         format::{FileKind, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
-        parity::{RepairPlan, PAGE_BYTES, mending},
+        parity::{RepairPlan, PAGE_BYTES, plan_repair},
         reader::{Records, DamageStats},
         writer::write_atomically,
     },
@@ -28,7 +28,7 @@ pub(crate) struct Source {
     pub(crate) len: usize,
     pub(crate) header: Result<SegmentHeader, Damage>,
     /// Whether a corrupt byte in the header was repaired.
-    pub(crate) is_mended: bool,
+    pub(crate) is_repaired: bool,
     /// The contents to use instead of the file, if it was only partly readable or was repaired in memory.
     salvaged: Option<Mapped>,
 }
@@ -40,30 +40,30 @@ impl Source {
         if salvaged.is_some() {
             tracing::error!(path = %path.display(), "cannot read the whole file; treating the rest as damaged");
         }
-        if kind == FileKind::Image {
+        if kind == FileKind::Checkpoint {
             // A checkpoint from an earlier version has no parity.
             if let Ok(parity) = fs.read(&dir.join(FileKind::Parity.file_name(number))) {
                 let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
-                match mend_image(fs, &path, &bytes, &parity)? {
+                match repair_checkpoint(fs, &path, &bytes, &parity)? {
                     RepairOutcome::Nothing => {}
                     RepairOutcome::OnDisk => salvaged = fs.salvage(&path)?,
-                    RepairOutcome::InMemory(image) => salvaged = Some(image),
+                    RepairOutcome::InMemory(checkpoint) => salvaged = Some(checkpoint),
                 }
             }
         }
         let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
         let header = SegmentHeader::decode(kind, &bytes);
-        let mended = header
+        let repaired = header
             .is_err()
-            .then(|| SegmentHeader::mend(kind, number, &bytes))
+            .then(|| SegmentHeader::repair(kind, number, &bytes))
             .flatten();
         Ok(Self {
             kind,
             number,
             path,
             len: bytes.len(),
-            header: mended.map_or(header, Ok),
-            is_mended: mended.is_some(),
+            header: repaired.map_or(header, Ok),
+            is_repaired: repaired.is_some(),
             salvaged,
         })
     }
@@ -84,11 +84,11 @@ impl Source {
     }
 
     /// Reads a checkpoint's summary, which is its first record.
-    fn summary(&self, fs: &dyn Fs) -> io::Result<Option<ImageSummary>> {
+    fn summary(&self, fs: &dyn Fs) -> io::Result<Option<CheckpointSummary>> {
         let bytes = self.map(fs)?;
         let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
-        let summary = records.find(|record| record.header.kind == RecordKind::ImageSummary);
-        Ok(summary.and_then(|summary| ImageSummary::decode(summary.payload()).ok()))
+        let summary = records.find(|record| record.header.kind == RecordKind::CheckpointSummary);
+        Ok(summary.and_then(|summary| CheckpointSummary::decode(summary.payload()).ok()))
     }
 
     /// Returns whether all records of a checkpoint are intact.
@@ -96,15 +96,15 @@ impl Source {
         let bytes = self.map(fs)?;
         let mut records = Records::new(&bytes, SEGMENT_HEADER_BYTES, 0);
         let count = records.by_ref().count();
-        Ok(count > 0 && records.wounds() == DamageStats::default() && records.good_end() == bytes.len())
+        Ok(count > 0 && records.damage_stats() == DamageStats::default() && records.good_end() == bytes.len())
     }
 }
 
 /// The files that replay reads.
 pub(crate) struct Sources {
-    pub(crate) image: Option<Source>,
+    pub(crate) checkpoint: Option<Source>,
     /// The checkpoint's summary; the default if there is no checkpoint or its summary is lost.
-    pub(crate) summary: ImageSummary,
+    pub(crate) summary: CheckpointSummary,
     /// The segments, oldest first.
     pub(crate) segments: Vec<Source>,
     /// The segment number from which none should be missing.
@@ -117,7 +117,7 @@ pub(crate) struct Sources {
 #[derive(Default)]
 struct Found {
     segments: Vec<u64>,
-    images: Vec<u64>,
+    checkpoints: Vec<u64>,
     parities: Vec<u64>,
     taken: u64,
 }
@@ -129,19 +129,19 @@ impl Found {
             let number = |kind: FileKind| kind.number_of(&entry.name);
             if entry.is_dir {
                 tracing::warn!(dir = %dir.display(), name = entry.name, "unexpected directory in the write-ahead log");
-                let number = number(FileKind::Segment).or_else(|| number(FileKind::Image));
+                let number = number(FileKind::Segment).or_else(|| number(FileKind::Checkpoint));
                 found.taken = found.taken.max(number.unwrap_or_default());
             } else if let Some(number) = number(FileKind::Segment) {
                 found.segments.push(number);
-            } else if let Some(number) = number(FileKind::Image) {
-                found.images.push(number);
+            } else if let Some(number) = number(FileKind::Checkpoint) {
+                found.checkpoints.push(number);
             } else if let Some(number) = number(FileKind::Parity) {
                 found.parities.push(number);
             } else if entry.name.ends_with(".tmp") {
                 fs.remove_file(&dir.join(&entry.name))?;
             }
         }
-        for numbers in [&mut found.segments, &mut found.images, &mut found.parities] {
+        for numbers in [&mut found.segments, &mut found.checkpoints, &mut found.parities] {
             numbers.sort_unstable();
         }
         Ok(found)
@@ -161,10 +161,10 @@ impl Found {
 /// Finds the newest usable checkpoint and the segments that follow it.
 pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
     let found = Found::list(fs, dir)?;
-    let mut image = None;
-    for (position, &number) in found.images.iter().enumerate().rev() {
-        let source = Source::open(fs, dir, FileKind::Image, number)?;
-        let before = position.checked_sub(1).map_or(1, |older| found.images[older]);
+    let mut checkpoint = None;
+    for (position, &number) in found.checkpoints.iter().enumerate().rev() {
+        let source = Source::open(fs, dir, FileKind::Checkpoint, number)?;
+        let before = position.checked_sub(1).map_or(1, |older| found.checkpoints[older]);
         let has_replaced_files = position > 0 || found.segments.first().is_some_and(|first| *first < number);
         if has_replaced_files && !source.is_intact(fs)? {
             tracing::error!(path = %source.path.display(), "a head checkpoint is damaged; using the older files that it would have replaced");
@@ -174,19 +174,19 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
         } else {
             remove_replaced(fs, dir, &found, number)?;
         }
-        image = Some(source);
+        checkpoint = Some(source);
         break;
     }
-    let summary = image.as_ref().map(|image| image.summary(fs)).transpose()?.flatten();
+    let summary = checkpoint.as_ref().map(|checkpoint| checkpoint.summary(fs)).transpose()?.flatten();
     // A checkpoint without a summary replaces no segments.
-    let first = image
+    let first = checkpoint
         .as_ref()
         .filter(|_| summary.is_some())
-        .map_or(1, |image| image.number);
+        .map_or(1, |checkpoint| checkpoint.number);
     let segments = found.segments.iter().filter(|number| **number >= first);
     let segments = segments.map(|number| Source::open(fs, dir, FileKind::Segment, *number));
     Ok(Sources {
-        image,
+        checkpoint,
         summary: summary.unwrap_or_default(),
         segments: segments.collect::<io::Result<_>>()?,
         first,
@@ -201,7 +201,7 @@ fn remove_replaced(fs: &dyn Fs, dir: &Path, found: &Found, first: u64) -> io::Re
     fs.sync_dir(dir)?;
     for (kind, numbers) in [
         (FileKind::Segment, &found.segments),
-        (FileKind::Image, &found.images),
+        (FileKind::Checkpoint, &found.checkpoints),
         (FileKind::Parity, &found.parities),
     ] {
         for number in numbers.iter().filter(|number| **number < first) {
@@ -222,27 +222,27 @@ enum RepairOutcome {
 }
 
 /// Rebuilds the corrupt pages of a checkpoint from its parity.
-fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Result<RepairOutcome> {
-    let mending = match mending(bytes, parity) {
+fn repair_checkpoint(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Result<RepairOutcome> {
+    let plan = match plan_repair(bytes, parity) {
         Ok(None) => return Ok(RepairOutcome::Nothing),
-        Ok(Some(mending)) => mending,
+        Ok(Some(plan)) => plan,
         Err(damage) => {
             tracing::warn!(path = %path.display(), %damage, "cannot read the parity of the head checkpoint; the next checkpoint will have new parity");
             return Ok(RepairOutcome::Nothing);
         }
     };
-    let (repaired, lost) = (mending.pages.len(), mending.lost);
+    let (repaired, lost) = (plan.pages.len(), plan.lost);
     tracing::error!(path = %path.display(), repaired, lost, "pages of the head checkpoint were damaged");
-    if repaired == 0 && mending.len == bytes.len() {
+    if repaired == 0 && plan.len == bytes.len() {
         return Ok(RepairOutcome::Nothing);
     }
-    let written = write_atomically(fs, path, |file| each_page(bytes, &mending, |page| file.append(page)));
+    let written = write_atomically(fs, path, |file| each_page(bytes, &plan, |page| file.append(page)));
     let Err(error) = written else {
         return Ok(RepairOutcome::OnDisk);
     };
     tracing::error!(path = %path.display(), %error, "the head checkpoint was repaired in memory only");
-    let mut whole = Vec::with_capacity(mending.len);
-    each_page(bytes, &mending, |page| {
+    let mut whole = Vec::with_capacity(plan.len);
+    each_page(bytes, &plan, |page| {
         whole.extend_from_slice(page);
         Ok(())
     })?;
@@ -250,11 +250,11 @@ fn mend_image(fs: &dyn Fs, path: &Path, bytes: &[u8], parity: &[u8]) -> io::Resu
 }
 
 /// Passes the pages of the repaired checkpoint to `take`, in order.
-fn each_page(bytes: &[u8], mending: &RepairPlan, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-    for begin in (0..mending.len).step_by(PAGE_BYTES) {
-        let len = PAGE_BYTES.min(mending.len - begin);
-        if let Some(mended) = mending.pages.get(&(begin / PAGE_BYTES)) {
-            take(mended)?;
+fn each_page(bytes: &[u8], plan: &RepairPlan, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    for begin in (0..plan.len).step_by(PAGE_BYTES) {
+        let len = PAGE_BYTES.min(plan.len - begin);
+        if let Some(repaired) = plan.pages.get(&(begin / PAGE_BYTES)) {
+            take(repaired)?;
             continue;
         }
         let present = bytes.get(begin..).unwrap_or_default();

@@ -4,7 +4,7 @@
 //! state are collected and applied at the end.
 
 use crate::{
-    head::shard::{SHARD_SLOTS, Shard, place, shard_of},
+    head::shard::{SHARD_SLOTS, Shard, row_of, shard_of},
     lock::Mutex,
     state::TenantState,
     wal::floats::{FloatRun, FloatRuns},
@@ -78,7 +78,7 @@ pub(crate) fn is_cut(cuts: &[Cut], at: Timestamp) -> bool {
 
 /// A run of a record's values with resolved series: consecutive rows at one timestamp, or one row at several.
 struct ResolvedRun {
-    place: u32,
+    row: u32,
     count: u32,
     at: Timestamp,
     /// The index of the record.
@@ -116,7 +116,7 @@ impl Floats {
     pub(crate) fn add(&mut self, slot: u32, run: &FloatRun, from: u32, skip: u32, count: u32) {
         let (mut slot, mut skip, end) = (slot, skip, skip + count);
         while skip < end {
-            let room = (SHARD_SLOTS - place(slot)) as u32;
+            let room = (SHARD_SLOTS - row_of(slot)) as u32;
             let count = match run.times {
                 Some(_) => end - skip,
                 None => room.min(end - skip),
@@ -126,7 +126,7 @@ impl Floats {
                 self.parts.resize_with(shard + 1, ShardQueue::default);
             }
             self.parts[shard].runs.push(ResolvedRun {
-                place: place(slot) as u32,
+                row: row_of(slot) as u32,
                 count,
                 at: run.at,
                 record: self.records.len() as u32,
@@ -191,11 +191,11 @@ impl ShardQueue {
             let record = &records[run.record as usize];
             let bits = &record.bits[run.from as usize..][..run.count as usize];
             match run.times {
-                None => self.put_across_series(shard, (run.place, run.at), bits, |place| cuts.of(first + place)),
+                None => self.put_across_series(shard, (run.row, run.at), bits, |row| cuts.of(first + row)),
                 Some(times) => {
-                    let cuts = cuts.of(first + run.place);
+                    let cuts = cuts.of(first + run.row);
                     for (&at, &bits) in record.times[times as usize..].iter().zip(bits) {
-                        self.put_float(shard, run.place, (at, bits), cuts);
+                        self.put_float(shard, run.row, (at, bits), cuts);
                     }
                 }
             }
@@ -213,29 +213,29 @@ impl ShardQueue {
         cuts: impl Fn(u32) -> &'c [Cut],
     ) {
         let mut noted = u32::MAX;
-        for (place, &bits) in (first..).zip(bits) {
-            shard.prefetch_ahead(place as usize);
-            let cuts = cuts(place);
+        for (row, &bits) in (first..).zip(bits) {
+            shard.prefetch_ahead(row as usize);
+            let cuts = cuts(row);
             // Fast path: the sample continues its chunk. The timestamp is recorded once per tenant.
-            if cuts.is_empty() && shard.try_replay_fast(place as usize, at, bits) {
+            if cuts.is_empty() && shard.try_replay_fast(row as usize, at, bits) {
                 self.put += 1;
-                let tenant = shard.hot[place as usize].tenant;
+                let tenant = shard.hot[row as usize].tenant;
                 if tenant != noted {
                     self.note(tenant, at);
                     noted = tenant;
                 }
             } else {
-                self.put_float(shard, place, (at, bits), cuts);
+                self.put_float(shard, row, (at, bits), cuts);
             }
         }
     }
 
-    fn put_float(&mut self, shard: &mut Shard, place: u32, (at, bits): (Timestamp, u64), cuts: &[Cut]) {
-        let Some(begins) = put_float(shard, place as usize, at, bits, cuts) else {
+    fn put_float(&mut self, shard: &mut Shard, row: u32, (at, bits): (Timestamp, u64), cuts: &[Cut]) {
+        let Some(begins) = put_float(shard, row as usize, at, bits, cuts) else {
             return;
         };
         self.put += 1;
-        let tenant = shard.hot[place as usize].tenant;
+        let tenant = shard.hot[row as usize].tenant;
         self.note(tenant, at);
         if begins {
             self.begun.push((tenant, at));
@@ -253,16 +253,16 @@ impl ShardQueue {
 
 /// Appends a float and returns whether it started a chunk, or `None` if it is already in the head or a block.
 #[inline]
-pub(crate) fn put_float(shard: &mut Shard, place: usize, at: Timestamp, bits: u64, cuts: &[Cut]) -> Option<bool> {
-    if at <= shard.hot[place].last_at {
+pub(crate) fn put_float(shard: &mut Shard, row: usize, at: Timestamp, bits: u64, cuts: &[Cut]) -> Option<bool> {
+    if at <= shard.hot[row].last_at {
         return None;
     }
     if !cuts.is_empty() && is_cut(cuts, at) {
         // The block has the sample, so only the series' newest timestamp and value are updated.
-        shard.catch_up(place, at, Some(bits));
+        shard.catch_up(row, at, Some(bits));
         return None;
     }
-    Some(shard.append_float(place, at, bits))
+    Some(shard.append_float(row, at, bits))
 }
 
 /// Records a tenant's new samples: their time range and the start of a new chunk, if any.
@@ -299,7 +299,7 @@ mod tests {
         let slots: Vec<u32> = (0..60).map(|index| index * SHARD_SLOTS as u32 / 20).collect();
         for &slot in &slots {
             let hot = Hot::new(u64::from(slot) + 1, slot % 2);
-            shards[shard_of(slot)].lock().insert(place(slot), hot);
+            shards[shard_of(slot)].lock().insert(row_of(slot), hot);
         }
         let tenant = |name: &str| TenantState::new(Tenant::new(name).unwrap(), 0, Default::default());
         let mut tenants = [tenant("even"), tenant("odd")];
@@ -335,7 +335,7 @@ mod tests {
         }
         assert_eq!(put, 99 * 60 - 49);
         for &slot in &slots {
-            let chunks = shards[shard_of(slot)].lock().all_chunks(place(slot));
+            let chunks = shards[shard_of(slot)].lock().all_chunks(row_of(slot));
             let mut samples = model::sample::SampleBuffer::default();
             for chunk in &chunks {
                 storage::chunk::decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut samples).unwrap();
@@ -357,7 +357,7 @@ mod tests {
             .collect();
         for slot in 0..3 * SHARD_SLOTS as u32 {
             let hot = Hot::new(u64::from(slot) + 1, 0);
-            shards[shard_of(slot)].lock().insert(place(slot), hot);
+            shards[shard_of(slot)].lock().insert(row_of(slot), hot);
         }
         let mut tenants = [TenantState::new(Tenant::new("one").unwrap(), 0, Default::default())];
         let (mut floats, mut free_buffers) = (Floats::default(), Vec::new());
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(free_buffers.len(), 1);
         let newest = |slot: u32| {
             let shard = shards[shard_of(slot)].lock();
-            (shard.hot[place(slot)].last_at, shard.hot[place(slot)].last_bits)
+            (shard.hot[row_of(slot)].last_at, shard.hot[row_of(slot)].last_bits)
         };
         assert_eq!(
             (newest(5), newest(4096), newest(9004)),

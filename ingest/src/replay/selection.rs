@@ -1,4 +1,4 @@
-//! Which series a replay puts into the head.
+//! Selects the series that a replay loads into the head.
 
 use model::tenant::Tenant;
 use std::{collections::BTreeSet, ops::Range};
@@ -6,16 +6,16 @@ use std::{collections::BTreeSet, ops::Range};
 /// The number of hashes by which the series of a tenant are divided.
 pub(crate) const HASHES: u64 = 1 << 32;
 
-/// The series of a replay.
+/// The series that one replay loads.
 pub(crate) enum Selection<'a> {
-    /// All but those of some tenants, for the head that stays.
+    /// All series except those of these tenants, for the final head.
     Except(&'a BTreeSet<Tenant>),
-    /// Those of some tenants with a hash in a range, only to be cut.
+    /// The series of these tenants whose hash is in the range, loaded only to be cut.
     Only(&'a BTreeSet<Tenant>, Range<u64>),
 }
 
 impl Selection<'_> {
-    /// Whether the head stays, and needs more than samples.
+    /// Whether this replay builds the final head, which also needs exemplars, metadata and series ends.
     pub(super) fn is_final(&self) -> bool {
         matches!(self, Self::Except(_))
     }

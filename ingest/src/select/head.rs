@@ -12,7 +12,7 @@ use crate::{
     head::{
         lookup::{Found, Selection},
         projection::Projection,
-        shard::{PREFETCH_SERIES, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, Shard, row_of, shard_of},
     },
     lock::Mutex,
     state::{Core, local_blocks::Pin},
@@ -139,10 +139,10 @@ impl HeadSeries {
         // Series without samples in the range will not be returned, so they must not count towards the limit.
         let (core, range) = (&self.core, self.wanted.range);
         let has_samples = |found: &Found| {
-            let (place, shard) = (place(found.slot), core.head.shard(found.slot));
+            let (row, shard) = (row_of(found.slot), core.head.shard(found.slot));
             shard.is_some_and(|shard| {
                 let shard = shard.lock_fair();
-                shard.series(place, found.number).is_some() && shard.has_samples(place, range)
+                shard.series(row, found.number).is_some() && shard.has_samples(row, range)
             })
         };
         self.found.retain(has_samples);
@@ -278,11 +278,11 @@ impl Wanted {
             }
             give_way();
             let shard = shard.lock_fair();
-            group.retain(|found: &Found| shard.series(place(found.slot), found.number).is_some());
+            group.retain(|found: &Found| shard.series(row_of(found.slot), found.number).is_some());
             let ranges = self.prefetch_ranges(&shard, &group);
             let open = copy_open(&shard, &group, &ranges, &mut scratch);
             for ((found, range), open) in group.drain(..).zip(&ranges).zip(open) {
-                if let Some(samples) = self.samples(&shard, place(found.slot), *range, open) {
+                if let Some(samples) = self.samples(&shard, row_of(found.slot), *range, open) {
                     take(
                         found.identity,
                         Series {
@@ -299,42 +299,42 @@ impl Wanted {
     /// lists, then the chunks, so that the cache misses overlap.
     fn prefetch_ranges(&self, shard: &Shard, group: &[Found]) -> [Option<TimeRange>; PREFETCH_SERIES] {
         let mut ranges = [None; PREFETCH_SERIES];
-        let places = group.iter().map(|found| place(found.slot));
-        for (place, range) in places.clone().zip(&mut ranges) {
-            if !self.labels_only && self.newest(shard, place).is_none() {
-                shard.prefetch_in(place, self.range);
+        let rows = group.iter().map(|found| row_of(found.slot));
+        for (row, range) in rows.clone().zip(&mut ranges) {
+            if !self.labels_only && self.newest(shard, row).is_none() {
+                shard.prefetch_in(row, self.range);
                 *range = Some(self.range);
             }
         }
         let has_spilled = shard.has_spilled();
-        for (place, range) in places.zip(&mut ranges) {
+        for (row, range) in rows.zip(&mut ranges) {
             let Some(range) = range else { continue };
             if self.newest_only {
-                *range = shard.newest_part(place, *range);
+                *range = shard.newest_part(row, *range);
             }
             if has_spilled {
-                shard.prefetch_spilled(place, *range);
+                shard.prefetch_spilled(row, *range);
             }
         }
         ranges
     }
 
     /// Returns the series' newest float, if the request needs only that.
-    fn newest(&self, shard: &Shard, place: usize) -> Option<(Timestamp, f64)> {
-        shard.newest_float(place, self.range).filter(|_| self.newest_only)
+    fn newest(&self, shard: &Shard, row: usize) -> Option<(Timestamp, f64)> {
+        shard.newest_float(row, self.range).filter(|_| self.newest_only)
     }
 
     /// Returns a series' samples: its chunks in `needed`, where `open` holds the bytes of the open one. Returns `None`
     /// if it has no samples in the range.
-    fn samples(&self, shard: &Shard, place: usize, needed: Option<TimeRange>, open: Bytes) -> Option<Box<dyn Samples>> {
-        if let Some((at, value)) = self.newest(shard, place) {
+    fn samples(&self, shard: &Shard, row: usize, needed: Option<TimeRange>, open: Bytes) -> Option<Box<dyn Samples>> {
+        if let Some((at, value)) = self.newest(shard, row) {
             return Some(Box::new(Newest { at, value }));
         }
         let mut chunks = Chunks::new();
         if let Some(needed) = needed {
-            shard.copy_chunks(place, needed, open, &mut chunks);
+            shard.copy_chunks(row, needed, open, &mut chunks);
         }
-        if chunks.is_empty() && !shard.has_samples(place, self.range) {
+        if chunks.is_empty() && !shard.has_samples(row, self.range) {
             return None;
         }
         Some(Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin))))
@@ -352,7 +352,7 @@ fn copy_open(
     let mut ends = [0; PREFETCH_SERIES];
     for ((found, range), end) in group.iter().zip(ranges).zip(&mut ends) {
         if let Some(range) = range {
-            shard.copy_open_in(place(found.slot), *range, scratch);
+            shard.copy_open_in(row_of(found.slot), *range, scratch);
         }
         *end = scratch.len();
     }

@@ -3,7 +3,7 @@
 use crate::{
     head::{
         Head,
-        shard::{place, shard_of},
+        shard::{row_of, shard_of},
     },
     state::Core,
 };
@@ -93,7 +93,7 @@ pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
         let Some(shard) = shards.get(number) else { break };
         let shard = shard.lock();
         while let Some(slot) = slots.next_if(|&slot| shard_of(slot) == number) {
-            let Some((chunks, time)) = shard.extent(place(slot)) else {
+            let Some((chunks, time)) = shard.extent(row_of(slot)) else {
                 continue;
             };
             stats.chunks += chunks;

@@ -1,7 +1,7 @@
-//! Finds what most of a tenant's newest series have in common.
+//! Detects a cardinality explosion by finding what most of a tenant's newest series have in common.
 //!
-//! Series numbers increase, so a sample of the index shows recent growth. The search needs no state of its own, and
-//! its cost does not depend on how many metrics or values an explosion creates.
+//! Series numbers increase, so a sample of the index shows recent growth. The search needs no state of its own, and its
+//! cost does not depend on how many metrics or values an explosion creates.
 
 use crate::head::{index::Index, postings::Postings};
 use model::{label::Labels, matcher::Matcher};
@@ -13,11 +13,11 @@ use std::{
 
 const NAME: &str = "__name__";
 
-/// The series that a search looks at, and the labels of each.
+/// The number of series that a search samples, and of labels that it reads from each.
 const SAMPLE_MAX: u64 = 4096;
 const LABELS_MAX: usize = 64;
 
-/// A label explodes if it has at least so many values, with at most so many series each. A pod has more series.
+/// A label explodes if it has at least this many values, with at most this many series each. A pod has more series.
 const VALUES_MIN: usize = 16;
 const SERIES_PER_VALUE_MAX: f64 = 64.0;
 const SERIES_PER_NAME_MAX: f64 = 8.0;
@@ -25,24 +25,24 @@ const SERIES_PER_NAME_MAX: f64 = 8.0;
 /// The labels that name a scrape target, the most specific first.
 const TARGET_LABELS: [&str; 2] = ["pod", "instance"];
 
-/// A label with at most so many values per target describes the target, as the id of a container does.
+/// A label with at most this many values per target describes the target, as a container id does.
 const VALUES_PER_TARGET_MAX: usize = 16;
 
-/// How many targets are checked for that, and how many series of each.
+/// The number of targets checked for values per target, and of series checked in each.
 const TARGETS_CHECKED: usize = 9;
 const TARGET_SERIES_CHECKED: usize = 4096;
 
-/// How much of a name appears in messages and metrics.
+/// The maximum length of a name in messages and metrics.
 const SHOWN_BYTES_MAX: usize = 100;
 
 /// The series of an explosion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Pattern {
-    /// Those of one metric that have a label.
+    /// The series of one metric that have a label.
     Metric { metric: String, label: String },
-    /// All that have a label; `metric` has most of them.
+    /// All series that have a label; `metric` has most of them.
     Label { metric: String, label: String },
-    /// Those of metrics whose names begin alike.
+    /// The series of metrics whose names share a prefix.
     Names { prefix: String },
 }
 
@@ -57,7 +57,7 @@ impl Pattern {
 
     /// Whether a new series belongs to the explosion.
     pub(super) fn covers(&self, labels: &Labels, index: &Index) -> bool {
-        // Without a prefix, only the novelty of a name tells it from the others.
+        // Without a prefix, an exploding name is recognisable only by being new.
         let is_spared =
             matches!(self, Self::Names { prefix } if prefix.is_empty()) && index.symbol(labels.metric_name()).is_some();
         !is_spared && self.matches(|name| labels.get(name))
@@ -84,7 +84,7 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// The circumstances of a search.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Search {
     /// The series that the tenant has room for in total.
@@ -116,9 +116,10 @@ struct Sample<'a> {
     search: Search,
     name: u32,
     rows: Vec<Row>,
-    /// The series that each row stands for.
+    /// The number of series that each sampled row represents.
     weight: f64,
-    /// The rows that make up a twentieth of the capacity, and how many of the newest so many are recent and in `rows`.
+    /// The number of rows that represent a twentieth of the capacity, and how many of that many newest rows are recent
+    /// and in `rows`.
     window: usize,
     newest: usize,
     /// The recent rows, including those of known explosions.
@@ -247,7 +248,7 @@ impl<'a> Sample<'a> {
         !slots.is_empty()
     }
 
-    /// A label with few series per value, in one metric or many.
+    /// Looks for a label with few series per value, in one metric or many.
     fn by_label(&self) -> Option<Pattern> {
         let labels = counts(self.newest().flat_map(|row| &row.pairs).map(|pair| pair.0));
         let explodes = |label: &u32| {
@@ -271,7 +272,7 @@ impl<'a> Sample<'a> {
         let members = || self.newest().filter(|row| row.value(label).is_some());
         let (metric, rows) = most_frequent(members().map(|row| row.metric))?;
         let is_spread = self.fills_window(members().count() - rows, 5);
-        // One series per metric says more about the names than about the label.
+        // With one series per metric, the metric names are the cause rather than the label.
         if self.variety(self.name, None).0 > self.variety(label, None).0 && self.by_names().is_some() {
             return None;
         }
@@ -314,7 +315,7 @@ impl<'a> Sample<'a> {
         (values, self.postings.value_count(label))
     }
 
-    /// One metric, however its labels combine.
+    /// Looks for one metric that explodes through the combinations of its labels.
     fn by_metric(&self) -> Option<Pattern> {
         let (metric, rows) = most_frequent(self.newest().map(|row| row.metric))?;
         let is_alone = self.search.needs_others && self.postings.value_count(self.name) == 1;
@@ -337,7 +338,7 @@ impl<'a> Sample<'a> {
         Some(Pattern::Metric { metric, label })
     }
 
-    /// Metric names that contain an id.
+    /// Looks for metric names that contain an id.
     fn by_names(&self) -> Option<Pattern> {
         let name = |row: &Row| self.index.text(row.metric);
         let (prefix, rows) = most_frequent(self.newest().map(|row| stem(name(row))))?;

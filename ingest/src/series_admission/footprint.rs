@@ -6,51 +6,51 @@ use crate::head::{index::Index, postings::PostingCounts};
 use hashbrown::HashMap;
 use model::{histogram::Histogram, label::Labels};
 
-/// A series' list of complete chunks (112) and its open chunk (192), for values that compress as usual.
+/// Bytes for a series' list of sealed chunks (112) and its open chunk (192), for values that compress as usual.
 pub(crate) const CHUNK_BYTES: usize = 304;
 
-/// With its record, identity and shard entries.
+/// Bytes per series, including its record, identity and shard entries.
 const SERIES_BYTES: usize = CHUNK_BYTES + 144;
 
-/// A name or a value in a series' record, and its part of a posting list.
+/// Bytes for a name or value in a series' record, and its share of a posting list.
 const SYMBOL_USE_BYTES: usize = 3;
 
-/// A symbol without its text.
+/// Bytes per symbol, excluding its text.
 const SYMBOL_BYTES: usize = 48;
 
-/// The posting list of a label value, when it is short.
+/// Bytes for the short posting list of a label value.
 const POSTING_BYTES: usize = 48;
 
-/// The posting lists of a label name of one tenant, when they are empty.
+/// Bytes for the empty posting lists of one tenant's label name.
 const NAME_BYTES: usize = 416;
 
-/// What the commit, the index and the admission keep of a tenant.
+/// Bytes of per-tenant state in the commit, the index and series admission.
 pub(super) const TENANT_BYTES: usize = 2048;
 
-/// An open chunk of histograms without its buckets.
+/// Bytes for an open histogram chunk, excluding its buckets.
 const HISTOGRAM_BYTES: usize = 1536;
 
-/// The encoder's state of a bucket (48) and its values in the shortest chunk.
+/// Bytes per bucket: the encoder's state (48) and its values in the shortest chunk.
 const BUCKET_BYTES: usize = 96;
 
-/// What the posting lists of so many label names and values take.
+/// Estimates the bytes of the posting lists for these counts of label names and values.
 pub(crate) fn posting_bytes(counts: PostingCounts) -> usize {
     counts.names * NAME_BYTES + counts.values * POSTING_BYTES
 }
 
-/// The most that a new series of floats adds: none of its labels is known.
+/// Returns the most bytes that a new float series adds, which is when none of its labels is known.
 pub(crate) fn series_bytes_max(labels: &Labels) -> usize {
     SERIES_BYTES + labels.text_len() + labels.len() * 2 * (SYMBOL_USE_BYTES + SYMBOL_BYTES + POSTING_BYTES)
 }
 
-/// What a series needs in addition for an open chunk of such histograms.
+/// Returns the additional bytes for an open chunk of histograms like this one.
 pub(crate) fn histogram_bytes(histogram: &Histogram) -> usize {
     let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
     let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
     HISTOGRAM_BYTES + buckets * BUCKET_BYTES + (spans + histogram.custom_values.len()) * 16
 }
 
-/// What a series of histograms is charged.
+/// The charge for a histogram series.
 #[derive(Debug, Clone, Copy)]
 struct HistogramCharge {
     /// The number of the series; slots are reused.
@@ -71,7 +71,7 @@ pub(crate) struct Footprint {
     /// By slot.
     histograms: HashMap<u32, HistogramCharge>,
     histogram_bytes: usize,
-    /// What the last [`Self::measure`] found.
+    /// The result of the last [`Self::measure`].
     measured_bytes: usize,
     dropped: u64,
 }
@@ -113,7 +113,7 @@ impl Footprint {
         }
     }
 
-    /// Forgets dropped series. `other_bytes` are held outside the head.
+    /// Removes the charges of dropped series. `other_bytes` are held outside the head.
     pub(crate) fn measure(&mut self, index: &Index, other_bytes: usize) {
         self.measured_bytes = other_bytes;
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {

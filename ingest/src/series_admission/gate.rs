@@ -43,7 +43,7 @@ pub(crate) struct NewBatch<'a> {
     pub(crate) tenant: &'a Tenant,
     /// The tenant's number in the index.
     pub(crate) id: u32,
-    /// Its series that come with labels, which may be new.
+    /// The number of series given by labels, which may be new.
     pub(crate) by_labels: u64,
     pub(crate) next_number: u64,
     /// Monotonic time.
@@ -64,11 +64,11 @@ pub(crate) struct Candidate<'a> {
 pub(crate) enum Decision {
     Admit,
     Refuse,
-    /// Ask again once the series created so far are in the posting lists.
+    /// Decide again once the series created so far are in the posting lists.
     PostFirst,
 }
 
-/// How a limit stands with one more series.
+/// The status of a limit if one more series is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Free,
@@ -102,7 +102,7 @@ pub(crate) struct Gate<'a> {
 }
 
 impl<'a> Gate<'a> {
-    /// The caller holds no lock of the index.
+    /// The caller must not hold the index lock.
     pub(crate) fn open(
         admission: &'a SeriesAdmission,
         head: &Head,
@@ -179,7 +179,7 @@ impl<'a> Gate<'a> {
         }
     }
 
-    /// How the tenant's limit, the process's capacity and the budget's thresholds would stand with more series.
+    /// Returns the status of the tenant's limit, the process's capacity and the budget's thresholds with more series.
     fn levels(&self, index: &Index, series: u64, bytes: usize) -> [Level; 3] {
         let level = |usage: f64, has_reserve: bool| match usage {
             _ if usage > 1.0 => Level::Full,
@@ -200,7 +200,7 @@ impl<'a> Gate<'a> {
         ]
     }
 
-    /// Admits so many series at once if they stay clear of every limit. [`Self::record`] must follow.
+    /// Admits a number of series at once if they stay clear of every limit. [`Self::record`] must follow.
     pub(crate) fn admit_all(&mut self, index: &Index, series: u64, bytes: usize) -> bool {
         let is_clear = self.selectors.is_empty() && self.levels(index, series, bytes) == [Level::Free; 3];
         if is_clear {
@@ -270,7 +270,7 @@ impl<'a> Gate<'a> {
         self.matched.iter().copied().find(is_full)
     }
 
-    /// About how many more series of the tenant fit.
+    /// Estimates how many more series of the tenant fit.
     fn room(&self, index: &Index, [_, process, memory]: [Level; 3]) -> u64 {
         let all = index.len() as f64;
         let usage = self.usage(index, 0, 0);
@@ -325,7 +325,7 @@ impl<'a> Gate<'a> {
         true
     }
 
-    /// Lets a series in although memory is short, unless the tenant would have borrowed more than is left for others.
+    /// Admits a series although memory is short, unless the tenant would have borrowed more than is left for others.
     fn borrow(&mut self, index: &Index, bytes_max: usize) -> bool {
         let budget = self.budget();
         let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));
@@ -341,7 +341,7 @@ impl<'a> Gate<'a> {
         fits
     }
 
-    /// Refuses a series in the name of the tightest limit.
+    /// Refuses a series and attributes the refusal to the tightest limit.
     fn refuse_at(&mut self, [tenant, process, memory]: [Level; 3], offender: Option<usize>) -> Decision {
         let level = tenant.max(process).max(memory);
         let state = if level == Level::Full {
@@ -407,7 +407,7 @@ impl<'a> Gate<'a> {
         self.ledger.footprint.set_histogram(slot, number, Some(bytes));
     }
 
-    /// Records that so many series were created, and replaces the estimate of their memory.
+    /// Records the creation of series, and replaces the estimate of their memory.
     pub(crate) fn record(&mut self, index: &Index, series: u64) {
         let head_bytes = self.ledger.footprint.bytes(index);
         let bytes = head_bytes.saturating_sub(mem::replace(&mut self.head_bytes, head_bytes));

@@ -1,11 +1,11 @@
-//! What the admission remembers between batches. Its size is bounded for each tenant.
+//! The state that series admission keeps between batches. Its size is bounded per tenant.
 
 use super::{footprint::Footprint, offender::Offender};
 use hashbrown::HashMap;
 use model::tenant::Tenant;
 use std::{sync::Arc, time::Duration};
 
-/// Growth is recent in the current epoch and the one before.
+/// The length of an epoch. Growth in the current and the previous epoch counts as recent.
 const EPOCH: Duration = Duration::from_secs(30 * 60);
 
 /// A value for the previous epoch and one for the current epoch.
@@ -53,11 +53,11 @@ pub(super) struct TenantLedger {
     pub(super) tenant: Tenant,
     /// The first series number of each epoch.
     pub(super) first_numbers: Recent<u64>,
-    /// Its new series, as a fraction of what the process may hold.
+    /// The tenant's new series, as a fraction of the process's capacity.
     pub(super) growth: Recent<f64>,
-    /// The part of that which went into the process's reserve.
+    /// The part of that growth that went into the process's reserve.
     pub(super) reserve_used: Recent<f64>,
-    /// The bytes that it got although memory was short.
+    /// The bytes granted to the tenant although memory was short.
     pub(super) borrowed: Recent<f64>,
     pub(super) offenders: Vec<Offender>,
     /// The limits under which the offenders were found.

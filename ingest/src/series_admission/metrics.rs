@@ -14,7 +14,7 @@ use prometheus_client::{
 };
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 
-/// The explosions that the metric shows: those with the most refusals.
+/// The number of explosions that the metric shows. Those with the most refusals are chosen.
 const SHOWN_MAX: usize = 20;
 
 pub(super) struct Refusals {
@@ -29,7 +29,7 @@ impl Refusals {
         self.series[limit as usize].inc_by(series);
     }
 
-    /// Counts a batch whose first refused series met `limit`, if that is one of its tenant.
+    /// Counts a batch whose first refused series hit `limit`, if that is a per-tenant limit.
     pub(super) fn count_batch(&self, limit: Limit, tenant: &Tenant) {
         if matches!(limit, Limit::Selector | Limit::Tenant) {
             self.batches.get_or_create(&[("tenant", tenant.to_string())]).inc();

@@ -6,7 +6,7 @@
 use super::explosion::Pattern;
 use std::{collections::BTreeSet, mem, time::Duration};
 
-/// Longer than common scrape intervals.
+/// The length of a period, which exceeds common scrape intervals.
 const PERIOD: Duration = Duration::from_secs(120);
 
 /// An offender without refusals for this long is forgotten.
@@ -36,7 +36,7 @@ impl Sketch {
         }
     }
 
-    /// Whether nearly all of this set is in `other`, as far as that sketch reaches.
+    /// Whether nearly all of this set is in `other`, within the hash range that its sketch covers.
     fn is_within(&self, other: &Self) -> bool {
         let reach = other.0.last().filter(|_| other.0.len() == SKETCH_HASHES);
         let comparable = self.0.range(..=reach.copied().unwrap_or(u64::MAX)).count();
@@ -52,7 +52,7 @@ pub(super) struct Offender {
     /// The refused series, and the number of refusals, of the previous period and the current one.
     refused: [Sketch; 2],
     refusals: [u64; 2],
-    /// The series that it may still create.
+    /// The number of series that the offender may still create.
     credit: u64,
 }
 

@@ -8,10 +8,10 @@ const GRANULARITY_MS: i64 = 60_000;
 /// When this many entries exist, neighbours are merged. That only invalidates more than necessary.
 const ENTRIES_MAX: usize = 1024;
 
-/// The changes that reach back into time ranges for which a version was handed out.
+/// The changes to time ranges for which a version was issued.
 #[derive(Debug, Clone)]
 pub(crate) struct Changes {
-    /// The latest time for which a version was handed out. Writes after it, which is nearly all, need no entry.
+    /// The latest time for which a version was issued. Writes after it, which are nearly all, need no entry.
     observed_until: Timestamp,
     /// The oldest timestamp that a change touched, and its number. Ascending in both.
     entries: Vec<(Timestamp, u64)>,

@@ -33,7 +33,7 @@ const SINCE_FILE: &str = "since";
 pub struct DeletionRecord {
     /// The request, without blocks.
     pub request: DeletionRequest,
-    /// Its state as far as this node knows.
+    /// The deletion's state as far as this node knows.
     pub state: DeletionState,
     /// Whether the samples are gone from the head and the local blocks.
     pub is_applied: bool,
@@ -41,12 +41,12 @@ pub struct DeletionRecord {
     pub uncovered: Option<BTreeSet<Ulid>>,
     /// The samples that take precedence, while a cancellation is being carried out.
     pub corrections: Corrections,
-    /// The position of its last application among those of all deletions.
+    /// The sequence number of its last application, counted across all deletions.
     pub(crate) sequence: u64,
     /// The time range and the external labels of that application.
     pub(crate) range: (Timestamp, Timestamp),
     pub(crate) visible: Vec<(String, String)>,
-    /// Each undo block with the position of the application that removed its samples.
+    /// Each undo block with the sequence number of the application that removed its samples.
     pub(crate) undo: Vec<(Ulid, u64)>,
 }
 
@@ -197,7 +197,7 @@ impl DeletionLog {
         self.fs.sync_dir(&self.folder)
     }
 
-    /// The time from which on a deletion without a record was missed.
+    /// Returns the time from which a deletion without a record counts as missed.
     pub(crate) fn since(&self) -> Option<Timestamp> {
         *self.since.lock()
     }

@@ -22,7 +22,8 @@ impl EndedHistory {
         self.0.lock().clone()
     }
 
-    /// For a batch with refused series: whether it is history and a cut will free memory. Requests that cut.
+    /// For a batch with refused series, returns whether it is history and a cut will free memory. If so, requests that
+    /// cut.
     #[cold]
     pub(crate) fn must_wait(&self, core: &Core, batch: &WriteBatch) -> bool {
         let (budget, now) = (core.env.memory(), core.env.clock.now());
@@ -46,7 +47,7 @@ impl EndedHistory {
         });
         if has_due_window || has_blocks_in_head(core, &batch.tenant) {
             self.0.lock().insert(batch.tenant.clone());
-            core.late_memory.pressure.notify_one();
+            core.ooo_memory.pressure.notify_one();
         }
         self.0.lock().contains(&batch.tenant)
     }

@@ -1,6 +1,6 @@
 //! A hash and the newest sample of each series that ended and left the head.
 //!
-//! For hours afterwards a sender may repeat samples or send late ones. Treated as a new series, they would be stored
+//! For hours afterwards a sender may repeat samples or send older ones. Treated as a new series, they would be stored
 //! twice or contradict a block, and replay would skip them. A returning series therefore continues from this record,
 //! which takes a tenth of a series' memory.
 

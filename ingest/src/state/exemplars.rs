@@ -1,4 +1,4 @@
-//! The head's exemplars on their way into blocks.
+//! Selects the head's exemplars for queries and blocks.
 
 use super::Core;
 use crate::head::extras::StoredExemplar;
@@ -33,7 +33,7 @@ impl Core {
             .collect()
     }
 
-    /// After a replay, takes the exemplars that are older than a tenant's last cut to be in blocks.
+    /// After replay, marks the exemplars that are older than a tenant's last cut as saved in blocks.
     pub(crate) fn settle_replayed_exemplars(&self) {
         let tenants = Vec::from_iter(
             self.committer
@@ -45,14 +45,14 @@ impl Core {
         for (id, (tenant, cut_until)) in (0u32..).zip(tenants) {
             let blocks = self.blocks.of(&tenant, TimeRange::ALL);
             let ends = blocks.iter().map(|local| local.range().max);
-            // A replay rounds `cut_until` up to the end of a window that was cut in part, so blocks know better.
+            // Replay rounds `cut_until` up to the end of a partly cut window, so the blocks' ranges are more precise.
             if let Some(until) = ends.max().or(cut_until) {
                 let mut extras = self.extras.lock();
                 let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until.saturating_sub(ARRIVAL_DELAY_MS)));
                 extras.mark_saved(id, &saved);
             }
         }
-        // The replay has only repeated evictions.
+        // Evictions during replay only repeat earlier ones, so they are not counted.
         self.extras.lock().take_lost();
     }
 }

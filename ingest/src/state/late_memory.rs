@@ -11,21 +11,22 @@ use model::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::Notify;
 
-/// The multiples for backfill and for the late samples of live senders: three quarters and seven eighths of the limit.
+/// The multiples for backfill and for live senders' out-of-order samples: three quarters and seven eighths of the
+/// limit.
 const BACKFILL_MULTIPLE: usize = 3;
-const LATE_MULTIPLE: usize = 7;
+const OUT_OF_ORDER_MULTIPLE: usize = 7;
 
 /// The budget is charged ahead of the samples in steps of at most this size.
 const STEP_BYTES: usize = 64 << 10;
 
-/// What a tenant holds.
+/// A tenant's use of the out-of-order memory.
 #[derive(Debug, Clone, Default)]
 struct Held {
     bytes: usize,
-    /// Whether it was refused for lack of memory since the last cut.
+    /// Whether the tenant was refused for lack of memory since the last cut.
     is_starved: bool,
     needs_cut: bool,
-    /// The limit that refused it last.
+    /// The limit that last refused the tenant.
     refusal: Option<String>,
 }
 
@@ -39,7 +40,7 @@ pub(crate) enum Urgency {
 }
 
 /// The memory of all out-of-order samples.
-pub(crate) struct LateMemory {
+pub(crate) struct OooMemory {
     limit: usize,
     charge: Charge,
     tenants: Mutex<BTreeMap<Tenant, Held>>,
@@ -47,8 +48,8 @@ pub(crate) struct LateMemory {
     pub(crate) pressure: Notify,
 }
 
-impl LateMemory {
-    /// At most `limit` bytes, and at most the budget's share for backfill.
+impl OooMemory {
+    /// Limits the memory to `limit` bytes, and to the budget's share for backfill.
     pub(crate) fn new(budget: &Arc<Budget>, limit: usize) -> Self {
         Self {
             limit: limit.min(budget.share(Consumer::Backfill)),
@@ -68,7 +69,7 @@ impl LateMemory {
         let (budget, free) = (self.charge.budget(), self.limit.saturating_sub(used));
         let fits = match is_backfill {
             true => own / BACKFILL_MULTIPLE < free && free > self.limit / 16,
-            false => own / LATE_MULTIPLE < free,
+            false => own / OUT_OF_ORDER_MULTIPLE < free,
         };
         if !fits {
             budget.count_refusal(Demand::Backfill);
@@ -82,7 +83,8 @@ impl LateMemory {
         if used < charged {
             return Ok(());
         }
-        // A live sender retries its whole request, so refusing its few late samples would stop its current ones.
+        // A live sender retries its whole request, so refusing its few out-of-order samples would stop its current
+        // ones.
         let demand = match is_backfill || own > self.limit / 64 {
             true => Demand::Backfill,
             false => Demand::Write,
@@ -114,7 +116,7 @@ impl LateMemory {
 
     /// Whether memory has to be freed soon.
     pub(crate) fn is_short(&self, head: &Head) -> bool {
-        head.late_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
+        head.ooo_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
     }
 
     /// The tenants to cut early. Those that hold little keep waiting, or they would get many tiny blocks.
@@ -123,7 +125,7 @@ impl LateMemory {
             return BTreeMap::new();
         }
         let tenants = self.tenants.lock();
-        let least = (head.late_bytes() / tenants.len().max(1) / 2).max(1);
+        let least = (head.ooo_bytes() / tenants.len().max(1) / 2).max(1);
         let urgency = |held: &Held| match held.needs_cut || (held.is_starved && held.bytes >= self.limit / 8) {
             true => Urgency::Now,
             false => Urgency::Early,
@@ -132,11 +134,11 @@ impl LateMemory {
         large.map(|(tenant, held)| (tenant.clone(), urgency(held))).collect()
     }
 
-    /// Measures the head again, after samples came or went other than by a commit.
+    /// Measures the head again, after samples were added or removed other than by a commit.
     pub(crate) fn recount(&self, head: &Head) {
         let mut by_id = BTreeMap::<u32, usize>::new();
         for shard in head.shards() {
-            shard.lock_fair().count_late(&mut by_id);
+            shard.lock_fair().count_ooo(&mut by_id);
         }
         let index = head.index.read();
         let named = |(id, bytes): (u32, usize)| Some((index.tenants().get(id as usize)?.tenant.clone(), bytes));
@@ -155,7 +157,7 @@ impl LateMemory {
         for (tenant, bytes) in measured {
             tenants.entry(tenant).or_default().bytes = bytes;
         }
-        self.charge.set(head.late_bytes());
+        self.charge.set(head.ooo_bytes());
     }
 }
 

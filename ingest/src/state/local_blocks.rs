@@ -96,7 +96,7 @@ pub(crate) struct BlockState {
     pub(crate) superseded: bool,
     /// Whether it is a rewrite of an uploaded block, and `shipped` and `superseded` describe that one.
     pub(crate) stands_in: bool,
-    /// Whether an earlier process may have uploaded it, and the bucket was not asked about that yet.
+    /// Whether an earlier process may have uploaded it, and the bucket has not been checked yet.
     pub(crate) inherited: bool,
     /// Whether this process has written the block or verified all of its checksums.
     pub(crate) verified: bool,

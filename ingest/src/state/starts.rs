@@ -1,4 +1,4 @@
-//! What an ingester does with the start timestamps of writes.
+//! Decides whether the start timestamps of writes are stored, dropped or turned into zero samples.
 
 use model::{push::WriteBatch, time::Timestamp};
 use std::{
@@ -18,11 +18,11 @@ pub(crate) struct Starts {
     pub(crate) prepare: OnceLock<Box<Prepare>>,
     is_prepared: parking_lot::Mutex<bool>,
     pub(crate) adds_zeros: AtomicBool,
-    /// Whether the log says that starts are dropped.
+    /// Whether the dropping of start timestamps was already logged.
     has_noticed: AtomicBool,
 }
 
-/// What one commit does with them.
+/// How one commit handles start timestamps.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StartUse {
     pub(crate) stores: bool,
@@ -34,7 +34,7 @@ impl StartUse {
         self.stores || self.adds_zeros
     }
 
-    /// What is stored of `start`.
+    /// Returns the start timestamp to store for `start`.
     pub(crate) fn stored(self, start: Timestamp) -> Timestamp {
         if self.stores { start } else { 0 }
     }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const SEGMENT_MAGIC: [u8; 8] = *b"NTHXWAL1";
 
 /// The magic bytes of a checkpoint.
-const IMAGE_MAGIC: [u8; 8] = *b"NTHXIMG1";
+const CHECKPOINT_MAGIC: [u8; 8] = *b"NTHXIMG1";
 
 /// The magic bytes of a checkpoint's parity file.
 const PARITY_MAGIC: [u8; 8] = *b"NTHXPAR1";
@@ -28,7 +28,7 @@ const LAG_MAX: u64 = 0xff_ffff;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Segment,
-    Image,
+    Checkpoint,
     /// The parity for repairing the checkpoint of the same number. It holds no records.
     Parity,
 }
@@ -38,7 +38,7 @@ impl FileKind {
     pub(crate) fn magic(self) -> [u8; 8] {
         match self {
             FileKind::Segment => SEGMENT_MAGIC,
-            FileKind::Image => IMAGE_MAGIC,
+            FileKind::Checkpoint => CHECKPOINT_MAGIC,
             FileKind::Parity => PARITY_MAGIC,
         }
     }
@@ -46,7 +46,7 @@ impl FileKind {
     fn extension(self) -> &'static str {
         match self {
             FileKind::Segment => ".wal",
-            FileKind::Image => ".image",
+            FileKind::Checkpoint => ".image",
             FileKind::Parity => ".parity",
         }
     }
@@ -110,7 +110,7 @@ impl SegmentHeader {
 
 impl SegmentHeader {
     /// Repairs a header with one corrupt byte, or returns `None` for other damage. `number` comes from the file name.
-    pub(crate) fn mend(kind: FileKind, number: u64, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn repair(kind: FileKind, number: u64, bytes: &[u8]) -> Option<Self> {
         let mut header: [u8; SEGMENT_HEADER_BYTES] = *bytes.first_chunk()?;
         for index in 0..SEGMENT_HEADER_BYTES {
             let was = header[index];
@@ -152,11 +152,11 @@ pub(crate) enum RecordKind {
     /// Histograms with start timestamps, encoded like [`Self::OutOfOrder`].
     StartedHistograms = 9,
     /// Checkpoint only: the summary.
-    ImageSummary = 32,
+    CheckpointSummary = 32,
     /// Checkpoint only: the state and chunks of series.
-    ImageSeries = 33,
+    CheckpointSeries = 33,
     /// Checkpoint only: the last samples of series that were dropped from the head.
-    ImageEnds = 34,
+    CheckpointEnds = 34,
 }
 
 impl RecordKind {
@@ -171,9 +171,9 @@ impl RecordKind {
             7 => Self::OutOfOrder,
             8 => Self::StartedFloats,
             9 => Self::StartedHistograms,
-            32 => Self::ImageSummary,
-            33 => Self::ImageSeries,
-            34 => Self::ImageEnds,
+            32 => Self::CheckpointSummary,
+            33 => Self::CheckpointSeries,
+            34 => Self::CheckpointEnds,
             _ => return None,
         })
     }
@@ -289,14 +289,14 @@ mod tests {
         let bytes = header.encode(FileKind::Segment);
         assert_eq!(bytes.len(), SEGMENT_HEADER_BYTES);
         assert_eq!(SegmentHeader::decode(FileKind::Segment, &bytes), Ok(header));
-        assert!(SegmentHeader::decode(FileKind::Image, &bytes).is_err());
+        assert!(SegmentHeader::decode(FileKind::Checkpoint, &bytes).is_err());
         for bit in 0..bytes.len() * 8 {
             let mut broken = bytes.clone();
             broken[bit / 8] ^= 1 << (bit % 8);
             assert!(SegmentHeader::decode(FileKind::Segment, &broken).is_err(), "bit {bit}");
-            assert_eq!(SegmentHeader::mend(FileKind::Segment, 7, &broken), Some(header));
+            assert_eq!(SegmentHeader::repair(FileKind::Segment, 7, &broken), Some(header));
             broken[(bit / 8 + 5) % SEGMENT_HEADER_BYTES] ^= 0x11;
-            assert_eq!(SegmentHeader::mend(FileKind::Segment, 7, &broken), None);
+            assert_eq!(SegmentHeader::repair(FileKind::Segment, 7, &broken), None);
         }
     }
 

@@ -5,7 +5,7 @@
 use super::histograms::{put_histogram_body, read_histogram};
 use crate::{
     codec::{Cursor, Damage, put_varint},
-    head::late::{LateValue, Plain},
+    head::late::{OooValue, Plain},
 };
 use model::time::Timestamp;
 use std::sync::Arc;
@@ -17,24 +17,24 @@ const KIND_START: u8 = 2;
 
 /// A sample in a record.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct LateEntry {
+pub(crate) struct OooEntry {
     pub(crate) number: u64,
     pub(crate) at: Timestamp,
-    pub(crate) value: LateValue,
+    pub(crate) value: OooValue,
 }
 
 /// Encodes the payload of one record.
 #[derive(Debug, Default)]
-pub(crate) struct LateEncoder {
+pub(crate) struct OooEncoder {
     payload: Vec<u8>,
     number: u64,
     at: Timestamp,
     samples: u64,
 }
 
-impl LateEncoder {
+impl OooEncoder {
     /// Adds a sample.
-    pub(crate) fn push(&mut self, number: u64, at: Timestamp, value: &LateValue) {
+    pub(crate) fn push(&mut self, number: u64, at: Timestamp, value: &OooValue) {
         put_varint(&mut self.payload, number.wrapping_sub(self.number) as i64);
         put_varint(&mut self.payload, at.wrapping_sub(self.at));
         (self.number, self.at) = (number, at);
@@ -67,7 +67,7 @@ impl LateEncoder {
 }
 
 /// Decodes the payload of an out-of-order record.
-pub(crate) fn decode_late(payload: &[u8]) -> Result<Vec<LateEntry>, Damage> {
+pub(crate) fn decode_ooo(payload: &[u8]) -> Result<Vec<OooEntry>, Damage> {
     let mut cursor = Cursor::new(payload);
     let (mut all, mut number, mut at) = (Vec::new(), 0u64, 0i64);
     while !cursor.is_empty() {
@@ -78,12 +78,12 @@ pub(crate) fn decode_late(payload: &[u8]) -> Result<Vec<LateEntry>, Damage> {
             kind => (0, kind),
         };
         let value = match kind {
-            KIND_FLOAT => LateValue::Float(cursor.u64()?),
-            KIND_HISTOGRAM => LateValue::Histogram(Arc::new(read_histogram(&mut cursor)?)),
+            KIND_FLOAT => OooValue::Float(cursor.u64()?),
+            KIND_HISTOGRAM => OooValue::Histogram(Arc::new(read_histogram(&mut cursor)?)),
             _ => return Err(Damage("an out-of-order sample has an unknown type")),
         };
         let value = value.starting(start);
-        all.push(LateEntry { number, at, value });
+        all.push(OooEntry { number, at, value });
     }
     Ok(all)
 }
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn samples_round_trip_and_truncation_never_panics() {
-        let mut encoder = LateEncoder::default();
+        let mut encoder = OooEncoder::default();
         let histogram = Histogram {
             integer: true,
             count: 3.0,
@@ -103,12 +103,12 @@ mod tests {
             ..Histogram::default()
         };
         let values = [
-            LateValue::Float(f64::NAN.to_bits()),
-            LateValue::Histogram(Arc::new(histogram)),
-            LateValue::Float(model::sample::STALE_NAN_BITS),
+            OooValue::Float(f64::NAN.to_bits()),
+            OooValue::Histogram(Arc::new(histogram)),
+            OooValue::Float(model::sample::STALE_NAN_BITS),
         ];
         let all: Vec<_> = (0..60u64)
-            .map(|index| LateEntry {
+            .map(|index| OooEntry {
                 number: [7, 3, u64::MAX][index as usize / 20],
                 at: [-5, 1_700_000_000_000, i64::MAX][index as usize % 3].wrapping_add(index as i64),
                 value: values[index as usize % 3].clone(),
@@ -117,9 +117,9 @@ mod tests {
         all.iter()
             .for_each(|entry| encoder.push(entry.number, entry.at, &entry.value));
         assert_eq!(encoder.samples(), 60);
-        assert_eq!(decode_late(encoder.payload()), Ok(all));
+        assert_eq!(decode_ooo(encoder.payload()), Ok(all));
         for end in 0..encoder.payload().len() {
-            let _ = decode_late(&encoder.payload()[..end]);
+            let _ = decode_ooo(&encoder.payload()[..end]);
         }
     }
 }

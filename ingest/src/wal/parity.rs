@@ -77,7 +77,7 @@ pub(crate) struct RepairPlan {
 }
 
 /// Computes the repairs for `data` from its parity file. Returns `None` if `data` is intact.
-pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<RepairPlan>, Damage> {
+pub(crate) fn plan_repair(data: &[u8], parity: &[u8]) -> Result<Option<RepairPlan>, Damage> {
     let mut cursor = Cursor::new(parity);
     if cursor.array::<8>()? != FileKind::Parity.magic() {
         return Err(Damage("not a parity file of a known version"));
@@ -111,7 +111,7 @@ pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<RepairPlan>, 
     if wrong.is_empty() && data.len() == len {
         return Ok(None);
     }
-    let mut mending = RepairPlan {
+    let mut plan = RepairPlan {
         len,
         ..RepairPlan::default()
     };
@@ -129,11 +129,11 @@ pub(crate) fn mending(data: &[u8], parity: &[u8]) -> Result<Option<RepairPlan>, 
             rebuilt
         });
         match rebuilt.filter(|rebuilt| crc32c::crc32c(rebuilt) == u32::from_le_bytes(sums[number])) {
-            Some(rebuilt) => drop(mending.pages.insert(number, rebuilt)),
-            None => mending.lost += 1,
+            Some(rebuilt) => drop(plan.pages.insert(number, rebuilt)),
+            None => plan.lost += 1,
         }
     }
-    Ok(Some(mending))
+    Ok(Some(plan))
 }
 
 /// XORs `bytes` into `into`.
@@ -161,35 +161,35 @@ mod tests {
     }
 
     /// Returns the repaired file and the number of lost pages.
-    fn mended(data: &[u8], parity: &[u8]) -> (Vec<u8>, usize) {
-        let Some(mending) = mending(data, parity).unwrap() else {
+    fn repaired(data: &[u8], parity: &[u8]) -> (Vec<u8>, usize) {
+        let Some(plan) = plan_repair(data, parity).unwrap() else {
             return (data.to_vec(), 0);
         };
         let mut out = data.to_vec();
-        out.resize(mending.len, 0);
-        for (number, page) in &mending.pages {
+        out.resize(plan.len, 0);
+        for (number, page) in &plan.pages {
             out[number * PAGE_BYTES..][..page.len()].copy_from_slice(page);
         }
-        (out, mending.lost)
+        (out, plan.lost)
     }
 
     #[test]
     fn one_mebibyte_of_damage_is_repaired_at_any_offset() {
         let data = noise(3 * GROUPS_MAX * PAGE_BYTES + 777);
         let parity = parity_of(&data);
-        assert_eq!(mending(&data, &parity), Ok(None));
+        assert_eq!(plan_repair(&data, &parity), Ok(None));
         for begin in [0, 1, 5000, GROUPS_MAX * PAGE_BYTES, data.len() - 900] {
             let mut broken = data.clone();
             let end = (begin + (GROUPS_MAX - 1) * PAGE_BYTES).min(data.len());
             broken[begin..end].fill(0);
-            assert!(mended(&broken, &parity) == (data.clone(), 0), "from {begin}");
+            assert!(repaired(&broken, &parity) == (data.clone(), 0), "from {begin}");
         }
         // Two damaged pages of one group are lost, but other groups are still repaired.
         let mut broken = data.clone();
         for page in [7, 7 + GROUPS_MAX, 100] {
             broken[page * PAGE_BYTES] ^= 1;
         }
-        let (found, lost) = mended(&broken, &parity);
+        let (found, lost) = repaired(&broken, &parity);
         assert_eq!(lost, 2);
         assert!(found[100 * PAGE_BYTES..101 * PAGE_BYTES] == data[100 * PAGE_BYTES..101 * PAGE_BYTES]);
     }
@@ -200,7 +200,7 @@ mod tests {
             let data = noise(len);
             let parity = parity_of(&data);
             for cut in [0, len / 2, len] {
-                assert!(mended(&data[..cut], &parity) == (data.clone(), 0), "{cut} of {len}");
+                assert!(repaired(&data[..cut], &parity) == (data.clone(), 0), "{cut} of {len}");
             }
         }
     }
@@ -214,8 +214,8 @@ mod tests {
         for at in 0..parity.len() {
             let mut wrong = parity.clone();
             wrong[at] ^= 0x10;
-            if let Ok(Some(mending)) = mending(&broken, &wrong) {
-                let page = mending.pages.get(&1);
+            if let Ok(Some(plan)) = plan_repair(&broken, &wrong) {
+                let page = plan.pages.get(&1);
                 assert!(
                     page.is_none_or(|page| page[..] == data[PAGE_BYTES..2 * PAGE_BYTES]),
                     "byte {at}"
@@ -223,7 +223,7 @@ mod tests {
             }
         }
         for end in 0..parity.len().min(100) {
-            assert!(mending(&broken, &parity[..end]).is_err() || end >= 16 + 5 * 4 + 4);
+            assert!(plan_repair(&broken, &parity[..end]).is_err() || end >= 16 + 5 * 4 + 4);
         }
     }
 }

@@ -17,7 +17,7 @@ const SEQUENCE_STEP_MAX: u64 = 1 << 24;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct DamageStats {
     /// Records with one corrupt byte, which were repaired.
-    pub(crate) mended: u64,
+    pub(crate) repaired: u64,
     /// Gaps in which records were lost.
     pub(crate) gaps: u64,
     /// Bytes lost in those gaps.
@@ -29,7 +29,7 @@ pub(crate) struct DamageStats {
 impl DamageStats {
     /// Adds the counts of `other`.
     pub(crate) fn add(&mut self, other: DamageStats) {
-        self.mended += other.mended;
+        self.repaired += other.repaired;
         self.gaps += other.gaps;
         self.gap_bytes += other.gap_bytes;
         self.torn_bytes += other.torn_bytes;
@@ -58,10 +58,10 @@ impl Record<'_> {
     }
 
     /// Returns header and payload if the record was repaired and so differs from the file.
-    pub(crate) fn mended(&self) -> Option<Vec<u8>> {
+    pub(crate) fn repaired(&self) -> Option<Vec<u8>> {
         match &self.bytes {
             Cow::Borrowed(_) => None,
-            Cow::Owned(mended) => Some(mended.clone()),
+            Cow::Owned(repaired) => Some(repaired.clone()),
         }
     }
 }
@@ -101,7 +101,7 @@ fn intact_record(bytes: &[u8], offset: usize) -> Option<(RecordHeader, usize)> {
 pub(crate) struct Position {
     offset: usize,
     last_sequence: u64,
-    wounds: DamageStats,
+    damage_stats: DamageStats,
 }
 
 /// An iterator over the records of one file.
@@ -110,7 +110,7 @@ pub(crate) struct Records<'a> {
     offset: usize,
     /// The previous record's sequence number. The next must be greater.
     last_sequence: u64,
-    wounds: DamageStats,
+    damage_stats: DamageStats,
     /// The number of preallocated zero bytes at the end.
     unused: usize,
 }
@@ -122,7 +122,7 @@ impl<'a> Records<'a> {
             bytes,
             offset: offset.min(bytes.len()),
             last_sequence,
-            wounds: DamageStats::default(),
+            damage_stats: DamageStats::default(),
             unused: 0,
         }
     }
@@ -132,26 +132,26 @@ impl<'a> Records<'a> {
         Position {
             offset: self.offset,
             last_sequence: self.last_sequence,
-            wounds: self.wounds,
+            damage_stats: self.damage_stats,
         }
     }
 
     /// Resumes from the position of another iterator over the same bytes.
     pub(crate) fn resume(bytes: &'a [u8], position: Position) -> Self {
         Self {
-            wounds: position.wounds,
+            damage_stats: position.damage_stats,
             ..Self::new(bytes, position.offset, position.last_sequence)
         }
     }
 
     /// Returns the damage found so far, which is complete after the last record.
-    pub(crate) fn wounds(&self) -> DamageStats {
-        self.wounds
+    pub(crate) fn damage_stats(&self) -> DamageStats {
+        self.damage_stats
     }
 
     /// Returns the end offset of the last good record, once iteration has finished.
     pub(crate) fn good_end(&self) -> usize {
-        self.bytes.len() - self.unused - self.wounds.torn_bytes as usize
+        self.bytes.len() - self.unused - self.damage_stats.torn_bytes as usize
     }
 
     /// Returns the offset of the next record.
@@ -171,21 +171,21 @@ impl<'a> Records<'a> {
         // write.
         let fills = |end: &usize| *end > begin + last_nonzero;
         if let Some(end) = next.or_else(|| self.claimed_end(begin).filter(fills))
-            && let Some(mended) = repair::mend(&self.bytes[begin..end])
-            && let Some(header) = RecordHeader::decode(&mended).filter(|header| self.follows(header))
+            && let Some(repaired) = repair::repair(&self.bytes[begin..end])
+            && let Some(header) = RecordHeader::decode(&repaired).filter(|header| self.follows(header))
         {
-            self.wounds.mended += 1;
-            return Some(self.accept(begin, end, header, Cow::Owned(mended)));
+            self.damage_stats.repaired += 1;
+            return Some(self.accept(begin, end, header, Cow::Owned(repaired)));
         }
         match next {
             Some(next) => {
-                self.wounds.gaps += 1;
-                self.wounds.gap_bytes += (next - begin) as u64;
+                self.damage_stats.gaps += 1;
+                self.damage_stats.gap_bytes += (next - begin) as u64;
                 self.offset = next;
                 self.next()
             }
             None => {
-                self.wounds.torn_bytes += last_nonzero as u64 + 1;
+                self.damage_stats.torn_bytes += last_nonzero as u64 + 1;
                 self.end(begin + last_nonzero + 1)
             }
         }
@@ -279,7 +279,7 @@ mod tests {
             .by_ref()
             .map(|record| (record.header.sequence, record.payload().to_vec()))
             .collect();
-        (found, records.wounds())
+        (found, records.damage_stats())
     }
 
     fn payloads() -> impl Strategy<Value = Vec<Vec<u8>>> {
@@ -293,13 +293,13 @@ mod tests {
             offsets.push(bytes.len());
             for cut in 0..=bytes.len() {
                 let whole = offsets.iter().filter(|&&offset| offset <= cut).count() - 1;
-                let (found, wounds) = walk(&bytes[..cut]);
+                let (found, damage_stats) = walk(&bytes[..cut]);
                 prop_assert_eq!(found.len(), whole);
                 // Trailing zeros are indistinguishable from preallocation.
                 let torn = &bytes[offsets[whole]..cut];
                 let torn_len = torn.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-                prop_assert_eq!(wounds.torn_bytes as usize, torn_len);
-                prop_assert_eq!((wounds.gaps, wounds.mended), (0, 0));
+                prop_assert_eq!(damage_stats.torn_bytes as usize, torn_len);
+                prop_assert_eq!((damage_stats.gaps, damage_stats.repaired), (0, 0));
             }
         }
 
@@ -310,7 +310,7 @@ mod tests {
             bytes.resize(end + zeros, 0);
             let mut records = Records::new(&bytes, 0, 0);
             prop_assert_eq!(records.by_ref().count(), payloads.len());
-            prop_assert_eq!((records.wounds(), records.good_end()), (DamageStats::default(), end));
+            prop_assert_eq!((records.damage_stats(), records.good_end()), (DamageStats::default(), end));
             // Tear the last record. It may still be intact if its own tail is zeros.
             let last = *offsets.last().unwrap();
             let cut = last + index % (end - last);
@@ -319,7 +319,7 @@ mod tests {
             let mut records = Records::new(&torn, 0, 0);
             let found = records.by_ref().count();
             prop_assert!(found >= payloads.len() - 1);
-            prop_assert_eq!(records.wounds().gaps, 0);
+            prop_assert_eq!(records.damage_stats().gaps, 0);
             if found < payloads.len() {
                 prop_assert_eq!(records.good_end(), last);
             }
@@ -328,10 +328,10 @@ mod tests {
             let index = 4 + index % (end - last - 4);
             prop_assume!(index != 12);
             flipped[last + index] ^= error;
-            let (found, wounds) = walk(&flipped);
+            let (found, damage_stats) = walk(&flipped);
             let expected: Vec<_> = (1..).zip(payloads.clone()).collect();
             prop_assert_eq!(found, expected);
-            prop_assert_eq!((wounds.torn_bytes, wounds.gaps), (0, 0));
+            prop_assert_eq!((damage_stats.torn_bytes, damage_stats.gaps), (0, 0));
         }
 
         #[test]
@@ -339,9 +339,9 @@ mod tests {
             let (mut bytes, _) = file(&payloads);
             let index = index % bytes.len();
             bytes[index] ^= error;
-            let (found, wounds) = walk(&bytes);
+            let (found, damage_stats) = walk(&bytes);
             let last = bytes.len() - RECORD_HEADER_BYTES - payloads.last().unwrap().len();
-            if index < last || wounds.torn_bytes == 0 {
+            if index < last || damage_stats.torn_bytes == 0 {
                 let expected: Vec<_> = (1..).zip(payloads.clone()).collect();
                 prop_assert_eq!(found, expected);
             } else {

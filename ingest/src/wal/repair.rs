@@ -45,7 +45,7 @@ const fn byte_of_top() -> [u8; 256] {
 
 /// Returns the original of a record with one corrupt byte, or `None` for other damage. `bytes` must extend exactly from
 /// the start of the record to the start of the next.
-pub(crate) fn mend(bytes: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn repair(bytes: &[u8]) -> Option<Vec<u8>> {
     if bytes.len() < RECORD_HEADER_BYTES || bytes.len() - RECORD_HEADER_BYTES > PAYLOAD_BYTES_MAX {
         return None;
     }
@@ -108,7 +108,7 @@ mod tests {
             for error in [1, 0x80, 0xff, (offset % 255) as u8 + 1] {
                 let mut broken = good.clone();
                 broken[offset] ^= error;
-                assert_eq!(mend(&broken).as_deref(), Some(&good[..]), "byte {offset} error {error}");
+                assert_eq!(repair(&broken).as_deref(), Some(&good[..]), "byte {offset} error {error}");
             }
         }
     }
@@ -121,8 +121,8 @@ mod tests {
             let mut broken = good.clone();
             broken[offset] ^= 0x11;
             broken[offset + 33] ^= 0x11;
-            assert_eq!(mend(&broken), None, "bytes {offset}");
+            assert_eq!(repair(&broken), None, "bytes {offset}");
         }
-        assert_eq!(mend(&[0; 10]), None);
+        assert_eq!(repair(&[0; 10]), None);
     }
 }

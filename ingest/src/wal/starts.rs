@@ -1,9 +1,9 @@
 //! The start timestamps of a float record. They are part of it, so that no crash keeps a sample and loses its start.
 
-use super::{floats::FloatRuns, late::LateEntry};
+use super::{floats::FloatRuns, late::OooEntry};
 use crate::{
     codec::{Cursor, Damage, put_varint},
-    head::late::LateValue,
+    head::late::OooValue,
 };
 use model::time::Timestamp;
 
@@ -23,7 +23,7 @@ impl StartsEncoder {
         self.is_needed |= start != 0;
     }
 
-    /// What follows the floats; `None` if none has a start.
+    /// Returns the bytes to append after the floats; `None` if none has a start.
     pub(crate) fn finish(mut self) -> Option<Vec<u8>> {
         self.is_needed.then(|| {
             let len = self.column.len() as u32;
@@ -43,7 +43,7 @@ pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], &[u8]), Damage> {
 }
 
 /// The floats of a record with their starts.
-pub(crate) fn join(floats: &FloatRuns, column: &[u8]) -> Result<Vec<LateEntry>, Damage> {
+pub(crate) fn join(floats: &FloatRuns, column: &[u8]) -> Result<Vec<OooEntry>, Damage> {
     let samples = floats.runs.iter().flat_map(|run| {
         (0..run.count).map(|index| match run.times {
             Some(times) => (run.first, floats.times[(times + index) as usize]),
@@ -53,8 +53,8 @@ pub(crate) fn join(floats: &FloatRuns, column: &[u8]) -> Result<Vec<LateEntry>, 
     let (mut column, mut start) = (Cursor::new(column), 0i64);
     let entry = |((number, at), bits): ((u64, Timestamp), &u64)| {
         start = start.wrapping_add(column.varint()?);
-        let value = LateValue::Float(*bits).starting(start);
-        Ok(LateEntry { number, at, value })
+        let value = OooValue::Float(*bits).starting(start);
+        Ok(OooEntry { number, at, value })
     };
     samples.zip(&floats.bits).map(entry).collect()
 }

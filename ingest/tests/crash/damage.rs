@@ -1,6 +1,6 @@
 //! Tests that startup survives torn and corrupt files, and loses only the affected data.
 
-use super::{LATE_MAX, Rng, Sender, TENANTS, run_workload, seeds, small_world};
+use super::{OUT_OF_ORDER_MAX, Rng, Sender, TENANTS, run_workload, seeds, small_world};
 use crate::support::*;
 use ingest::Ingester;
 use model::{
@@ -100,7 +100,7 @@ async fn flipped_bit_in_a_segment_loses_no_samples() {
         sender
             .ledger
             .check(&ingester, |(_, _, at)| {
-                *at >= last - 200_000 - LATE_MAX && bit / 8 + 3000 > whole.len()
+                *at >= last - 200_000 - OUT_OF_ORDER_MAX && bit / 8 + 3000 > whole.len()
             })
             .await;
         drop(ingester);

@@ -26,7 +26,7 @@ const TENANTS: [&str; 2] = ["default-tenant", "second"];
 const SERIES: usize = 12;
 
 /// The maximum age of the sender's out-of-order samples, in milliseconds.
-const LATE_MAX: i64 = 50 * 60 * 1000;
+const OUT_OF_ORDER_MAX: i64 = 50 * 60 * 1000;
 
 /// Returns the number of seeds to run: `NARTHEX_SEEDS`, or `default`.
 fn seeds(default: u64) -> u64 {
@@ -124,7 +124,7 @@ impl Sender {
             for _ in 0..=rng.below(4) / 3 {
                 let back = match rng.below(12) {
                     0 => rng.below(100) as i64 * 1000,
-                    1 => rng.below(LATE_MAX as u64 / 1000) as i64 * 1000,
+                    1 => rng.below(OUT_OF_ORDER_MAX as u64 / 1000) as i64 * 1000,
                     _ => 0,
                 };
                 let at = self.now - back + batch.floats.len() as i64;

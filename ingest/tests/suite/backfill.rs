@@ -127,7 +127,7 @@ async fn backfill_waits_for_a_cut_instead_of_filling_memory() {
                 matches!(error, PushError::Unavailable { .. }) && late.len() < 50,
                 "{error}"
             );
-            // A live sender's late sample still fits.
+            // A live sender's out-of-order sample still fits.
             late.push((NOW - late.len() as i64, 1.0));
             let live = batch(&[(series(0), &late[late.len() - 1..])]);
             assert_eq!(verdicts(&ingester, &live, NOW).await, []);

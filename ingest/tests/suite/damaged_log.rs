@@ -38,20 +38,20 @@ fn names(fs: &MemoryFs, extension: &str) -> Vec<String> {
     names.filter(|name| name.ends_with(extension)).collect()
 }
 
-/// Writes ten scrapes across many segments. With `with_image`, a checkpoint covers the first five.
-async fn log_of_ten_scrapes(with_image: bool) -> (World, MemoryFs) {
+/// Writes ten scrapes across many segments. With `with_checkpoint`, a checkpoint covers the first five.
+async fn log_of_ten_scrapes(with_checkpoint: bool) -> (World, MemoryFs) {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.segment_bytes_max = 300;
     world.settings.log_ahead_bytes_max = 0;
-    if with_image {
+    if with_checkpoint {
         world.settings.image_bytes = 1;
         world.settings.maintenance_interval = Duration::from_secs(30);
     }
     let ingester = world.open().await;
     for round in 0..10 {
         scrape(&ingester, round).await;
-        if with_image && round == 4 {
+        if with_checkpoint && round == 4 {
             tokio::time::sleep(Duration::from_secs(31)).await;
             assert_eq!(names(&fs, ".image").len(), 1);
             assert_eq!(names(&fs, ".parity").len(), 1);
@@ -80,33 +80,33 @@ async fn start(world: &mut World, fs: &mut MemoryFs) -> (usize, u64) {
 #[tokio::test(start_paused = true)]
 async fn damaged_checkpoint_is_repaired_from_parity() {
     let (mut world, mut fs) = log_of_ten_scrapes(true).await;
-    let image = path(&names(&fs, ".image")[0]);
-    let whole = fs.read(&image).unwrap();
+    let checkpoint = path(&names(&fs, ".image")[0]);
+    let whole = fs.read(&checkpoint).unwrap();
     // Zeroed ranges are repaired.
     for begin in [0, 40, 100, whole.len() / 2, whole.len() - 20] {
-        fs.tamper(&image, |bytes| {
+        fs.tamper(&checkpoint, |bytes| {
             bytes[begin..].iter_mut().take(700).for_each(|byte| *byte = 0)
         })
         .unwrap();
         assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "from byte {begin}");
-        assert!(fs.read(&image).unwrap() == whole, "it is mended on the disk");
+        assert!(fs.read(&checkpoint).unwrap() == whole, "it is mended on the disk");
     }
     // So are ranges that the disk cannot read.
-    fs.lose(&image, 300..900).unwrap();
+    fs.lose(&checkpoint, 300..900).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
-    assert!(fs.read(&image).unwrap() == whole);
+    assert!(fs.read(&checkpoint).unwrap() == whole);
     // On a full disk, the checkpoint is repaired in memory only.
     fs.set_capacity(Some(1));
-    fs.tamper(&image, |bytes| bytes[300..900].fill(0)).unwrap();
+    fs.tamper(&checkpoint, |bytes| bytes[300..900].fill(0)).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
     assert!(names(&fs, ".image.tmp").is_empty());
     fs.set_capacity(None);
-    fs.tamper(&image, Vec::clear).unwrap();
+    fs.tamper(&checkpoint, Vec::clear).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "cut to nothing");
     // Without parity, replay still recovers the readable part.
     fs.remove_file(&path(&names(&fs, ".parity")[0])).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
-    fs.tamper(&image, |bytes| bytes.truncate(whole.len() / 2)).unwrap();
+    fs.tamper(&checkpoint, |bytes| bytes.truncate(whole.len() / 2)).unwrap();
     let (found, gaps) = start(&mut world, &mut fs).await;
     assert!(
         (1..10 * SERIES).contains(&found) && gaps > 0,
@@ -134,11 +134,11 @@ async fn empty_checkpoint_does_not_replace_older_files() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_segments_are_reported_as_gaps() {
-    for with_image in [false, true] {
+    for with_checkpoint in [false, true] {
         // The loss of the last segment cannot be detected.
         let mut index = 0;
         loop {
-            let (mut world, mut fs) = log_of_ten_scrapes(with_image).await;
+            let (mut world, mut fs) = log_of_ten_scrapes(with_checkpoint).await;
             let segments = names(&fs, ".wal");
             if index + 1 == segments.len() {
                 assert!(index > 0, "there is more than one");

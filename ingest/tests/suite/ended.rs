@@ -271,18 +271,18 @@ async fn ended_series_frees_its_limit_share_and_still_detects_duplicates() {
 
 #[tokio::test(start_paused = true)]
 async fn conflicts_are_detected_after_the_disk_fills_during_the_cut() {
-    let mut dropped_without_image = false;
+    let mut dropped_without_checkpoint = false;
     for room in (0..10_000).step_by(50) {
         let fs = MemoryFs::new();
         let world = World::in_memory(&fs);
         let ingester = world.open().await;
         fill(&ingester).await;
         fs.set_capacity(Some(fs.used() + room));
-        dropped_without_image |= ingester.cut_now().await.is_err() && in_head(&ingester) == 1;
+        dropped_without_checkpoint |= ingester.cut_now().await.is_err() && in_head(&ingester) == 1;
         fs.set_capacity(None);
         let mut node = Node { fs, world, ingester };
         node.restart().await;
         assert_eq!(verdict(&node.ingester, END - MINUTE, 9.0).await, CONFLICT, "{room}");
     }
-    assert!(dropped_without_image, "the disk never filled between the two");
+    assert!(dropped_without_checkpoint, "the disk never filled between the two");
 }

@@ -96,7 +96,7 @@ async fn delete(ingester: &Ingester, number: usize, range: TimeRange) {
 #[tokio::test]
 async fn loading_gives_what_a_select_reads() {
     let (ingester, all) = (open().await, samples());
-    // More series than one batch or one shard holds, some of them long and one with late samples.
+    // More series than one batch or one shard holds, some of them long and one with out-of-order samples.
     let own = |number: usize| {
         if number < 5 {
             &all[20..150]
@@ -172,7 +172,7 @@ async fn digests_are_equal_only_for_equal_samples() {
 }
 
 #[tokio::test]
-async fn digests_cover_late_samples_histograms_and_the_newest_sample() {
+async fn digests_cover_ooo_samples_histograms_and_the_newest_sample() {
     let (ingester, all) = (open().await, samples());
     push(&ingester, &batch(&[0, 1, 2].map(|number| (series(number), &all[1..])))).await;
     push(&ingester, &batch(&[(series(1), &all[..1])])).await;

@@ -98,7 +98,7 @@ async fn crash_during_cut(prepare: impl Fn(&MemoryFs), every: usize) {
     let steps = whole.steps() - before;
     assert!(steps > 200, "there is much to go wrong: {steps} steps");
     for stop in (0..steps + 2).step_by(every) {
-        for dies in [true, false] {
+        for is_kill in [true, false] {
             let fs = MemoryFs::new();
             prepare(&fs);
             let mut world = World::in_memory(&fs);
@@ -107,7 +107,7 @@ async fn crash_during_cut(prepare: impl Fn(&MemoryFs), every: usize) {
             fs.stop_at(fs.steps() + stop);
             let _ = ingester.cut_now().await;
             drop(ingester);
-            let fs = if dies { fs.kill() } else { fs.power_loss(stop) };
+            let fs = if is_kill { fs.kill() } else { fs.power_loss(stop) };
             world.next_process(&fs);
             let ingester = world.open().await;
             check(&ingester, &accepted).await;

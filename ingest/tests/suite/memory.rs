@@ -94,7 +94,7 @@ async fn long_wal_triggers_a_checkpoint_between_rounds() {
     let mut world = World::in_memory(&fs);
     world.settings.image_bytes = 1 << 20;
     let ingester = world.open().await;
-    let images = || {
+    let checkpoints = || {
         let files = fs.list(Path::new("/data/wal")).unwrap().into_iter();
         files.filter(|file| file.name.ends_with(".image")).count()
     };
@@ -111,11 +111,11 @@ async fn long_wal_triggers_a_checkpoint_between_rounds() {
             .map(|(labels, samples)| (labels.clone(), samples.as_slice()))
             .collect();
         push(&ingester, &batch(&borrowed)).await;
-        if images() > 0 {
+        if checkpoints() > 0 {
             break;
         }
     }
-    assert_eq!(images(), 1);
+    assert_eq!(checkpoints(), 1);
     let whole = content(&ingester, "default-tenant").await;
     drop(ingester);
     world.next_process(&fs.kill());
@@ -160,14 +160,14 @@ async fn crash_during_spills_and_checkpoints_loses_nothing() {
     ingester.cut_now().await.unwrap();
     let steps = fs.steps() - before;
     for stop in (0..steps + 2).step_by(steps as usize / 12 + 1) {
-        for dies in [true, false] {
+        for is_kill in [true, false] {
             let fs = MemoryFs::new();
             let (mut world, ingester, whole) = begin(&fs).await;
             fs.stop_at(fs.steps() + stop);
             round().await;
             let _ = ingester.cut_now().await;
             drop(ingester);
-            let fs = if dies { fs.kill() } else { fs.power_loss(stop) };
+            let fs = if is_kill { fs.kill() } else { fs.power_loss(stop) };
             world.next_process(&fs);
             let ingester = world.open().await;
             assert_eq!(content(&ingester, "default-tenant").await, whole, "step {stop}");

@@ -352,7 +352,7 @@ async fn history_with_churn_waits_for_a_cut_and_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_histograms_are_bounded_by_their_decoded_size() {
+async fn ooo_histograms_are_bounded_by_their_decoded_size() {
     use model::{
         histogram::{Histogram, Span},
         push::SeriesId,

@@ -51,7 +51,7 @@ async fn lose_power(world: &mut World, fs: &mut MemoryFs, ingester: Arc<Ingester
     world.open().await
 }
 
-/// Series 1 and 2 have 10 s each in an uploaded block, in a waiting one and in the head. So has a second tenant.
+/// Series 1 and 2 have 10 s of samples each in an uploaded block, an unshipped block and the head, for two tenants.
 async fn filled(world: &World) -> Arc<Ingester> {
     let ingester = world.open().await;
     for step in 0..3 {

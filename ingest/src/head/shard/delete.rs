@@ -10,18 +10,18 @@ use model::time::{TimeRange, Timestamp};
 impl Shard {
     /// Removes a series' samples in `range` and returns whether there were any. The newest timestamp is kept, so the
     /// boundary between in-order and out-of-order samples does not move.
-    pub(crate) fn delete(&mut self, place: usize, range: TimeRange) -> bool {
+    pub(crate) fn delete(&mut self, row: usize, range: TimeRange) -> bool {
         let overlaps = |min: Timestamp, max: Timestamp| range.overlaps(TimeRange::new(min, max));
         if self
-            .open_chunk(place)
+            .open_chunk(row)
             .is_some_and(|open| overlaps(open.min_time, open.max_time))
         {
-            self.seal(place);
+            self.seal(row);
         }
-        let (in_order, late, chunks) = self.chunks_of(place);
+        let (in_order, ooo, chunks) = self.chunks_of(row);
         let mut any = delete_from(in_order, range, chunks);
-        any |= late.delete(place, range, chunks);
-        let hot = &mut self.hot[place];
+        any |= ooo.delete(row, range, chunks);
+        let hot = &mut self.hot[row];
         if hot.last_at != NEVER && range.contains(hot.last_at) {
             // The value in the hot state was deleted. The flag makes lookups read the chunks instead.
             hot.flags |= FLAG_HISTOGRAM;
@@ -33,7 +33,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::head::{chunk::Hot, late::LateValue, shard::Lookup};
+    use crate::head::{chunk::Hot, late::OooValue, shard::Lookup};
     use proptest::prelude::*;
     use std::{collections::BTreeMap, sync::Arc};
 
@@ -60,12 +60,12 @@ mod tests {
                 if at > shard.hot[0].last_at {
                     shard.append_float(0, at, bits);
                 } else {
-                    shard.insert_late(0, at, LateValue::Float(bits));
+                    shard.insert_ooo(0, at, OooValue::Float(bits));
                 }
                 true
             };
-            for (index, &(step, late)) in steps.iter().enumerate() {
-                let at = if late { step * 1000 } else { index as i64 * 5000 };
+            for (index, &(step, ooo)) in steps.iter().enumerate() {
+                let at = if ooo { step * 1000 } else { index as i64 * 5000 };
                 if put(&mut shard, at, index as u64) {
                     expected.insert(at, index as u64);
                 }

@@ -6,7 +6,7 @@ use model::time::Timestamp;
 
 /// A series without samples.
 pub(crate) struct Idle {
-    pub(crate) place: usize,
+    pub(crate) row: usize,
     pub(crate) tenant: u32,
     /// The timestamp of its newest sample.
     pub(crate) last_at: Timestamp,
@@ -15,22 +15,22 @@ pub(crate) struct Idle {
 }
 
 impl Shard {
-    /// Returns whether `place` holds a series without samples.
-    pub(crate) fn is_idle(&self, place: usize) -> bool {
-        let hot = &self.hot[place];
+    /// Returns whether `row` holds a series without samples.
+    pub(crate) fn is_idle(&self, row: usize) -> bool {
+        let hot = &self.hot[row];
         hot.flags & (FLAG_FREE | FLAG_OPEN_HISTOGRAMS) == 0
             && hot.open_count() == 0
-            && self.cold[place].sealed.is_empty()
-            && !self.late.has_any(place)
+            && self.cold[row].sealed.is_empty()
+            && !self.ooo.has_any(row)
     }
 
     /// Returns the idle series whose newest sample is older than `before(tenant)`.
     pub(crate) fn idle(&self, before: impl Fn(u32) -> Timestamp) -> Vec<Idle> {
         let series = self.hot.iter().enumerate();
         series
-            .filter(|(place, hot)| self.is_idle(*place) && hot.last_at < before(hot.tenant))
-            .map(|(place, hot)| Idle {
-                place,
+            .filter(|(row, hot)| self.is_idle(*row) && hot.last_at < before(hot.tenant))
+            .map(|(row, hot)| Idle {
+                row,
                 tenant: hot.tenant,
                 last_at: hot.last_at,
                 last_bits: (hot.flags & FLAG_HISTOGRAM == 0).then_some(hot.last_bits),
@@ -40,12 +40,12 @@ impl Shard {
 
     /// Advances a series' newest sample to one that is stored elsewhere, unless the series is already that far. With
     /// `bits` of `None`, the hot state does not know the value.
-    pub(crate) fn catch_up(&mut self, place: usize, at: Timestamp, bits: Option<u64>) {
-        if at <= self.hot[place].last_at {
+    pub(crate) fn catch_up(&mut self, row: usize, at: Timestamp, bits: Option<u64>) {
+        if at <= self.hot[row].last_at {
             return;
         }
-        self.seal(place);
-        let hot = &mut self.hot[place];
+        self.seal(row);
+        let hot = &mut self.hot[row];
         hot.last_at = at;
         match bits {
             Some(bits) => (hot.last_bits, hot.flags) = (bits, hot.flags & !FLAG_HISTOGRAM),

@@ -3,7 +3,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, NEVER},
-    late::{LateValue, Plain},
+    late::{OooValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
@@ -26,9 +26,9 @@ pub(crate) enum Lookup {
 
 impl Shard {
     /// Returns the series' in-order or out-of-order sample at `at`.
-    pub(crate) fn lookup(&self, place: usize, at: Timestamp) -> Lookup {
-        match self.lookup_in_order(place, at) {
-            Lookup::Absent => match self.late.lookup(place, at, &self.sealed).as_ref().map(LateValue::plain) {
+    pub(crate) fn lookup(&self, row: usize, at: Timestamp) -> Lookup {
+        match self.lookup_in_order(row, at) {
+            Lookup::Absent => match self.ooo.lookup(row, at, &self.sealed).as_ref().map(OooValue::plain) {
                 Some(Plain::Float(bits)) => Lookup::Float(bits),
                 Some(Plain::Histogram(histogram)) => Lookup::Histogram(Arc::clone(histogram)),
                 None => Lookup::Absent,
@@ -37,17 +37,17 @@ impl Shard {
         }
     }
 
-    fn lookup_in_order(&self, place: usize, at: Timestamp) -> Lookup {
-        let (hot, cold) = (&self.hot[place], &self.cold[place]);
+    fn lookup_in_order(&self, row: usize, at: Timestamp) -> Lookup {
+        let (hot, cold) = (&self.hot[row], &self.cold[row]);
         if hot.last_at == NEVER || at > hot.last_at {
             return Lookup::Absent;
         }
         if at == hot.last_at && hot.flags & FLAG_HISTOGRAM == 0 {
             return Lookup::Float(hot.last_bits);
         }
-        if let Some(open) = self.open_chunk(place).filter(|open| at >= open.min_time) {
+        if let Some(open) = self.open_chunk(row).filter(|open| at >= open.min_time) {
             let mut bytes = Vec::new();
-            self.copy_open(place, &mut bytes);
+            self.copy_open(row, &mut bytes);
             return look_up(open.encoding, &bytes, at);
         }
         let after = cold.sealed.partition_point(|chunk| chunk.min_time <= at);

@@ -16,38 +16,38 @@ use storage::chunk::{Chunks, digest};
 
 impl Shard {
     /// Appends the bytes of the open chunk if it overlaps `range`.
-    pub(crate) fn copy_open_in(&self, place: usize, range: TimeRange, out: &mut Vec<u8>) {
-        if self.open_in(place, range).is_some() {
-            self.copy_open(place, out);
+    pub(crate) fn copy_open_in(&self, row: usize, range: TimeRange, out: &mut Vec<u8>) {
+        if self.open_in(row, range).is_some() {
+            self.copy_open(row, out);
         }
     }
 
     /// Returns the series' open chunk if it overlaps `range`.
-    fn open_in(&self, place: usize, range: TimeRange) -> Option<ChunkInfo> {
+    fn open_in(&self, row: usize, range: TimeRange) -> Option<ChunkInfo> {
         let overlaps = |info: &ChunkInfo| range.overlaps(TimeRange::new(info.min_time, info.max_time));
-        self.open_chunk(place).filter(overlaps)
+        self.open_chunk(row).filter(overlaps)
     }
 
     /// Returns the series' newest sample if it is a float in the open chunk and lies in `range`.
     #[inline]
-    pub(crate) fn newest_float(&self, place: usize, range: TimeRange) -> Option<(Timestamp, f64)> {
-        let hot = &self.hot[place];
+    pub(crate) fn newest_float(&self, row: usize, range: TimeRange) -> Option<(Timestamp, f64)> {
+        let hot = &self.hot[row];
         let known = hot.flags == 0 && hot.open_count() > 0 && range.contains(hot.last_at);
         known.then(|| (hot.last_at, f64::from_bits(hot.last_bits)))
     }
 
     /// Narrows `range` to a suffix that still contains its newest sample, using the fact that every chunk starts with a
     /// sample.
-    pub(crate) fn newest_part(&self, place: usize, range: TimeRange) -> TimeRange {
-        let open = self.open_chunk(place).map(|open| open.min_time);
-        let begins = self.cold[place].sealed.iter().map(|chunk| chunk.min_time).chain(open);
+    pub(crate) fn newest_part(&self, row: usize, range: TimeRange) -> TimeRange {
+        let open = self.open_chunk(row).map(|open| open.min_time);
+        let begins = self.cold[row].sealed.iter().map(|chunk| chunk.min_time).chain(open);
         let last = begins.take_while(|begin| *begin <= range.max).last();
         TimeRange::new(last.map_or(range.min, |last| last.max(range.min)), range.max)
     }
 
     /// Returns the series' sealed chunks that overlap `range`. They are sorted, so the scan stops after the range.
-    fn sealed_in(&self, place: usize, range: TimeRange) -> impl Iterator<Item = &Sealed> + Clone {
-        let begun = self.cold[place]
+    fn sealed_in(&self, row: usize, range: TimeRange) -> impl Iterator<Item = &Sealed> + Clone {
+        let begun = self.cold[row]
             .sealed
             .iter()
             .take_while(move |chunk| chunk.min_time <= range.max);
@@ -55,11 +55,11 @@ impl Shard {
     }
 
     /// Prefetches a series' list of sealed chunks, and its open chunk if that overlaps `range`.
-    pub(crate) fn prefetch_in(&self, place: usize, range: TimeRange) {
-        let cold = &self.cold[place];
+    pub(crate) fn prefetch_in(&self, row: usize, range: TimeRange) {
+        let cold = &self.cold[row];
         cold.sealed.first().inspect(|sealed| prefetch(*sealed));
-        if self.open_in(place, range).is_some() {
-            self.hot[place].prefetch_open(&self.blocks, cold.first_block);
+        if self.open_in(row, range).is_some() {
+            self.hot[row].prefetch_open(&self.blocks, cold.first_block);
         }
     }
 
@@ -69,66 +69,66 @@ impl Shard {
     }
 
     /// Prefetches the spilled chunks that [`Self::copy_chunks`] will read.
-    pub(crate) fn prefetch_spilled(&self, place: usize, range: TimeRange) {
-        self.sealed_in(place, range)
+    pub(crate) fn prefetch_spilled(&self, row: usize, range: TimeRange) {
+        self.sealed_in(row, range)
             .for_each(|chunk| self.sealed.prefetch_in_file(chunk));
     }
 
     /// Prefetches the state of a series and the list of its sealed chunks.
-    pub(crate) fn prefetch_list(&self, place: usize) {
-        self.prefetch_hot(place);
-        self.hashed.get(place).inspect(|hashed| prefetch(*hashed));
-        let first = self.cold.get(place).and_then(|cold| cold.sealed.first());
+    pub(crate) fn prefetch_list(&self, row: usize) {
+        self.prefetch_hot(row);
+        self.hashed.get(row).inspect(|hashed| prefetch(*hashed));
+        let first = self.cold.get(row).and_then(|cold| cold.sealed.first());
         first.inspect(|sealed| prefetch(*sealed));
     }
 
     /// Prefetches the checksums and words that [`Self::contents`] will read.
-    pub(crate) fn prefetch_sums(&self, place: usize, range: TimeRange) {
-        if self.open_in(place, range).is_some() {
-            let hashed = self.hashed.get(place).copied().unwrap_or_default();
-            self.hot[place].prefetch_unhashed(&self.blocks, self.cold[place].first_block, &hashed);
+    pub(crate) fn prefetch_sums(&self, row: usize, range: TimeRange) {
+        if self.open_in(row, range).is_some() {
+            let hashed = self.hashed.get(row).copied().unwrap_or_default();
+            self.hot[row].prefetch_unhashed(&self.blocks, self.cold[row].first_block, &hashed);
         }
-        self.sealed_in(place, range)
+        self.sealed_in(row, range)
             .for_each(|chunk| self.sealed.prefetch(chunk));
     }
 
     /// Returns the digest of the chunks that [`Self::copy_chunks`] gives. Copies them only for series with histograms,
     /// start timestamps or out-of-order samples.
-    pub(crate) fn contents(&mut self, place: usize, range: TimeRange, key: u64) -> Contents {
-        let (hot, mut contents) = (&self.hot[place], Contents::default());
-        if hot.flags != 0 || self.late.has_samples(place, range) {
+    pub(crate) fn contents(&mut self, row: usize, range: TimeRange, key: u64) -> Contents {
+        let (hot, mut contents) = (&self.hot[row], Contents::default());
+        if hot.flags != 0 || self.ooo.has_samples(row, range) {
             let (mut open, mut chunks) = (Vec::new(), Chunks::new());
-            self.copy_open_in(place, range, &mut open);
-            self.copy_chunks(place, range, open.into(), &mut chunks);
+            self.copy_open_in(row, range, &mut open);
+            self.copy_chunks(row, range, open.into(), &mut chunks);
             chunks
                 .iter()
                 .for_each(|chunk| contents.add(digest::of_chunk(chunk, key)));
             return contents;
         }
-        for chunk in self.sealed_in(place, range) {
+        for chunk in self.sealed_in(row, range) {
             contents.add(chunk.outline(&self.sealed).contents(key));
         }
-        if self.open_in(place, range).is_some() {
-            if self.hashed.len() <= place {
+        if self.open_in(row, range).is_some() {
+            if self.hashed.len() <= row {
                 self.hashed.resize(self.hot.len(), Hashed::default());
             }
-            let outline = hot.outline(&self.blocks, self.cold[place].first_block, &mut self.hashed[place]);
+            let outline = hot.outline(&self.blocks, self.cold[row].first_block, &mut self.hashed[row]);
             contents.add(outline.contents(key));
         }
         contents
     }
 
     /// Returns whether any of the series' chunks or buffered samples overlap `range`.
-    pub(crate) fn has_samples(&self, place: usize, range: TimeRange) -> bool {
-        self.open_in(place, range).is_some()
-            || self.sealed_in(place, range).next().is_some()
-            || self.late.has_samples(place, range)
+    pub(crate) fn has_samples(&self, row: usize, range: TimeRange) -> bool {
+        self.open_in(row, range).is_some()
+            || self.sealed_in(row, range).next().is_some()
+            || self.ooo.has_samples(row, range)
     }
 
     /// Appends the series' chunks that overlap `range`: the in-order ones ascending, then the out-of-order ones. `open`
     /// is the output of [`Self::copy_open_in`].
-    pub(crate) fn copy_chunks(&self, place: usize, range: TimeRange, open: Bytes, out: &mut Chunks) {
-        let (sealed, info) = (self.sealed_in(place, range), self.open_in(place, range));
+    pub(crate) fn copy_chunks(&self, row: usize, range: TimeRange, open: Bytes, out: &mut Chunks) {
+        let (sealed, info) = (self.sealed_in(row, range), self.open_in(row, range));
         // Reserve only for the overlapping chunks: an instant query needs one out of dozens.
         out.reserve_exact(sealed.clone().count() + usize::from(info.is_some()));
         sealed.for_each(|sealed| out.push(sealed.chunk(&self.sealed)));
@@ -140,15 +140,15 @@ impl Shard {
                 data: open,
             });
         }
-        self.late.copy_chunks(place, range, &HashSet::new(), &self.sealed, out);
+        self.ooo.copy_chunks(row, range, &HashSet::new(), &self.sealed, out);
     }
 
     /// Returns all chunks of a series.
     #[cfg(test)]
-    pub(crate) fn all_chunks(&self, place: usize) -> Chunks {
+    pub(crate) fn all_chunks(&self, row: usize) -> Chunks {
         let (mut open, mut chunks) = (Vec::new(), Chunks::new());
-        self.copy_open_in(place, TimeRange::ALL, &mut open);
-        self.copy_chunks(place, TimeRange::ALL, open.into(), &mut chunks);
+        self.copy_open_in(row, TimeRange::ALL, &mut open);
+        self.copy_chunks(row, TimeRange::ALL, open.into(), &mut chunks);
         chunks
     }
 }

@@ -4,7 +4,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
-    late::{LateValue, Plain},
+    late::{OooValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
@@ -13,42 +13,42 @@ use model::{
 };
 use storage::chunk::{self, ChunkError, HistogramChunk};
 
-/// The byte of a histogram chunk that tells whether the counter was reset before its first sample.
+/// The offset of the byte in a histogram chunk that records whether the counter was reset before its first sample.
 const RESET_HEADER: usize = 2;
 
 /// A sample of either type.
-pub(crate) type Sample = (Timestamp, LateValue);
+pub(crate) type Sample = (Timestamp, OooValue);
 
 /// Appends the samples of a chunk.
 pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -> Result<(), ChunkError> {
     let mut buffer = SampleBuffer::default();
     chunk::decode(encoding, data, TimeRange::ALL, &mut buffer)?;
-    out.extend(LateValue::all_of(&buffer));
+    out.extend(OooValue::all_of(&buffer));
     Ok(())
 }
 
 impl Shard {
-    /// Inserts samples, which ascend, and retains those that it inserted. It leaves out those at a known timestamp, after
-    /// the newest sample, or before the end of a chunk that is in a block.
-    pub(crate) fn splice(&mut self, place: usize, missed: &mut Vec<Sample>) {
-        let Some(open) = self.open_chunk(place) else {
+    /// Inserts the ascending samples in `missed`, and leaves only the inserted ones in it. Skips those at an existing
+    /// timestamp, after the newest sample, or before the end of a chunk that is in a block.
+    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>) {
+        let Some(open) = self.open_chunk(row) else {
             return missed.clear();
         };
-        let sealed = &self.cold[place].sealed;
+        let sealed = &self.cold[row].sealed;
         let uncut = sealed
             .iter()
             .rposition(|chunk| chunk.block != 0)
             .map_or(0, |cut| cut + 1);
         let cut_until = uncut.checked_sub(1).map(|cut| sealed[cut].max_time());
         missed.retain(|(at, _)| {
-            Some(*at) > cut_until && *at < open.max_time && self.late.lookup(place, *at, &self.sealed).is_none()
+            Some(*at) > cut_until && *at < open.max_time && self.ooo.lookup(row, *at, &self.sealed).is_none()
         });
         let Some(&(oldest, _)) = missed.first() else { return };
-        // The chunk that was open when the oldest was missed, and all later ones.
+        // Re-encode the chunk that was open when the oldest sample was missed, and all later ones.
         let begun = sealed.partition_point(|chunk| chunk.min_time < oldest) + usize::from(open.min_time < oldest);
         let first = begun.saturating_sub(1).max(uncut);
         let mut open_data = Vec::new();
-        self.copy_open(place, &mut open_data);
+        self.copy_open(row, &mut open_data);
         let chunks = sealed[first..].iter();
         let chunks = chunks.map(|chunk| (chunk.encoding, self.sealed.view(chunk)));
         let (mut samples, mut header) = (Vec::new(), None);
@@ -65,31 +65,31 @@ impl Shard {
         let header = header.filter(|_| samples.first().is_some_and(|(at, _)| *at < missed[0].0));
         samples.extend_from_slice(missed);
         samples.sort_by_key(|(at, _)| *at);
-        self.encode_again(place, first, &samples, header);
+        self.encode_again(row, first, &samples, header);
     }
 
     /// Replaces the chunks from `first` on. `header` is the [`RESET_HEADER`] to keep if a histogram comes first.
-    fn encode_again(&mut self, place: usize, first: usize, samples: &[Sample], mut header: Option<u8>) {
-        self.take_starts(place);
-        let (hot, cold) = (&mut self.hot[place], &mut self.cold[place]);
+    fn encode_again(&mut self, row: usize, first: usize, samples: &[Sample], mut header: Option<u8>) {
+        self.take_starts(row);
+        let (hot, cold) = (&mut self.hot[row], &mut self.cold[row]);
         // The WAL encodes the next float against this one.
         let last_bits = hot.last_bits;
         hot.close(&mut self.blocks, cold.first_block);
         hot.flags &= !(FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS);
-        self.histograms.remove(&place);
+        self.histograms.remove(&row);
         cold.sealed.drain(first..).for_each(|chunk| self.sealed.remove(&chunk));
-        if let Some(hashed) = self.hashed.get_mut(place) {
+        if let Some(hashed) = self.hashed.get_mut(row) {
             *hashed = Default::default();
         }
         for (at, value) in samples {
-            self.append(place, *at, value);
+            self.append(row, *at, value);
             if let (Plain::Histogram(histogram), Some(header)) = (value.plain(), header.take())
                 && let Some(chunk) = begin_with_header(*at, histogram, header)
             {
-                self.histograms.insert(place, chunk);
+                self.histograms.insert(row, chunk);
             }
         }
-        self.hot[place].last_bits = last_bits;
+        self.hot[row].last_bits = last_bits;
     }
 }
 
@@ -145,9 +145,9 @@ mod tests {
                     ..Histogram::default()
                 };
                 let value = match (is_histogram, step + 1 == length) {
-                    (_, true) => LateValue::Float(STALE_NAN_BITS),
-                    (true, _) => LateValue::Histogram(Arc::new(histogram)),
-                    (false, _) => LateValue::Float((count / 7.0).to_bits()),
+                    (_, true) => OooValue::Float(STALE_NAN_BITS),
+                    (true, _) => OooValue::Histogram(Arc::new(histogram)),
+                    (false, _) => OooValue::Float((count / 7.0).to_bits()),
                 };
                 let start = [0, 5, number * 1000][step / 50 % 3] * jitter;
                 samples.push((number * 15_000 + number * number % 7 * jitter, value.starting(start)));
@@ -185,11 +185,11 @@ mod tests {
 
     #[test]
     fn known_cut_and_newer_timestamps_are_left_out() {
-        let float = |at: Timestamp, bits| (at, LateValue::Float(bits));
+        let float = |at: Timestamp, bits| (at, OooValue::Float(bits));
         let mut shard = shard_of(&[float(10, 1), float(30, 1)]);
         shard.mark_window(0, &[0], (0, 100), 7);
         append(&mut shard, &[float(50, 1), float(80, 1)]);
-        shard.insert_late(0, 60, LateValue::Float(1));
+        shard.insert_ooo(0, 60, OooValue::Float(1));
         let mut offered = Vec::from_iter((1..10).map(|step| float(step * 10, 2)));
         shard.splice(0, &mut offered);
         assert_eq!(offered, [float(40, 2), float(70, 2)]);

@@ -1,10 +1,10 @@
-//! The start timestamps of open chunks. They lie beside the series, so that one without any pays nothing; a complete
-//! chunk has them in its trailer.
+//! The start timestamps of open chunks. They are stored apart from the series, so that one without any pays nothing. A
+//! sealed chunk has them in its trailer.
 
 use super::Shard;
 use crate::head::{
     chunk::FLAG_STARTS,
-    late::{LateValue, Plain},
+    late::{OooValue, Plain},
 };
 use model::{
     histogram::Histogram,
@@ -15,61 +15,61 @@ use storage::chunk::{self, StartRuns};
 
 impl Shard {
     /// Appends a sample that is newer than the newest. Returns whether a chunk began with it.
-    pub(crate) fn append(&mut self, place: usize, at: Timestamp, value: &LateValue) -> bool {
+    pub(crate) fn append(&mut self, row: usize, at: Timestamp, value: &OooValue) -> bool {
         match value.plain() {
-            Plain::Float(bits) => self.append_started_float(place, at, bits, value.start()),
-            Plain::Histogram(histogram) => self.append_started_histogram(place, at, histogram, value.start()),
+            Plain::Float(bits) => self.append_started_float(row, at, bits, value.start()),
+            Plain::Histogram(histogram) => self.append_started_histogram(row, at, histogram, value.start()),
         }
     }
 
     /// [`Self::append_float`] with a start, 0 for none.
-    pub(crate) fn append_started_float(&mut self, place: usize, at: Timestamp, bits: u64, start: Timestamp) -> bool {
-        let hot = &mut self.hot[place];
+    pub(crate) fn append_started_float(&mut self, row: usize, at: Timestamp, bits: u64, start: Timestamp) -> bool {
+        let hot = &mut self.hot[row];
         let previous = hot.last_at;
         let begins = hot.flags & !FLAG_STARTS != 0 || hot.open_count() == 0 || hot.must_cut(at);
         if begins {
-            self.begin_chunk(place, at, bits);
+            self.begin_chunk(row, at, bits);
         } else {
             hot.append(&mut self.blocks, at, bits);
         }
-        self.note_start(place, self.hot[place].open_count() - 1, (previous, at), start);
+        self.note_start(row, self.hot[row].open_count() - 1, (previous, at), start);
         begins
     }
 
     /// Records the start of the sample that was just appended to the open chunk, at `index`.
     #[inline]
-    pub(super) fn note_start(&mut self, place: usize, index: u16, times: (Timestamp, Timestamp), start: Timestamp) {
-        let hot = &mut self.hot[place];
+    pub(super) fn note_start(&mut self, row: usize, index: u16, times: (Timestamp, Timestamp), start: Timestamp) {
+        let hot = &mut self.hot[row];
         if start != 0 || hot.flags & FLAG_STARTS != 0 {
             hot.flags |= FLAG_STARTS;
-            self.starts.entry(place).or_default().push(index, times, start);
+            self.starts.entry(row).or_default().push(index, times, start);
         }
     }
 
-    /// Takes the starts of the open chunk, which ends.
+    /// Takes the start timestamps of the open chunk, which is about to end.
     #[inline]
-    pub(super) fn take_starts(&mut self, place: usize) -> Option<StartRuns> {
-        let hot = &mut self.hot[place];
+    pub(super) fn take_starts(&mut self, row: usize) -> Option<StartRuns> {
+        let hot = &mut self.hot[row];
         if hot.flags & FLAG_STARTS == 0 {
             return None;
         }
         hot.flags &= !FLAG_STARTS;
-        self.starts.remove(&place)
+        self.starts.remove(&row)
     }
 
-    /// Takes over the starts of an open chunk of histograms that was resumed from `data`.
-    pub(super) fn restore_starts(&mut self, place: usize, encoding: u8, data: &[u8]) {
+    /// Restores the start timestamps of an open histogram chunk that was resumed from `data`.
+    pub(super) fn restore_starts(&mut self, row: usize, encoding: u8, data: &[u8]) {
         let mut samples = SampleBuffer::default();
         if chunk::has_trailer(data) && chunk::decode(encoding, data, TimeRange::ALL, &mut samples).is_ok() {
             let runs = StartRuns::of(samples.histograms.iter().map(|sample| (sample.at, sample.start)));
-            self.hot[place].flags |= FLAG_STARTS;
-            self.starts.insert(place, runs);
+            self.hot[row].flags |= FLAG_STARTS;
+            self.starts.insert(row, runs);
         }
     }
 
     /// [`Self::append_started_histogram`] without a start.
-    pub(crate) fn append_histogram(&mut self, place: usize, at: Timestamp, histogram: &Histogram) -> bool {
-        self.append_started_histogram(place, at, histogram, 0)
+    pub(crate) fn append_histogram(&mut self, row: usize, at: Timestamp, histogram: &Histogram) -> bool {
+        self.append_started_histogram(row, at, histogram, 0)
     }
 
     pub(super) fn starts_memory(&self) -> usize {

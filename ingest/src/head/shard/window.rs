@@ -13,51 +13,51 @@ use storage::block::SummedChunk;
 /// The result of [`Shard::mark_window`].
 #[derive(Debug)]
 pub(crate) struct Marked {
-    pub(crate) places: Vec<usize>,
+    pub(crate) rows: Vec<usize>,
     /// The time range of the marked chunks; empty if there are none.
     pub(crate) range: TimeRange,
 }
 
 impl Shard {
-    /// Marks the unmarked chunks in `[begin, end)` of the tenant's series at `places` with `block`, sealing open chunks
+    /// Marks the unmarked chunks in `[begin, end)` of the tenant's series at `rows` with `block`, sealing open chunks
     /// first. Returns the rows that had such chunks, and the chunks' time range.
     pub(crate) fn mark_window(
         &mut self,
         tenant: u32,
-        places: &[usize],
+        rows: &[usize],
         (begin, end): (Timestamp, Timestamp),
         block: u32,
     ) -> Marked {
         let mut marked = Marked {
-            places: Vec::new(),
+            rows: Vec::new(),
             range: TimeRange::new(i64::MAX, i64::MIN),
         };
-        for &place in places {
-            let Some(hot) = self.hot.get(place) else { continue };
+        for &row in rows {
+            let Some(hot) = self.hot.get(row) else { continue };
             if hot.tenant != tenant || hot.flags & FLAG_FREE != 0 {
                 continue;
             }
             if self
-                .open_chunk(place)
+                .open_chunk(row)
                 .is_some_and(|open| open.min_time >= begin && open.min_time < end)
             {
-                self.seal(place);
+                self.seal(row);
             }
-            for sealed in &mut self.cold[place].sealed {
+            for sealed in &mut self.cold[row].sealed {
                 if sealed.block == 0 && sealed.min_time >= begin && sealed.min_time < end {
                     sealed.block = block;
                     marked.range.min = marked.range.min.min(sealed.min_time);
                     marked.range.max = marked.range.max.max(sealed.max_time());
-                    if marked.places.last() != Some(&place) {
-                        marked.places.push(place);
+                    if marked.rows.last() != Some(&row) {
+                        marked.rows.push(row);
                     }
                 }
             }
-            if let Some(late) = self.late.mark_window(place, (begin, end), block, &mut self.sealed) {
-                marked.range.min = marked.range.min.min(late.min);
-                marked.range.max = marked.range.max.max(late.max);
-                if marked.places.last() != Some(&place) {
-                    marked.places.push(place);
+            if let Some(ooo) = self.ooo.mark_window(row, (begin, end), block, &mut self.sealed) {
+                marked.range.min = marked.range.min.min(ooo.min);
+                marked.range.max = marked.range.max.max(ooo.max);
+                if marked.rows.last() != Some(&row) {
+                    marked.rows.push(row);
                 }
             }
         }
@@ -67,42 +67,42 @@ impl Shard {
     }
 
     /// Prefetches the sealed chunks of several series, one level of indirection at a time.
-    pub(crate) fn prefetch_sealed(&self, places: impl Iterator<Item = usize> + Clone) {
-        for place in places.clone() {
-            self.cold.get(place).inspect(|cold| prefetch(*cold));
+    pub(crate) fn prefetch_sealed(&self, rows: impl Iterator<Item = usize> + Clone) {
+        for row in rows.clone() {
+            self.cold.get(row).inspect(|cold| prefetch(*cold));
         }
-        for place in places.clone() {
-            self.sealed(place).first().inspect(|sealed| prefetch(*sealed));
+        for row in rows.clone() {
+            self.sealed(row).first().inspect(|sealed| prefetch(*sealed));
         }
-        for sealed in places.flat_map(|place| self.sealed(place)) {
+        for sealed in rows.flat_map(|row| self.sealed(row)) {
             self.sealed.prefetch(sealed);
         }
     }
 
     /// Appends the series' chunks that are marked with `block`. Returns whether any are out-of-order chunks, which may
     /// overlap.
-    pub(crate) fn marked_chunks(&self, place: usize, block: u32, out: &mut Vec<SummedChunk>) -> bool {
-        let sealed = self.sealed(place).iter().filter(|sealed| sealed.block == block);
+    pub(crate) fn marked_chunks(&self, row: usize, block: u32, out: &mut Vec<SummedChunk>) -> bool {
+        let sealed = self.sealed(row).iter().filter(|sealed| sealed.block == block);
         out.extend(sealed.map(|sealed| sealed.summed(&self.sealed)));
         let in_order = out.len();
-        self.late.marked_chunks(place, block, &self.sealed, out);
+        self.ooo.marked_chunks(row, block, &self.sealed, out);
         out.len() > in_order
     }
 
     /// Moves the chunks of a series from one block to another, or to none with 0.
-    pub(crate) fn remark_series(&mut self, place: usize, block: u32, to: u32) {
-        let sealed = self.cold.get_mut(place).map(|cold| &mut cold.sealed);
+    pub(crate) fn remark_series(&mut self, row: usize, block: u32, to: u32) {
+        let sealed = self.cold.get_mut(row).map(|cold| &mut cold.sealed);
         sealed
             .into_iter()
             .flatten()
             .filter(|sealed| sealed.block == block)
             .for_each(|sealed| sealed.block = to);
-        self.late.remark(place, block, to);
+        self.ooo.remark(row, block, to);
     }
 
     /// Removes the marks of a block that was not written.
     pub(crate) fn unmark(&mut self, block: u32) {
-        self.late.unmark(block);
+        self.ooo.unmark(block);
         for cold in &mut self.cold {
             cold.sealed
                 .iter_mut()
@@ -113,13 +113,13 @@ impl Shard {
 
     /// Drops the chunks that are marked with one of `blocks`.
     pub(crate) fn forget(&mut self, blocks: &HashSet<u32>) {
-        self.late.forget(blocks, &mut self.sealed);
+        self.ooo.forget(blocks, &mut self.sealed);
         for cold in &mut self.cold {
             if !cold.sealed.iter().any(|sealed| blocks.contains(&sealed.block)) {
                 continue;
             }
-            for gone in cold.sealed.iter().filter(|sealed| blocks.contains(&sealed.block)) {
-                self.sealed.remove(gone);
+            for dropped in cold.sealed.iter().filter(|sealed| blocks.contains(&sealed.block)) {
+                self.sealed.remove(dropped);
             }
             cold.sealed.retain(|sealed| !blocks.contains(&sealed.block));
             cold.sealed.shrink_to_fit();

@@ -8,7 +8,7 @@ use model::memory::{Budget, Charge, Consumer, Demand};
 use roaring::RoaringBitmap;
 use std::sync::Arc;
 
-/// What writing a block takes for each series, for each of its labels, and for each distinct text.
+/// The bytes that writing a block needs per series, per label and per distinct text.
 const SERIES_BYTES: usize = 40;
 const LABEL_BYTES: usize = 8;
 const SYMBOL_BYTES: usize = 64;
@@ -23,7 +23,7 @@ const STEP: usize = 256;
 pub(crate) struct Workspace {
     /// The ranks of all symbols, if a block of the whole head would fit.
     ranks: Option<Ranks>,
-    /// What one block may take.
+    /// The memory that one block may use.
     charge: Charge,
 }
 
@@ -79,7 +79,7 @@ fn text_bytes(text: &str) -> usize {
     SYMBOL_BYTES + TEXT_COPIES * text.len()
 }
 
-/// About what a block of all series would take. Labels are counted on a sample of them.
+/// Estimates the memory for writing a block of all series. Labels are counted on a sample of the series.
 fn bytes_for_all(head: &Head) -> usize {
     let symbols = head.index.read().symbol_bound();
     let (slots, mut bytes) = ((head.shards().len() * super::SHARD_SLOTS) as u32, 0);

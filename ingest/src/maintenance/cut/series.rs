@@ -7,7 +7,7 @@
 use crate::{
     head::{
         late::merged,
-        shard::{PREFETCH_SERIES, Shard, place, shard_of},
+        shard::{PREFETCH_SERIES, Shard, row_of, shard_of},
     },
     lock::Mutex,
     maintenance::symbol_order::{Chosen, Ranks, Sorted},
@@ -23,7 +23,7 @@ use storage::{
 /// Series whose chunks are collected at once. At four chunks each, they fit a core's cache.
 const STEP: usize = 1024;
 
-/// About so many chunks of a series are decoded together.
+/// The approximate number of chunks of a series that are decoded together.
 const MERGED_CHUNKS: usize = 256;
 
 /// Writes the chunks of `chosen` that are marked with `mark` to an unfinished block in `folder`.
@@ -129,10 +129,10 @@ impl Collected {
             };
             let shard = shard.lock_fair();
             for group in run.chunks(PREFETCH_SERIES) {
-                shard.prefetch_sealed(group.iter().map(|(slot, _)| place(*slot)));
+                shard.prefetch_sealed(group.iter().map(|(slot, _)| row_of(*slot)));
                 for &(slot, position) in group {
                     let begin = chunks.len() as u32;
-                    let mixed = shard.marked_chunks(place(slot), mark, chunks);
+                    let mixed = shard.marked_chunks(row_of(slot), mark, chunks);
                     found[position as usize] = SeriesChunks {
                         begin,
                         end: chunks.len() as u32,

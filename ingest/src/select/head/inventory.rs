@@ -5,7 +5,7 @@ use crate::{
     head::{
         lookup::Found,
         projection::Projection,
-        shard::{PREFETCH_SERIES, place, shard_of},
+        shard::{PREFETCH_SERIES, row_of, shard_of},
     },
     select::BATCH_SERIES,
 };
@@ -16,10 +16,10 @@ use storage::{chunk::digest, index::Describer};
 pub(in crate::select) struct HeadInventory {
     /// Finds the series without their labels while they are listed.
     series: HeadSeries,
-    /// Takes its place in `series` with the first load.
+    /// Moved into `series` at the first load.
     projection: Option<Projection>,
     describer: Describer,
-    /// The state of the index for which the describer's symbols hold.
+    /// The index's count of dropped series for which the describer's symbols are valid.
     dropped: u64,
     key: u64,
     /// The listed series.
@@ -27,7 +27,7 @@ pub(in crate::select) struct HeadInventory {
 }
 
 impl HeadInventory {
-    /// Takes over the series of `of`, none of which was read yet.
+    /// Takes over the series of `of`, which must not have been read yet.
     pub(in crate::select) fn new(of: &mut HeadSeries, listing: &Listing) -> Self {
         let series = HeadSeries {
             core: of.core.clone(),
@@ -55,38 +55,38 @@ impl HeadInventory {
         }
     }
 
-    /// Appends those of some series in one shard that have samples.
+    /// Appends the series of one shard that have samples.
     fn digest<'f>(&self, group: &'f [Found], out: &mut Vec<(&'f Found, Contents)>) {
         let Some(shard) = self.series.core.head.shard(group[0].slot) else {
             return;
         };
         let (mut shard, wanted) = (shard.lock_fair(), &self.series.wanted);
-        group.iter().for_each(|found| shard.prefetch_list(place(found.slot)));
-        // The range in which the chunks of each series are needed; `None` if it has left.
+        group.iter().for_each(|found| shard.prefetch_list(row_of(found.slot)));
+        // The range in which each series' chunks are needed; `None` if it was dropped.
         let mut ranges = [None; PREFETCH_SERIES];
         for (found, range) in group.iter().zip(&mut ranges) {
-            let place = place(found.slot);
-            *range = shard.series(place, found.number).map(|_| wanted.range);
+            let row = row_of(found.slot);
+            *range = shard.series(row, found.number).map(|_| wanted.range);
             if let Some(range) = range
                 .as_mut()
-                .filter(|_| !wanted.labels_only && wanted.newest(&shard, place).is_none())
+                .filter(|_| !wanted.labels_only && wanted.newest(&shard, row).is_none())
             {
                 if wanted.newest_only {
-                    *range = shard.newest_part(place, *range);
+                    *range = shard.newest_part(row, *range);
                 }
-                shard.prefetch_sums(place, *range);
+                shard.prefetch_sums(row, *range);
             }
         }
         for (found, range) in group.iter().zip(ranges) {
-            let (place, Some(range)) = (place(found.slot), range) else {
+            let (row, Some(range)) = (row_of(found.slot), range) else {
                 continue;
             };
-            let contents = match wanted.newest(&shard, place) {
+            let contents = match wanted.newest(&shard, row) {
                 _ if wanted.labels_only => Contents::default(),
                 Some(sample) => digest::of_float(sample, self.key),
-                None => shard.contents(place, range, self.key),
+                None => shard.contents(row, range, self.key),
             };
-            if contents.bytes > 0 || shard.has_samples(place, wanted.range) {
+            if contents.bytes > 0 || shard.has_samples(row, wanted.range) {
                 out.push((found, contents));
             }
         }

@@ -28,7 +28,7 @@ const MAPPED_MAX: usize = 24_000;
 /// The files of a block of up to this size are read instead of mapped.
 const UNMAPPED_BYTES_MAX: u64 = 8 << 10;
 
-/// About what an open block takes on the heap.
+/// The approximate heap size of an open block.
 const OPEN_BYTES: usize = 24 << 10;
 
 /// The compaction hint of a block that was made from an undo copy.
@@ -37,7 +37,7 @@ pub(crate) const RESTORED_HINT: &str = "narthex-restored";
 /// Starts the compaction hint of a block that a purge has rewritten after its upload. The uploaded ULID follows.
 pub(crate) const UPLOADED_AS_HINT: &str = "narthex-uploaded-as:";
 
-/// What stays in memory of a block's `meta.json`.
+/// The part of a block's `meta.json` that stays in memory.
 pub(crate) struct Summary {
     pub(crate) ulid: Ulid,
     pub(crate) min_time: Timestamp,
@@ -85,7 +85,7 @@ fn hash(labels: &BTreeMap<String, String>) -> u64 {
     foldhash::quality::FixedState::default().hash_one(labels)
 }
 
-/// The open blocks of a directory. The oldest that nobody uses are closed first.
+/// The open blocks of a directory. The oldest unused ones are closed first.
 pub(super) struct OpenBlocks {
     fs: Arc<dyn Fs>,
     folder: PathBuf,
@@ -103,7 +103,7 @@ impl OpenBlocks {
         })
     }
 
-    /// How many stay open without a user.
+    /// Returns how many blocks stay open while unused.
     fn capacity(&self) -> usize {
         (self.budget.limit() / 20 / OPEN_BYTES).clamp(16, 8192)
     }

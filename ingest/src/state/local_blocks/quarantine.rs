@@ -27,7 +27,7 @@ const QUARANTINE_DIR: &str = "quarantine";
 /// The first and the last timestamp of lost samples.
 type Span = (Timestamp, Timestamp);
 
-/// What reads lack because of one block.
+/// The samples that reads lack because of one block.
 struct Loss {
     /// `None` if it is unknown.
     tenant: Option<Tenant>,
@@ -75,7 +75,7 @@ impl Quarantine {
         Ok(this)
     }
 
-    /// Takes over the loss that an earlier process recorded for a block, and tells whether there is one.
+    /// Loads the loss that an earlier process recorded for a block, and returns whether there is one.
     pub(super) fn load(&self, ulid: Ulid) -> bool {
         let is_marked = self.fs.size(&self.marker(ulid)).is_ok();
         if is_marked {
@@ -91,7 +91,7 @@ impl Quarantine {
         self.dir.join(format!("{ulid}.lost"))
     }
 
-    /// The description of a quarantined block, if it is readable.
+    /// Returns the metadata of a quarantined block, if it is readable.
     pub(super) fn meta(&self, ulid: Ulid) -> Option<BlockMeta> {
         let read = |dir: &PathBuf| self.fs.read(&dir.join(ulid.to_string()).join(META_FILE)).ok();
         BlockMeta::from_json(&[&self.dir, &self.parent].into_iter().find_map(read)?).ok()
@@ -122,7 +122,7 @@ impl Quarantine {
         file::replace(&*self.fs, &self.marker(ulid), &serde_json::to_vec(spans)?)
     }
 
-    /// Takes back [`Self::mark_lost`] for the blocks whose samples are in the WAL.
+    /// Reverts [`Self::mark_lost`] for the blocks whose samples are in the WAL.
     pub(super) fn unmark(&self, is_in_wal: impl Fn(Ulid) -> bool) {
         let mut lost = self.lost.write();
         for (ulid, _) in lost.extract_if(.., |ulid, _| is_in_wal(*ulid)) {
@@ -132,7 +132,7 @@ impl Quarantine {
         }
     }
 
-    /// Moves a block here, with the reason beside it.
+    /// Moves a block into quarantine and stores the reason with it.
     pub(super) fn add(&self, ulid: Ulid, reason: &str) {
         let name = ulid.to_string();
         let moved = self.fs.create_dir(&self.dir).and_then(|()| {
@@ -155,7 +155,7 @@ impl Quarantine {
         let Ok(mut blocks) = self.blocks() else { return };
         let marked = Vec::from_iter(self.lost.read().keys().copied());
         for ulid in marked {
-            // It may have stayed where it was.
+            // The move to quarantine may have failed, leaving the block in its original directory.
             if !blocks.contains(&ulid) {
                 match self.fs.list(&self.parent.join(ulid.to_string())) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => drop(self.lost.write().remove(&ulid)),
@@ -173,7 +173,7 @@ impl Quarantine {
             .collect()
     }
 
-    /// What a read of `tenant` over `range` may lack.
+    /// Returns warnings about the samples that a read of `tenant` over `range` may lack.
     pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
         let lost = self.lost.read();
         let is_read = |loss: &Loss| {
