@@ -380,7 +380,7 @@ impl<'a> Rebuild<'a> {
                 let index = self.core.head.index.read();
                 group.for_each(|hash| index.prefetch_hash(*hash));
             }
-            if self.slots.knows(*number) {
+            if self.slots.contains(*number) {
                 continue;
             }
             // A series that was dropped and recreated has two numbers, which map to the same slot.
