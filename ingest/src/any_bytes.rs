@@ -141,7 +141,10 @@ async fn real_records() -> [Vec<(RecordKind, Vec<u8>)>; 2] {
     let mut checkpoint = records(&fs, FileKind::Checkpoint);
     let end = |number| End::new(identity(&tenant, &series(number)), NOW + 500_000, Some(1));
     let ends = Ends::default().with(vec![end(1), end(2), end(3)], 0);
-    checkpoint.extend(ends.encode(&tenant).map(|payload| (RecordKind::CheckpointEnds, payload)));
+    checkpoint.extend(
+        ends.encode(&tenant)
+            .map(|payload| (RecordKind::CheckpointEnds, payload)),
+    );
     [log, checkpoint]
 }
 
@@ -181,7 +184,10 @@ async fn replay_survives_corrupt_payloads_with_valid_checksums() {
         let put = |name: String, bytes: Vec<u8>| fs.create(&Path::new(WAL).join(name)).unwrap().append(&bytes).unwrap();
         put(FileKind::Segment.file_name(1), file(FileKind::Segment, &log));
         if seed % 2 == 1 {
-            put(FileKind::Checkpoint.file_name(1), file(FileKind::Checkpoint, &checkpoint));
+            put(
+                FileKind::Checkpoint.file_name(1),
+                file(FileKind::Checkpoint, &checkpoint),
+            );
         }
         let world = World::in_memory(&fs);
         let ingester = world.open().await;

@@ -140,7 +140,13 @@ fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
 
 /// The second pass: stores the batch's undecided samples, which the local blocks up to `read_until` do not have. Their
 /// exceptions get final verdicts, except where a block was cut in the meantime; those stay undecided.
-pub(crate) fn commit_undecided(core: &Core, batch: &WriteBatch, committed: &mut Committed, read_until: u32, now: Timestamp) {
+pub(crate) fn commit_undecided(
+    core: &Core,
+    batch: &WriteBatch,
+    committed: &mut Committed,
+    read_until: u32,
+    now: Timestamp,
+) {
     let Some(wal) = core.wal() else { return };
     let durable = wal.durable();
     let starts = core.starts.use_for(batch);

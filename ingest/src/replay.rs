@@ -23,7 +23,7 @@ use crate::{
     wal::{
         format::{FileKind, SEGMENT_HEADER_BYTES},
         log::Part,
-        reader::{Record, Records, DamageStats, first_sequence},
+        reader::{DamageStats, Record, Records, first_sequence},
         writer::SegmentInfo,
     },
 };
@@ -88,7 +88,9 @@ impl StoredLog {
 
     /// Rebuilds the selected series in an empty head, in about `room` bytes at most.
     pub(crate) fn replay(&self, core: &Core, selection: &Selection<'_>, room: usize) -> Result<Replayed, Stopped> {
-        let Sources { checkpoint, segments, .. } = &self.sources;
+        let Sources {
+            checkpoint, segments, ..
+        } = &self.sources;
         let total: usize = segments.iter().chain(checkpoint).map(|source| source.len).sum();
         core.replay.bytes_total.store(total as u64, Ordering::Relaxed);
         core.replay.bytes_done.store(0, Ordering::Relaxed);
@@ -171,7 +173,10 @@ impl<'a> Replay<'a> {
         self.rebuild.begin(&sources.summary)?;
         if let Some(checkpoint) = &sources.checkpoint {
             self.file(checkpoint, End::Known(checkpoint.len))?;
-            self.core.replay.checkpoint_bytes.store(checkpoint.len as u64, Ordering::Relaxed);
+            self.core
+                .replay
+                .checkpoint_bytes
+                .store(checkpoint.len as u64, Ordering::Relaxed);
             self.found.next_segment = checkpoint.number;
             // A checkpoint has its own sequence numbers.
             self.found.sequence = 0;

@@ -38,9 +38,7 @@ pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion)
         slots |= core.head.find(&deletion.tenant, selector).exact(&core.head).0;
     }
     let was_affected = |slot: &u32| {
-        let deleted = core
-            .head
-            .with(*slot, |shard, row| shard.delete(row, deletion.range));
+        let deleted = core.head.with(*slot, |shard, row| shard.delete(row, deletion.range));
         deleted.unwrap_or(false)
     };
     let series = slots.iter().filter(was_affected).count() as u64;

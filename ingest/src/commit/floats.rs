@@ -125,9 +125,7 @@ impl Step<'_> {
                     let encoders = (&mut encoder, &mut starts);
                     self.float::<STARTS>(shard, row, sample, epoch, encoders, ooo, |at| tenant.note_chunk(at))
                 };
-                if STARTS
-                    && !is_stale(sample.value)
-                    && self.needs_zero(shard.hot[row].last_at, sample.start, sample.at)
+                if STARTS && !is_stale(sample.value) && self.needs_zero(shard.hot[row].last_at, sample.start, sample.at)
                 {
                     let at = sample.start;
                     store(
@@ -196,8 +194,7 @@ impl Step<'_> {
             }
             let (row, bits) = (row_of(slot), sample.value.to_bits());
             shard.prefetch_ahead(row);
-            let Some((number, base)) =
-                shard.try_append_fast(row, (self.tenant, generation), (sample.at, bits), epoch)
+            let Some((number, base)) = shard.try_append_fast(row, (self.tenant, generation), (sample.at, bits), epoch)
             else {
                 break;
             };

@@ -87,9 +87,7 @@ impl Drop for OooStep<'_> {
     fn drop(&mut self) {
         if let Some(room) = self.room.take() {
             let used = self.core.head.ooo_bytes();
-            self.core
-                .ooo_memory
-                .settle(self.tenant, room.bytes, used, room.refusal);
+            self.core.ooo_memory.settle(self.tenant, room.bytes, used, room.refusal);
         }
     }
 }
@@ -132,7 +130,12 @@ impl<'a> OooStep<'a> {
     }
 
     fn absent(&mut self, shard: &mut Shard, row: usize, at: Timestamp, value: OooValue) -> Judged {
-        let Acceptable { min, max, ooo_window_ms, .. } = self.acceptable;
+        let Acceptable {
+            min,
+            max,
+            ooo_window_ms,
+            ..
+        } = self.acceptable;
         let newest = shard.hot[row].last_at;
         // The bound depends only on this series, so a fast clock elsewhere rejects nothing. The second pass skips the
         // check: newer samples of the same batch are already stored and must not exclude those that preceded them.
@@ -257,13 +260,7 @@ pub(crate) fn known(shard: &Shard, row: usize, at: Timestamp, value: &OooValue) 
 }
 
 /// Inserts an out-of-order sample from the WAL into its series unless it is present. Returns whether it was inserted.
-pub(crate) fn restore(
-    shard: &mut Shard,
-    row: usize,
-    at: Timestamp,
-    value: OooValue,
-    tenant: &mut TenantState,
-) -> bool {
+pub(crate) fn restore(shard: &mut Shard, row: usize, at: Timestamp, value: OooValue, tenant: &mut TenantState) -> bool {
     if shard.lookup(row, at) != Lookup::Absent {
         return false;
     }

@@ -453,8 +453,7 @@ fn fill_ranked(
         // Series created during this round are left for the next one.
         let kept: HashSet<u32> = chosen.slots().collect();
         for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
-            core.head
-                .with(*slot, |shard, row| shard.remark_series(row, mark, 0));
+            core.head.with(*slot, |shard, row| shard.remark_series(row, mark, 0));
         }
         let reset = |(start, _): &(Timestamp, Window)| (*start, Window::default());
         requeue_windows(core, job, &marking.windows.iter().map(reset).collect::<Vec<_>>());

@@ -404,7 +404,8 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
     let sequences = records.iter().flat_map(|record| &record.undo);
     let oldest_undo = sequences.map(|(_, sequence)| *sequence).min().unwrap_or(u64::MAX);
     let is_spent = |record: &&Arc<DeletionRecord>| {
-        let is_old = !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_RETENTION_MS;
+        let is_old =
+            !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_RETENTION_MS;
         let is_done = record.state != DeletionState::Undecided && !record.has_undo() && record.uncovered.is_none();
         is_old && is_done && record.sequence < oldest_undo
     };

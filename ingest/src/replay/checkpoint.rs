@@ -8,7 +8,7 @@ use super::{
     series_table::Slots,
 };
 use crate::{
-    checkpoint::{ChunkState, CheckpointChunk, CheckpointSeries, decode_series},
+    checkpoint::{CheckpointChunk, CheckpointSeries, ChunkState, decode_series},
     codec::{Cursor, Damage},
     head::{
         chunk::FLAG_HISTOGRAM,

@@ -8,8 +8,8 @@ use crate::{
     codec::Damage,
     wal::{
         format::{FileKind, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
-        parity::{RepairPlan, PAGE_BYTES, plan_repair},
-        reader::{Records, DamageStats},
+        parity::{PAGE_BYTES, RepairPlan, plan_repair},
+        reader::{DamageStats, Records},
         writer::write_atomically,
     },
 };
@@ -177,7 +177,11 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
         checkpoint = Some(source);
         break;
     }
-    let summary = checkpoint.as_ref().map(|checkpoint| checkpoint.summary(fs)).transpose()?.flatten();
+    let summary = checkpoint
+        .as_ref()
+        .map(|checkpoint| checkpoint.summary(fs))
+        .transpose()?
+        .flatten();
     // A checkpoint without a summary replaces no segments.
     let first = checkpoint
         .as_ref()

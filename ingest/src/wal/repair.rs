@@ -108,7 +108,11 @@ mod tests {
             for error in [1, 0x80, 0xff, (offset % 255) as u8 + 1] {
                 let mut broken = good.clone();
                 broken[offset] ^= error;
-                assert_eq!(repair(&broken).as_deref(), Some(&good[..]), "byte {offset} error {error}");
+                assert_eq!(
+                    repair(&broken).as_deref(),
+                    Some(&good[..]),
+                    "byte {offset} error {error}"
+                );
             }
         }
     }

@@ -393,7 +393,8 @@ mod tests {
         let (path, bytes) = (dir.path().join("image"), vec![7; 20 << 20]);
         let write = |file: &mut dyn File| bytes.chunks(300_000).try_for_each(|piece| file.append(piece));
         write_atomically(&Disk, &path, write).unwrap();
-        let Some(before) = io_counter("read_bytes: ").filter(|_| io_counter("write_bytes: ") >= Some(bytes.len())) else {
+        let Some(before) = io_counter("read_bytes: ").filter(|_| io_counter("write_bytes: ") >= Some(bytes.len()))
+        else {
             return eprintln!("SKIPPED: {} is on no disk whose traffic is told", dir.path().display());
         };
         assert!(Disk.read(&path).unwrap() == bytes);

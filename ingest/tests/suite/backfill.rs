@@ -210,9 +210,7 @@ async fn acknowledged_backfill_survives_power_loss_full_disks_and_retries() {
                     5 | 6 => fs.set_capacity(None),
                     step => {
                         now += 15_000;
-                        let repeated = sent
-                            .get(rng.below(sent.len() as u64 + 1) as usize)
-                            .filter(|_| step < 9);
+                        let repeated = sent.get(rng.below(sent.len() as u64 + 1) as usize).filter(|_| step < 9);
                         let request = (repeated.cloned()).unwrap_or_else(|| next_request(&mut rng, now, &mut backlog));
                         if let Ok(outcome) = ingester.push(&batch_from(&request), now).await {
                             let is_stored = outcome.exceptions.iter().all(|e| e.verdict == Verdict::Duplicate);

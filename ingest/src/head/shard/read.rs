@@ -88,8 +88,7 @@ impl Shard {
             let hashed = self.hashed.get(row).copied().unwrap_or_default();
             self.hot[row].prefetch_unhashed(&self.blocks, self.cold[row].first_block, &hashed);
         }
-        self.sealed_in(row, range)
-            .for_each(|chunk| self.sealed.prefetch(chunk));
+        self.sealed_in(row, range).for_each(|chunk| self.sealed.prefetch(chunk));
     }
 
     /// Returns the digest of the chunks that [`Self::copy_chunks`] gives. Copies them only for series with histograms,

@@ -62,8 +62,7 @@ impl FloatRuns {
             })
         };
         let keys = self.runs.iter().flat_map(expand);
-        keys
-            .zip(&self.bits)
+        keys.zip(&self.bits)
             .map(|((number, at), &bits)| FloatEntry { number, at, bits })
     }
 }
