@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 
 pub mod time;
+pub mod backoff;
 pub mod tenant;
 pub mod memory;
 pub mod env;

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail, ensure};
 use config::{Node, Secret};
 use model::{
+    backoff::Backoff,
     env::Env,
     tenant::{TENANT_HEADERS, Tenant},
     time::parse_duration,
@@ -107,14 +108,11 @@ impl Client {
     /// Loads the certificates and checks the credentials.
     pub fn new(config: HttpConfig, timeout: Duration, env: &Env) -> anyhow::Result<Self> {
         let tls = config.tls_config.load(false, true, env).context("tls_config")?;
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .timeout(timeout)
-            .redirect(if config.follow_redirects {
-                Policy::custom(follow)
-            } else {
-                Policy::none()
-            });
+        let redirects = match config.follow_redirects {
+            true => Policy::custom(follow),
+            false => Policy::none(),
+        };
+        let builder = objstore::http_client(Some(tls), redirects).timeout(timeout);
         if config.enable_http2 == Some(true) {
             tracing::warn!("enable_http2 has no effect: requests use HTTP/1.1");
         }
@@ -452,10 +450,8 @@ pub(crate) async fn discover(all: &mut [Endpoints], path: &str) -> Vec<(String, 
 /// How often addresses are resolved again.
 pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Pauses between retries: doubling from 250 ms to 8 s.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    Duration::from_millis(250 << failures.min(5))
-}
+/// Delays between retries of a request.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// Runs `task` in the background until `stop` is cancelled.
 pub(crate) fn spawn(

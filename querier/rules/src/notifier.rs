@@ -361,7 +361,7 @@ impl Notifier {
                 (target.queues.lock().get_mut(&tenant).into_iter()).for_each(|queue| queue.confirm(&batch));
                 failures = 0;
             } else {
-                self.env.clock.sleep(client::backoff(failures)).await;
+                self.env.clock.sleep(client::BACKOFF.delay(failures)).await;
                 failures += 1;
             }
         }

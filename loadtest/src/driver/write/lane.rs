@@ -11,6 +11,7 @@ use crate::{
         wire::{Body, LabelTable},
     },
 };
+use model::backoff::Backoff;
 use std::{
     ops::Range,
     sync::{
@@ -388,7 +389,8 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     fn attempt_all(&mut self, body: &[u8], tenant: Option<usize>) -> Ending {
-        let mut pause = Duration::from_millis(30);
+        let backoff = Backoff::new(Duration::from_millis(30), self.plan.backoff_max);
+        let mut retry = 0;
         let mut always = self.plan.protocol.headers().to_owned();
         if let Some(tenant) = tenant {
             always.push_str(&format!("{}: {}\r\n", self.plan.tenant_header, tenant_name(tenant)));
@@ -399,13 +401,13 @@ impl<'a, W: Workload> Lane<'a, W> {
                 headers.push_str(&format!("Retry-Attempt: {attempt}\r\n"));
             }
             let answer = self.client.post(&self.plan.url.path, &headers, body);
-            let mut wait = pause;
+            let mut wait = backoff.delay(retry);
             match answer {
                 Ok(answer) if (200..300).contains(&answer.status) => return Ending::Acknowledged,
                 Ok(answer) if answer.status >= 500 || answer.status == 429 => {
                     self.tally.count_error(answer.status.to_string());
                     let asked = answer.header("retry-after").and_then(|value| value.parse().ok());
-                    wait = asked.map_or(pause, Duration::from_secs).min(self.plan.backoff_max);
+                    wait = asked.map_or(wait, Duration::from_secs).min(self.plan.backoff_max);
                 }
                 Ok(answer) => {
                     self.tally.count_error(answer.status.to_string());
@@ -417,7 +419,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             if attempt == self.plan.retries || !self.wait_until(Instant::now() + wait) {
                 break;
             }
-            pause = (pause * 2).min(self.plan.backoff_max);
+            retry += 1;
         }
         Ending::Unknown
     }

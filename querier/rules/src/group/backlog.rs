@@ -1,14 +1,14 @@
 //! The evaluations that a recording rule has missed. It does no I/O.
 
 use super::{Inputs, milliseconds};
-use model::{quota::Lease, time::Timestamp};
-use std::{collections::BTreeMap, sync::Arc};
+use model::{backoff::Backoff, quota::Lease, time::Timestamp};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Memory for each missed evaluation.
 const ENTRY_BYTES: usize = 40;
 
 /// The longest pause between two rounds over evaluations that keep failing.
-const BACKOFF_MAX_MS: i64 = 5 * 60_000;
+const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -117,8 +117,9 @@ impl Backlog {
         if !has_failed {
             self.failed_rounds = 0;
         } else if self.cursor.is_none() {
-            let pause = inputs.interval_ms().saturating_mul(1 << self.failed_rounds.min(10));
-            (self.retry_at, self.failed_rounds) = (Some(now + pause.min(BACKOFF_MAX_MS)), self.failed_rounds + 1);
+            let interval = Duration::from_millis(inputs.interval_ms().unsigned_abs());
+            let delay = Backoff::new(interval, BACKOFF_MAX).delay(self.failed_rounds);
+            (self.retry_at, self.failed_rounds) = (Some(now + delay.as_millis() as i64), self.failed_rounds + 1);
         }
     }
 

@@ -91,7 +91,7 @@ impl Inputs {
         let limit = DELIVERY_TIME_MIN.max(Duration::from_millis(self.interval_ms() as u64));
         let poll = async {
             for attempt in 1.. {
-                self.context.clock.sleep(crate::client::backoff(attempt)).await;
+                self.context.clock.sleep(crate::client::BACKOFF.delay(attempt)).await;
                 if self.is_visible(written, at).await {
                     break;
                 }

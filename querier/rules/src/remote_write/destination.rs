@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::{Context as _, bail, ensure};
 use config::{Node, Secret};
-use model::{env::Env, label::Labels, relabel::Relabel, tenant::Tenant};
+use model::{backoff::Backoff, env::Env, label::Labels, relabel::Relabel, tenant::Tenant};
 use promql::value::{Point, VectorSample};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use std::{collections::BTreeMap, time::Duration};
@@ -66,7 +66,7 @@ pub struct Destination {
     relabel: Relabel,
     sends_histograms: bool,
     series_max: usize,
-    backoff_ms: (u64, u64),
+    pub(super) backoff: Backoff,
     retries_429: bool,
     pub(super) client: Client,
 }
@@ -226,9 +226,9 @@ impl Destination {
             },
             sends_histograms: or(entry.get("send_native_histograms"), true)? || is_v2,
             series_max: positive(queue.get("max_samples_per_send"), backend::REQUEST_SERIES_MAX)?,
-            backoff_ms: (
-                backoff_min,
-                milliseconds(queue.get("max_backoff"), backoff_min.max(8000))?,
+            backoff: Backoff::new(
+                Duration::from_millis(backoff_min),
+                Duration::from_millis(milliseconds(queue.get("max_backoff"), backoff_min.max(8000))?),
             ),
             retries_429: or(queue.get("retry_on_http_429"), true)?,
             client: client.with_context(|| format!("the HTTP settings of {name}"))?,
@@ -253,15 +253,6 @@ impl Destination {
     pub(super) fn bodies(&self, samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
         (samples.chunks(self.series_max))
             .map(|samples| proto::compression::snappy(&backend::request(samples, self.is_v2)))
-    }
-
-    pub(super) fn backoff(&self, failures: u32) -> Duration {
-        Duration::from_millis(
-            self.backoff_ms
-                .0
-                .saturating_mul(1 << failures.min(20))
-                .min(self.backoff_ms.1),
-        )
     }
 
     /// The configuration may name another tenant only for the `default` one.

@@ -284,7 +284,11 @@ impl Queue {
                         tracing::warn!(destination, %tenant, ?error, "cannot send rule output; retrying");
                     }
                     lane.progress.send_modify(|progress| progress.error = Some(error));
-                    self.shared.env.clock.sleep(self.destination.backoff(failures)).await;
+                    self.shared
+                        .env
+                        .clock
+                        .sleep(self.destination.backoff.delay(failures))
+                        .await;
                     failures += 1;
                     continue;
                 }

@@ -9,7 +9,7 @@ use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, respon
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use model::{quota::Hold, tenant::TENANT_HEADERS};
+use model::{backoff::Backoff, quota::Hold, tenant::TENANT_HEADERS};
 use std::{sync::Arc, time::Duration};
 
 /// Sends a request whose URI is relative to the downstream URL. The error is shown to clients.
@@ -49,7 +49,7 @@ const RESPONSE_HEADERS: [&str; 5] = [
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// The pause before the first retry. It doubles, up to 32 times as much.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(1600));
 
 pub(super) struct Outgoing {
     pub(super) method: Method,
@@ -148,7 +148,7 @@ impl Proxy {
                 return result.map_err(|reason| ApiError::new(ErrorKind::Unavailable, failed(reason)));
             }
             self.retries.inc();
-            self.env.clock.sleep(RETRY_PAUSE * (1 << attempt.min(5))).await;
+            self.env.clock.sleep(RETRY_BACKOFF.delay(attempt as u32)).await;
             attempt += 1;
         }
     }
