@@ -1,5 +1,5 @@
 # The image of narthex: the binary, the libraries it is linked to, certificates, and nothing else; no shell, not root.
-#   docker build -t narthex .
+#   docker build -t narthex --build-arg NARTHEX_COMMIT=$(git rev-parse --short=10 HEAD) .
 # The build needs 2 GB of memory and some minutes.
 FROM node:20-bookworm-slim AS ui
 WORKDIR /ui
@@ -11,6 +11,7 @@ WORKDIR /src
 COPY . .
 COPY --from=ui /ui/dist /ui
 ENV NARTHEX_UI_DIST=/ui
+ARG NARTHEX_COMMIT
 RUN cargo rustc --profile image --locked -p node --bin narthex -- -C link-arg=-Wl,-z,pack-relative-relocs \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
     && chmod 1777 /image/data /image/tmp \

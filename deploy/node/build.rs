@@ -1,8 +1,9 @@
-//! Builds the web UI with npm and lists its files for `src/ops/ui.rs` to embed.
+//! Builds the web UI with npm and lists its files for `src/ops/ui.rs` to embed, and finds the commit for `--version`.
 //!
 //! - `NARTHEX_UI` unset: release builds include the UI if npm can build it; debug builds leave it out.
 //! - `NARTHEX_UI=required`: the build fails without it. `NARTHEX_UI=off` leaves it out.
 //! - `NARTHEX_UI_DIST=DIR` embeds the output of an earlier `npm run build`.
+//! - `NARTHEX_COMMIT` names the commit where the source is not a Git checkout, as in a container build.
 #![expect(clippy::disallowed_methods, reason = "a build script works on real files")]
 
 use std::{
@@ -20,6 +21,37 @@ const INPUTS: [&str; 5] = [
 ];
 
 fn main() -> io::Result<()> {
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), commit().unwrap_or_default());
+    let shown = if commit.is_empty() { "unknown" } else { &commit };
+    println!("cargo::rustc-env=NARTHEX_COMMIT={commit}");
+    println!("cargo::rustc-env=NARTHEX_LONG_VERSION={version} (commit {shown})");
+    embed_ui()
+}
+
+/// Returns the abbreviated commit, and has Cargo run this script again when it changes.
+fn commit() -> Option<String> {
+    println!("cargo::rerun-if-env-changed=NARTHEX_COMMIT");
+    if let Some(commit) = env::var("NARTHEX_COMMIT").ok().filter(|commit| !commit.is_empty()) {
+        return Some(commit);
+    }
+    // A source archive may have been unpacked inside another repository.
+    fs::metadata("../../.git").ok()?;
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").args(arguments).output().ok();
+        let text = String::from_utf8(output.filter(|output| output.status.success())?.stdout).ok()?;
+        Some(text.trim().to_owned())
+    };
+    // Commits and checkouts append to the log of HEAD.
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = git(&["rev-parse", "--git-path", name])?;
+        if Path::new(&path).exists() {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=10", "HEAD"])
+}
+
+fn embed_ui() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed=NARTHEX_UI\ncargo::rerun-if-env-changed=NARTHEX_UI_DIST");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");

@@ -39,7 +39,7 @@ use crate::{
     settings::{ServerSettings, Settings, bucket::Bucket},
 };
 use axum::Router;
-use config::{reload::SettingsFiles, role::Role};
+use config::{Role, reload::SettingsFiles};
 use ingest::Ingester;
 use local::{Local, whose_folder};
 use membership::{Membership, limits::LimitBook};
@@ -105,7 +105,7 @@ impl Assembly {
 
 /// [`assemble_server`] with the defaults of all flags outside [`Settings`].
 pub async fn assemble(
-    role: Role,
+    role: impl Into<Role>,
     settings: &Settings,
     addresses: Addresses,
     env: Env,
@@ -116,7 +116,7 @@ pub async fn assemble(
 
 /// Builds a process with this role, which listens on `addresses`. Background work ends when `stop` is cancelled.
 pub async fn assemble_server(
-    role: Role,
+    role: impl Into<Role>,
     settings: &ServerSettings,
     addresses: Addresses,
     env: Env,
@@ -127,6 +127,21 @@ pub async fn assemble_server(
 
 /// [`assemble_server`]; `bucket` replaces the one that the settings name, for simulations.
 pub async fn assemble_on_bucket(
+    role: impl Into<Role>,
+    settings: &ServerSettings,
+    addresses: Addresses,
+    env: Env,
+    bucket: Option<Bucket>,
+    stop: CancellationToken,
+) -> anyhow::Result<Assembly> {
+    let role = match role.into() {
+        Role::All if settings.rules.is_separate_role => Role::Rule,
+        role => role,
+    };
+    assemble_role(role, settings, addresses, env, bucket, stop).await
+}
+
+async fn assemble_role(
     role: Role,
     settings: &ServerSettings,
     addresses: Addresses,
@@ -134,6 +149,10 @@ pub async fn assemble_on_bucket(
     bucket: Option<Bucket>,
     stop: CancellationToken,
 ) -> anyhow::Result<Assembly> {
+    anyhow::ensure!(
+        role.queries() || role == Role::Store,
+        "the role {role} has an assembly of its own"
+    );
     let mut registry = Registry::default();
     metrics::register_process(&mut registry, &env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
@@ -271,7 +290,7 @@ impl Build<'_> {
         let grpc_metrics = GrpcMetrics::register(&mut self.registry, &self.env);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {
-            role: self.role,
+            role: admin::released_role(self.role),
             ready: ready.clone(),
             ingester: local.ingester.clone(),
             gateway: local.gateway.clone(),
@@ -282,7 +301,7 @@ impl Build<'_> {
             admin_api: self.settings.web_enable_admin_api,
         });
         let has_data_api = self.settings.listeners.http_data_api;
-        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes(admin));
+        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes_for(self.role, admin));
         let serves = Serves {
             queries: self.role.queries(),
             views: self.role.queries(),

@@ -18,8 +18,8 @@ use crate::{
 };
 use anyhow::{Context, anyhow};
 use arguments::Arguments;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use config::role::Role;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser};
+use config::Role;
 use model::env::Env;
 use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode, sync::Once};
 use tokio::{
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 ///
 /// Without a subcommand all roles run in one process on loopback, with their data in ./data.
 #[derive(Debug, Parser)]
-#[command(name = "narthex", version, args_conflicts_with_subcommands = true)]
+#[command(name = "narthex", version = env!("NARTHEX_LONG_VERSION"), args_conflicts_with_subcommands = true)]
 struct CommandLine {
     #[command(flatten)]
     settings: ServerSettings,
@@ -95,7 +95,7 @@ enum Check {
         /// The file
         file: std::path::PathBuf,
         /// Role that will use the file; default: all roles in one process
-        #[arg(long, value_parser = ["receive", "store", "query", "rule"])]
+        #[arg(long, value_parser = PossibleValuesParser::new(Role::SUBCOMMANDS.iter().map(|role| role.component())))]
         role: Option<String>,
     },
 }
@@ -151,10 +151,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             warn(&arguments.warnings);
             return runtime()?.block_on(run_compactor(*compact, fits_both));
         }
-        Some(Command::Rule(mut settings)) => {
-            settings.rules.is_separate_role = true;
-            (Role::All, *settings)
-        }
+        Some(Command::Rule(settings)) => (Role::Rule, *settings),
         Some(Command::Sidecar(mut settings)) => {
             banner::start_logging(&settings)?;
             warn(&arguments.warnings);
@@ -181,6 +178,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return start_tool()?.block_on(async { check_config(role, &file) });
         }
     };
+    settings.rules.is_separate_role = role == Role::Rule;
     let traces = start_tracing(&mut settings, &mut arguments.warnings)?;
     banner::start_logging_with(&settings, traces.as_ref())?;
     let settings = effective(role, settings, &arguments);
@@ -188,7 +186,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     serve(role, settings, fits_both)
 }
 
-/// On a Thanos command line, an unusable tracing configuration costs only the traces: 0.1.0 did not read it.
+/// On a Thanos command line, an unusable tracing configuration costs only the traces: earlier releases ignored it.
 fn start_tracing(settings: &mut ServerSettings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
     let is_optional = settings.is_thanos() && !settings.tracing.is_on();
     let started = settings.tracing.load().and_then(|notes| {
@@ -215,7 +213,8 @@ fn warn(warnings: &[String]) {
 fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) -> ServerSettings {
     warn(&arguments.warnings);
     warn(&settings::unknown_variables(&CommandLine::command()));
-    for flag in &arguments.given {
+    // The parser has warned about the flags that the other roles ignore.
+    for flag in arguments.given.iter().filter(|_| role.queries() || role == Role::Store) {
         let is_idle = !settings.rules.has_rules() && settings::rules::is_rule_flag(flag);
         let is_untraced = flag == "tracing.sample-ratio" && !settings.tracing.is_on();
         if let Some(reason) = settings
@@ -335,19 +334,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     if let Some(listener) = capnproto_listener {
         assembly.serve_capnproto(listener, &env, stop.clone())?;
     }
-    let welcome = banner::welcome(role, &settings, address, &assembly.web, &assembly.bucket_shown);
-    let port = format!(":{}", address.port());
-    let welcome = ["/", " "].iter().fold(welcome, |text, end| {
-        text.replacen(
-            &format!("{port}{end}"),
-            &format!("{port}{}{end}", settings.listeners.route_prefix()),
-            1,
-        )
-    });
-    banner::say(match settings.rules.is_separate_role {
-        true => welcome.replacen(&role.to_string(), "rule (ruler)", 1),
-        false => welcome,
-    });
+    banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown);
     stop_on_signal(stop.clone(), hangup, assembly.ruler.clone())?;
     // The main thread allocates almost nothing once the server runs.
     memory::collect(true);
@@ -408,6 +395,7 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
+    banner::print(Role::Compact, settings, address, &web, &bucket.shown);
     stop_on_signal(stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
@@ -421,6 +409,7 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
+    banner::print(Role::QueryFrontend, &settings, address, &web, "");
     stop_on_signal(stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
@@ -496,13 +485,21 @@ fn stop_on_signal(
 }
 
 fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> {
-    let arguments = vec!["narthex".into(), "--config.file".into(), file.into()];
+    let mut arguments = vec!["narthex".into()];
+    arguments.extend((role != Role::All).then(|| role.component().into()));
+    arguments.extend(["--config.file".into(), file.into()]);
     let arguments =
         arguments::parse(CommandLine::command(), arguments).map_err(|error| match error.downcast::<clap::Error>() {
             Ok(usage) => anyhow!("{}: {}", file.display(), usage.to_string().trim_end()),
             Err(error) => error,
         })?;
-    let settings = effective(role, ServerSettings::from_arg_matches(&arguments.matches)?, &arguments);
+    let matches = arguments
+        .matches
+        .subcommand()
+        .map_or(&arguments.matches, |(_, matches)| matches);
+    let mut settings = ServerSettings::from_arg_matches(matches)?;
+    settings.rules.is_separate_role = role == Role::Rule;
+    let settings = effective(role, settings, &arguments);
     let env = env::real(tokio::runtime::Handle::current());
     assemble::check(role, &settings, &env).with_context(|| file.display().to_string())?;
     banner::say(format_args!("{}: ok", file.display()));
@@ -526,6 +523,36 @@ mod tests {
         std::fs::write(&file, "data: {dri: /x}\n").unwrap();
         let error = format!("{:#}", check_config(Role::All, &file).unwrap_err());
         assert!(error.contains("data.dri") && error.contains("data.dir"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn check_config_applies_the_requirements_of_each_role() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("narthex.yml");
+        let check = |role: Role, text: &str| {
+            #[expect(clippy::disallowed_methods, reason = "test input")]
+            std::fs::write(&file, text).unwrap();
+            check_config(role, &file)
+                .map(drop)
+                .map_err(|error| format!("{error:#}"))
+        };
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        for (role, invalid, named, valid) in [
+            (Role::Rule, "", "--query", "query: [localhost:9090]"),
+            (
+                Role::QueryFrontend,
+                "",
+                "downstream-url",
+                "query-frontend.downstream-url: http://localhost:9090",
+            ),
+            (Role::Sidecar, "prometheus.url: ftp://localhost", "--prometheus.url", ""),
+            (Role::Compact, "objstore.config: {type: tape}", "type", "retention: 30d"),
+        ] {
+            let error = check(role, invalid).unwrap_err();
+            assert!(error.contains(named), "{role}: {error}");
+            assert_eq!(check(role, valid), Ok(()), "{role}");
+        }
+        assert_eq!(check(Role::All, "prometheus.url: ftp://localhost"), Ok(()));
     }
 
     #[test]

@@ -20,6 +20,8 @@ mod decode;
 mod secret;
 mod file;
 pub mod reload;
+mod roles;
+#[doc(hidden)]
 pub mod role;
 #[cfg(test)]
 mod tests;
@@ -27,6 +29,7 @@ mod tests;
 pub use error::{Error, nearest};
 pub use file::{check_complete, decode_text, is_document, read, read_stream};
 pub use node::{DOCUMENT_BYTES_MAX, Node};
+pub use roles::Role;
 pub use scalar::{ByteSize, parse_bool, parse_bytes, parse_integer};
 pub use secret::Secret;
 

@@ -1,67 +1,52 @@
-//! The role of a server process, which selects the components that it runs.
+//! The released form of [`crate::Role`]. Programs may match it exhaustively, so it cannot gain variants.
 
 use std::fmt;
 
-/// What a process is for.
+/// Four of the roles of [`crate::Role`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Everything in one process.
     All,
-    /// Takes writes for a ring, and answers queries.
     Receive,
-    /// Serves the blocks of a bucket to queriers.
     Store,
-    /// Answers PromQL from other processes.
     Query,
 }
 
+impl From<Role> for crate::Role {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::All => Self::All,
+            Role::Receive => Self::Receive,
+            Role::Store => Self::Store,
+            Role::Query => Self::Query,
+        }
+    }
+}
+
 impl Role {
-    /// The role that the first word of a command line names.
     pub fn named(word: &str) -> Option<Self> {
-        match word {
-            "receive" => Some(Role::Receive),
-            "store" => Some(Role::Store),
-            "query" => Some(Role::Query),
-            _ => None,
-        }
+        let mut roles = [Role::Receive, Role::Store, Role::Query].into_iter();
+        roles.find(|role| role.component() == word)
     }
 
-    /// Whether it takes samples and holds a head.
     pub fn ingests(self) -> bool {
-        matches!(self, Role::All | Role::Receive)
+        crate::Role::from(self).ingests()
     }
 
-    /// Whether it reads a bucket; `configured` says whether one is named by the settings. Without a name there is the one in the data
-    /// folder, which a querier has nothing to do with.
     pub fn reads_bucket(self, configured: bool) -> bool {
-        match self {
-            Role::All | Role::Receive | Role::Store => true,
-            Role::Query => configured,
-        }
+        crate::Role::from(self).reads_bucket(configured)
     }
 
-    /// Whether it answers PromQL.
     pub fn queries(self) -> bool {
-        matches!(self, Role::All | Role::Receive | Role::Query)
+        crate::Role::from(self).queries()
     }
 
-    /// What a Thanos querier shows for it.
     pub fn component(self) -> &'static str {
-        match self {
-            Role::All | Role::Receive => "receive",
-            Role::Store => "store",
-            Role::Query => "query",
-        }
+        crate::Role::from(self).component()
     }
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::All => "all roles in one process",
-            Role::Receive => "receive (ring member)",
-            Role::Store => "store (store gateway)",
-            Role::Query => "query (querier)",
-        })
+        crate::Role::from(*self).fmt(f)
     }
 }

@@ -1,7 +1,7 @@
 //! The in-memory tier of the result cache.
 
 use bytes::Bytes;
-use std::collections::{BTreeMap, HashMap};
+use lru::LruCache;
 
 /// A SHA-256 of everything that a cached value depends on.
 pub(crate) type Key = [u8; 32];
@@ -9,59 +9,50 @@ pub(crate) type Key = [u8; 32];
 /// Estimated memory of an entry besides its value.
 const ENTRY_BYTES: usize = 256;
 
-/// Values up to a total size; the least recently used go first.
-#[derive(Default)]
+/// An [`LruCache`] that is bounded by the total size of its values instead of their number.
 pub(crate) struct Lru {
     bytes_max: usize,
     pub(super) bytes: usize,
-    entries: HashMap<Key, (Bytes, u64)>,
-    by_use: BTreeMap<u64, Key>,
-    uses: u64,
+    entries: LruCache<Key, Bytes>,
 }
 
 impl Lru {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
-            ..Self::default()
+            bytes: 0,
+            entries: LruCache::unbounded(),
         }
     }
 
     pub(crate) fn get(&mut self, key: &Key) -> Option<Bytes> {
-        let (value, used) = self.entries.get_mut(key)?;
-        self.by_use.remove(used);
-        self.uses += 1;
-        *used = self.uses;
-        self.by_use.insert(self.uses, *key);
-        Some(value.clone())
+        self.entries.get(key).cloned()
     }
 
     pub(crate) fn insert(&mut self, key: Key, value: Bytes) {
         self.remove(&key);
-        if value.len() + ENTRY_BYTES > self.bytes_max {
-            return;
+        if size(&value) <= self.bytes_max {
+            self.bytes += size(&value);
+            self.entries.put(key, value);
+            self.evict_to(self.bytes_max);
         }
-        self.uses += 1;
-        self.bytes += value.len() + ENTRY_BYTES;
-        self.entries.insert(key, (value, self.uses));
-        self.by_use.insert(self.uses, key);
-        self.evict_to(self.bytes_max);
     }
 
     pub(super) fn evict_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
-            && let Some((_, oldest)) = self.by_use.pop_first()
+            && let Some((_, value)) = self.entries.pop_lru()
         {
-            self.remove(&oldest);
+            self.bytes -= size(&value);
         }
     }
 
     pub(crate) fn remove(&mut self, key: &Key) {
-        if let Some((value, used)) = self.entries.remove(key) {
-            self.by_use.remove(&used);
-            self.bytes -= value.len() + ENTRY_BYTES;
-        }
+        self.bytes -= self.entries.pop(key).as_ref().map_or(0, size);
     }
+}
+
+fn size(value: &Bytes) -> usize {
+    value.len() + ENTRY_BYTES
 }
 
 #[cfg(test)]
@@ -69,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_entry_goes() {
+    fn least_recently_used_entry_is_evicted() {
         let mut lru = Lru::new(2 * (ENTRY_BYTES + 1));
         lru.insert([1; 32], "a".into());
         lru.insert([2; 32], "b".into());

@@ -1,7 +1,10 @@
 //! Times and durations as clients write them in parameters.
 
-use model::time::{self, Date, Timestamp};
+use jiff::{SignedDuration, civil::DateTime};
+use model::time::{self, Timestamp};
 use promql::format::quote;
+use regex::Regex;
+use std::sync::LazyLock;
 
 /// The earliest time that Prometheus can express; clients send it to mean "from the beginning". It leaves room for arithmetic.
 pub(crate) const TIME_MIN: Timestamp = -9_223_309_901_257_974_000;
@@ -25,7 +28,7 @@ pub(crate) fn parse_time(text: &str) -> Result<Timestamp, String> {
         Err(_) => match text {
             TIME_MIN_TEXT => Some(TIME_MIN),
             TIME_MAX_TEXT => Some(TIME_MAX),
-            _ => parse_rfc3339(text.as_bytes()),
+            _ => parse_rfc3339(text),
         },
     };
     parsed.ok_or_else(|| format!("cannot parse {} to a valid timestamp", quote(text)))
@@ -72,73 +75,30 @@ fn millis_of(seconds: f64) -> Option<i64> {
     (whole as i64).checked_mul(1000)?.checked_add(fraction)
 }
 
-/// `2015-07-01T20:10:51.781Z`, with any number of fraction digits and an offset instead of the `Z`.
-fn parse_rfc3339(text: &[u8]) -> Option<Timestamp> {
-    let number = |from: usize, to: usize| -> Option<i64> {
-        let digits = text.get(from..to)?;
-        digits
-            .iter()
-            .all(u8::is_ascii_digit)
-            .then(|| digits.iter().fold(0, |n, d| n * 10 + i64::from(d - b'0')))
-    };
-    let is = |at: usize, byte: u8| text.get(at) == Some(&byte);
-    let separated = is(4, b'-') && is(7, b'-') && is(10, b'T') && is(13, b':') && is(16, b':');
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
-    let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
-    let days = Date::days_since_epoch(year, month, day)?;
-    if !separated || hour > 23 || minute > 59 || second > 59 {
-        return None;
-    }
-    let mut end = 19;
-    let mut millis = 0;
-    if is(end, b'.') {
-        let digits = text[end + 1..].iter().take_while(|b| b.is_ascii_digit()).count();
-        let digit = |index: usize| {
-            if index < digits {
-                i64::from(text[end + 1 + index] - b'0')
-            } else {
-                0
-            }
-        };
-        millis = digit(0) * 100 + digit(1) * 10 + digit(2);
-        if digits == 0 {
-            return None;
-        }
-        end += 1 + digits;
-    }
-    let offset_minutes = match text.get(end..)? {
-        b"Z" => 0,
-        [sign @ (b'+' | b'-'), _, _, b':', _, _] => {
-            let (hours, minutes) = (number(end + 1, end + 3)?, number(end + 4, end + 6)?);
-            if hours > 23 || minutes > 59 {
-                return None;
-            }
-            let offset = hours * 60 + minutes;
-            if *sign == b'+' { offset } else { -offset }
-        }
-        _ => return None,
-    };
-    let seconds = days * 86_400 + hour * 3600 + minute * 60 + second - offset_minutes * 60;
-    Some(seconds * 1000 + millis)
+/// Times are converted as civil times, because `jiff::Timestamp` excludes the last day of the year 9999.
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+
+/// Parses a time such as `2015-07-01T20:10:51.781+02:00`, truncated to milliseconds.
+fn parse_rfc3339(text: &str) -> Option<Timestamp> {
+    // jiff also accepts the ISO 8601 forms that Prometheus rejects, so the syntax is checked first.
+    static SYNTAX: LazyLock<Regex> = LazyLock::new(|| {
+        let local = r"\d{4}-\d\d-\d\dT\d\d:\d\d:[0-5]\d";
+        let offset = r"Z|([+-])([01]\d|2[0-3]):([0-5]\d)";
+        Regex::new(&format!(r"(?-u)^({local})(?:(\.\d{{1,3}})\d*)?(?:{offset})$")).expect("a valid pattern")
+    });
+    let parts = SYNTAX.captures(text)?;
+    let part = |index: usize| parts.get(index).map_or("", |part| part.as_str());
+    let local: DateTime = [part(1), part(2)].concat().parse().ok()?;
+    let number = |index: usize| part(index).parse::<i64>().unwrap_or(0);
+    let offset_ms = (number(4) * 60 + number(5)) * if part(3) == "-" { -60_000 } else { 60_000 };
+    Some(local.duration_since(EPOCH).as_millis() as i64 - offset_ms)
 }
 
-/// A time as RFC 3339 in UTC, with milliseconds only when there are some. Years outside 0 to 9999 are shown as the nearest of them.
+/// Formats a time as RFC 3339 in UTC, with milliseconds unless they are zero. Clamps it to the years 0 to 9999.
 pub(crate) fn format_rfc3339(at: Timestamp) -> String {
     let at = at.clamp(-62_167_219_200_000, 253_402_300_799_999);
-    let Date {
-        year,
-        month,
-        day,
-        hour,
-        minute,
-        second,
-        ..
-    } = Date::of(at.div_euclid(1000));
-    let fraction = match at.rem_euclid(1000) {
-        0 => String::new(),
-        millis => format!(".{millis:03}"),
-    };
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z")
+    let digits = if at % 1000 == 0 { 0 } else { 3 };
+    format!("{:.digits$}Z", EPOCH + SignedDuration::from_millis(at))
 }
 
 #[cfg(test)]
@@ -164,6 +124,8 @@ mod tests {
             ("2024-02-29T00:00:00Z", 1_709_164_800_000),
             ("0001-01-01T00:00:00Z", -62_135_596_800_000),
             ("1969-12-31T23:59:59.999Z", -1),
+            ("2015-07-01T20:10:51.7819999999999Z", 1_435_781_451_781),
+            ("9999-12-31T23:59:59Z", 253_402_300_799_000),
             (TIME_MIN_TEXT, TIME_MIN),
             (TIME_MAX_TEXT, TIME_MAX),
             // What promtool sends when no start or end is given.
@@ -188,6 +150,8 @@ mod tests {
             "2015-07-01T20:10:51",
             "2015-07-01T20:10:51.Z",
             "2015-07-01T20:10:51+0200",
+            "2015-06-30T23:59:60Z",
+            "2015-07-01T20:10:51+24:00",
             "30s",
             "2015-07-01T20:10:51Zx",
             "日本",

@@ -89,13 +89,10 @@ impl HttpConfig {
                 false => Policy::limited(REDIRECTS_MAX).redirect(attempt),
             }
         });
-        let client = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls.context("config.http_config.tls_config")?)
-            .user_agent(concat!("narthex/", env!("CARGO_PKG_VERSION")))
+        let client = crate::builder::http_client(Some(tls.context("config.http_config.tls_config")?), redirects)
             .connect_timeout(self.tls_handshake_timeout.0.unwrap_or(CONNECT_TIMEOUT))
             .pool_idle_timeout(self.idle_conn_timeout.0.unwrap_or(IDLE_TIMEOUT))
             .pool_max_idle_per_host(idle.min().unwrap_or(usize::MAX))
-            .redirect(redirects)
             .http1_only()
             .no_gzip()
             .no_brotli()

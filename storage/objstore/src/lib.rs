@@ -7,6 +7,7 @@
 mod variables;
 mod tls;
 mod client;
+mod builder;
 mod http;
 mod listing;
 mod token;
@@ -17,6 +18,7 @@ mod gcs;
 mod s3;
 
 use anyhow::{Context, bail};
+pub use builder::http_client;
 pub use tls::{TlsConfig, accept_any_server};
 
 use config::Node;

@@ -16,6 +16,9 @@
 //!
 //! The ingester uploads through [`upload_block`], gateway and compactor list through [`list_blocks`].
 
+#[cfg(test)]
+#[expect(dead_code, reason = "only the simulation reads some details of a request")]
+pub(crate) mod faulty;
 mod layout;
 mod deletion;
 mod listing;

@@ -1,6 +1,6 @@
 //! A dry run of start-up: calls the same loaders, but opens no listener and writes nothing.
 
-use super::{compact, labels, translate};
+use super::{compact, frontend, labels, sidecar, translate};
 use crate::settings::ServerSettings;
 use crate::{
     ops::banner,
@@ -10,9 +10,8 @@ use crate::{
 use anyhow::Context;
 use axum::Router;
 use config::{
-    Node,
+    Node, Role,
     reload::{self, SettingsFiles},
-    role::Role,
 };
 use membership::ToRingSettings;
 use membership::{limits::LimitBook, member};
@@ -30,12 +29,36 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
     let tenants = &settings.tenancy;
     banner::filter(&settings.log_level)?;
-    labels::visible(server)?;
-    if let Some(path) = &tenants.limits_file {
+    let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
+    if !matches!(role, Role::Compact | Role::QueryFrontend) {
+        grpc_tls::open(role, settings, &files)?;
+    }
+    if let Some(path) = &tenants.limits_file
+        && !matches!(role, Role::Compact | Role::Sidecar)
+    {
         Arc::<LimitBook>::default().follow_file(path.clone(), &files)?;
     }
-    grpc_tls::open(role, settings, &files)?;
-    let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
+    match role {
+        Role::QueryFrontend => {
+            frontend::downstream(server, env)?;
+            server.separate_frontend(env).map(drop)
+        }
+        Role::Compact => {
+            server.compactor(env)?;
+            check_bucket(role, settings, env)
+        }
+        Role::Sidecar => {
+            sidecar::check(server, env)?;
+            check_bucket(role, settings, env)
+        }
+        _ => check_server(role, server, &files, env),
+    }
+}
+
+/// Validates what only receivers, rulers, queriers and store gateways load.
+fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env: &Env) -> anyhow::Result<()> {
+    let (settings, tenants) = (&server.base, &server.base.tenancy);
+    labels::visible(server)?;
     endpoints::endpoint_settings(settings, &*env.fs)?;
     compact::embedded(role, server, env)?;
     if role.queries() {
@@ -45,7 +68,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
         member::check(&settings.to_ring_settings(), settings.grpc_address, env)?;
         server.otlp.options(&settings.enable_feature)?;
         super::rules::check(server, env)?;
-        tenancy::follow_shaping(tenants, &files, drop)?;
+        tenancy::follow_shaping(tenants, files, drop)?;
     }
     if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
         translate::gateway(server, env)?;
@@ -68,11 +91,11 @@ fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()
     let Err(error) = bucket::open_document(&text, env) else {
         return Ok(());
     };
-    // A receiver creates a missing bucket directory.
+    // Roles that upload create a missing bucket directory.
     let is_missing = error
         .downcast_ref::<io::Error>()
         .is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
-    match role.ingests()
+    match (role.ingests() || role == Role::Sidecar)
         && is_missing
         && Node::parse(&text)?
             .get("type")

@@ -13,7 +13,7 @@ use crate::{
 };
 use anyhow::ensure;
 use axum::{Router, http::StatusCode, routing::get};
-use config::{reload::SettingsFiles, role::Role};
+use config::{Role, reload::SettingsFiles};
 use model::env::Env;
 use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
@@ -110,7 +110,7 @@ pub fn assemble_compactor(
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let shown = Shown::of(registry, settings);
     let router = blocks::routes(Some(store), settings.compactor(env)?, env)
-        .merge(Nodes::alone("compact", address, &shown, env, stop).http_routes());
+        .merge(Nodes::alone(Role::Compact.component(), address, &shown, env, stop).http_routes());
     let has_data_api = settings.listeners.http_data_api;
     let router = if has_data_api { router } else { Router::new() }.merge(process_routes(about, shown));
     let serves = Serves {

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::{Context as _, ensure};
 use axum::{body::Body, response::Response};
-use config::reload::SettingsFiles;
+use config::{Role, reload::SettingsFiles};
 use membership::limits::LimitBook;
 use model::env::Env;
 use objstore::TlsConfig;
@@ -58,7 +58,7 @@ pub(crate) fn assemble_frontend(
         ..Serves::default()
     };
     let shown = metrics::Shown::of(registry, settings);
-    let health = Nodes::alone("query-frontend", address, &shown, env, stop).http_routes();
+    let health = Nodes::alone(Role::QueryFrontend.component(), address, &shown, env, stop).http_routes();
     let router = ui::attach(
         api.merge(health).merge(process_routes(about, shown)),
         serves,
@@ -72,7 +72,7 @@ pub(crate) fn assemble_frontend(
     Ok((front, web))
 }
 
-fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream> {
+pub(super) fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream> {
     let flags = &settings.frontend;
     let url = flags.downstream_url.as_ref();
     let url = url.context("--query-frontend.downstream-url is required, such as http://localhost:9090")?;
@@ -87,13 +87,11 @@ fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream
         Some(path) => config::parse(&config::read(&*env.fs, path)?).with_context(|| path.display().to_string())?,
         None => TlsConfig::default(),
     };
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(
-            tls.load(false, true, env)
-                .context("--query-frontend.downstream-tls-file")?,
-        )
+    let tls = tls
+        .load(false, true, env)
+        .context("--query-frontend.downstream-tls-file")?;
+    let client = objstore::http_client(Some(tls), Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        .redirect(Policy::none())
         .no_proxy()
         .build()?;
     let shown = url.as_str().trim_end_matches('/').to_owned();

@@ -1,7 +1,7 @@
 //! Wiring of the Rules and Targets APIs.
 
 use super::{Build, local::Local, query::Reading};
-use config::role::Role;
+use config::Role;
 use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{

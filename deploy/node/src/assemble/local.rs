@@ -3,7 +3,7 @@
 use super::{Build, labels, translate};
 use crate::{data_format, settings::bucket};
 use anyhow::{Context, anyhow};
-use config::role::Role;
+use config::Role;
 use ingest::{Ingester, ThanosRole};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;

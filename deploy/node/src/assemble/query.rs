@@ -11,7 +11,7 @@ use crate::{
 use anyhow::Context as _;
 use axum::{Router, middleware};
 use cluster::follow::Follower;
-use config::role::Role;
+use config::Role;
 use membership::{
     Membership,
     readers::{self, Ring},

@@ -92,7 +92,7 @@ impl Build<'_> {
             return Ok(None);
         };
         let membership = Membership::open(
-            self.role,
+            crate::ops::admin::released_role(self.role),
             &self.settings.base,
             self.addresses.grpc,
             ingester.clone(),

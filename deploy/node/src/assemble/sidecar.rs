@@ -12,8 +12,8 @@ use crate::{
 use anyhow::Context as _;
 use axum::{Router, http::StatusCode, routing::get};
 use config::{
+    Role,
     reload::{self, SettingsFiles},
-    role::Role,
 };
 use futures::future::BoxFuture;
 use model::env::Env;
@@ -41,7 +41,7 @@ pub(crate) fn assemble_sidecar(
     let (flags, mut registry) = (&settings.sidecar, Registry::default());
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
-    let (security, authenticates) = grpc_tls::open(Role::Store, settings, &files)?;
+    let (security, authenticates) = grpc_tls::open(Role::Sidecar, settings, &files)?;
     warn_if_exposed(
         "gRPC",
         addresses.grpc,
@@ -74,16 +74,8 @@ pub(crate) fn assemble_sidecar(
         env.spawn
             .task(name, Box::pin(async move { task.await.unwrap_or_default() }));
     };
-    if flags.reloader_config_file.is_some() || !flags.reloader_rule_dirs.is_empty() {
-        let watched = ReloaderSettings {
-            config_file: flags.reloader_config_file.clone(),
-            output_file: flags.reloader_config_envsubst_file.as_ref().map(absolute).transpose()?,
-            rule_dirs: flags.reloader_rule_dirs.clone(),
-        };
-        spawn(
-            "reloader",
-            Box::pin(Reloader::new(watched, env, &mut registry)?.run(prometheus)),
-        );
+    if let Some(reloader) = reloader(settings, env, &mut registry)? {
+        spawn("reloader", Box::pin(reloader.run(prometheus)));
     }
     let mut bucket_shown = String::new();
     if has_bucket {
@@ -131,7 +123,7 @@ pub(crate) fn assemble_sidecar(
     .with_chunk_encoder(storage::chunk::encode_samples);
     let services = GrpcMetrics::register(&mut registry, env).measure(services_of(service, None, env.clone())?);
     let shown = Shown::of(registry, settings);
-    let nodes = Nodes::alone("sidecar", addresses.grpc, &shown, env, stop);
+    let nodes = Nodes::alone(Role::Sidecar.component(), addresses.grpc, &shown, env, stop);
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let assembly = Assembly {
         front: Front {
@@ -150,6 +142,25 @@ pub(crate) fn assemble_sidecar(
         take_write: None,
     };
     Ok((assembly, Box::pin(async move { sidecar.follow().await })))
+}
+
+/// Validates the sidecar's own settings, without contacting Prometheus.
+pub(super) fn check(settings: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+    connect(settings, env)?;
+    reloader(settings, env, &mut Registry::default()).map(drop)
+}
+
+fn reloader(settings: &ServerSettings, env: &Env, registry: &mut Registry) -> anyhow::Result<Option<Reloader>> {
+    let flags = &settings.sidecar;
+    if flags.reloader_config_file.is_none() && flags.reloader_rule_dirs.is_empty() {
+        return Ok(None);
+    }
+    let watched = ReloaderSettings {
+        config_file: flags.reloader_config_file.clone(),
+        output_file: flags.reloader_config_envsubst_file.as_ref().map(absolute).transpose()?,
+        rule_dirs: flags.reloader_rule_dirs.clone(),
+    };
+    Reloader::new(watched, env, registry).map(Some)
 }
 
 fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {

@@ -3,7 +3,7 @@
 use super::{Build, background::IsReady, labels, local::Local, query::Reading, query_runtime};
 use anyhow::Context;
 use axum::middleware;
-use config::role::Role;
+use config::Role;
 use membership::{Membership, readers};
 use model::{env::Env, external::TENANT_LABEL, label::Labels, select::SelectTenants, tenant::Tenant, time::TimeRange};
 use proto::{
@@ -31,7 +31,7 @@ impl Build<'_> {
         // Endpoints are not passed on by a process that has data of its own: two that name each other would ask in circles.
         let shared: Arc<dyn SelectTenants> = match self.role {
             Role::Query => reading.selected.clone(),
-            Role::All | Role::Receive | Role::Store => {
+            _ => {
                 let own = Fanout::new(Vec::new()).with_policy(reading.policy);
                 own.set_sources(local.sources(), 0);
                 readers::served(own, membership)
@@ -39,17 +39,12 @@ impl Build<'_> {
         };
         let passed_on = match self.role {
             Role::Query => vec![reading.endpoints.clone(), reading.members.clone()],
-            Role::All | Role::Receive | Role::Store => Vec::new(),
-        };
-        let component = if self.settings.rules.is_separate_role {
-            "rule"
-        } else {
-            self.role.component()
+            _ => Vec::new(),
         };
         let is_thanos = self.settings.is_thanos();
         let stored = is_thanos.then(|| self.default_tenant.clone());
         let describe = describe(
-            component,
+            self.role.component(),
             local,
             passed_on,
             (stored, reading.selector.clone()),

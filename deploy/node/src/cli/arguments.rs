@@ -10,7 +10,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
-use config::role::Role;
+use config::Role;
 use std::{ffi::OsString, path::PathBuf};
 
 /// A parsed command line, merged with the environment and the settings file.
@@ -118,8 +118,10 @@ fn prepare(mut command: Command, server: &Command) -> Command {
             .any(|prefix| flag.starts_with(prefix))
     };
     let is_foreign = |flag: &str| match role {
-        Some(role) => settings::unused_by_role(role, flag).is_some(),
-        None => name == "rule" && for_ring_or_queries(flag) && !settings::rules::is_rule_flag(flag),
+        Some(Role::Rule) => for_ring_or_queries(flag) && !settings::rules::is_rule_flag(flag),
+        Some(role @ (Role::Receive | Role::Store | Role::Query)) => settings::unused_by_role(role, flag).is_some(),
+        // `ignores` covers the other roles.
+        _ => false,
     };
     let adjust = |arg: Arg| {
         let hide = arg.is_hide_set()

@@ -3,9 +3,12 @@
 use super::{listen, stop_on_signal};
 use crate::{
     assemble::{self, Addresses},
-    budget, env, server,
+    budget, env,
+    ops::banner,
+    server,
     settings::ServerSettings,
 };
+use config::Role;
 use std::process::ExitCode;
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +27,7 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let bucket = Some(&*assembly.bucket_shown).filter(|shown| !shown.is_empty());
     let bucket = bucket.unwrap_or("none; blocks are not uploaded");
     tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
+    banner::print(Role::Sidecar, &settings, addresses.http, &assembly.web, bucket);
     stop_on_signal(stop.clone(), hangup, None)?;
     server::serve_rpc(
         grpc,

@@ -3,7 +3,7 @@
 mod scratch;
 
 use crate::settings::{ServerSettings, bucket::Bucket};
-use config::role::Role;
+use config::Role;
 use membership::member::STATELESS_ADDRESS;
 use model::env::Env;
 use rustix::fs::{Access, access};

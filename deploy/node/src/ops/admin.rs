@@ -14,7 +14,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use config::role::Role;
+use config::Role;
 use ingest::Ingester;
 use membership::Membership;
 use serde_json::json;
@@ -24,8 +24,8 @@ use tokio::sync::watch;
 
 /// What the routes need.
 pub struct Admin {
-    /// What the process is for.
-    pub role: Role,
+    /// Selects the help texts of [`routes`].
+    pub role: config::role::Role,
     /// Whether everything is served.
     pub ready: watch::Receiver<bool>,
     /// Whose progress and cut this is, in a process that takes samples.
@@ -44,23 +44,37 @@ pub struct Admin {
     pub admin_api: bool,
 }
 
-/// The routes.
+/// Converts a role for [`Admin::role`], whose type is released.
+pub(crate) fn released_role(role: Role) -> config::role::Role {
+    config::role::Role::named(role.component())
+        .filter(|_| role != Role::All)
+        .unwrap_or(config::role::Role::All)
+}
+
+/// Returns the operator routes.
 pub fn routes(admin: Arc<Admin>) -> Router {
+    routes_for(admin.role.into(), admin)
+}
+
+/// Returns the operator routes, with help texts for `role`.
+pub(crate) fn routes_for(role: Role, admin: Arc<Admin>) -> Router {
+    let first_page = async move |State(admin): State<Arc<Admin>>| first_page(role, &admin);
+    let not_found = async move || (StatusCode::NOT_FOUND, not_found_text(role));
     Router::new()
-        .route("/", get(first_page).fallback(nothing_here))
+        .route("/", get(first_page).fallback(not_found))
         .route("/-/healthy", get(|| async { "Narthex is healthy.\n" }))
         .route("/-/ready", get(ready))
         .route("/metrics", get(metrics))
         .route("/api/v1/admin/cut", post(cut).put(cut))
-        .fallback(nothing_here)
+        .fallback(not_found)
         .with_state(admin)
 }
 
-async fn first_page(State(admin): State<Arc<Admin>>) -> String {
+fn first_page(role: Role, admin: &Admin) -> String {
     let version = env!("CARGO_PKG_VERSION");
     let ask = "Query: the Prometheus HTTP API is under /api/v1/; in Grafana, add a Prometheus data source with this \
          address.";
-    match admin.role {
+    match role {
         Role::All | Role::Receive => format!(
             "Narthex {version} accepts Prometheus remote write and serves PromQL.\n\nTo send samples, add to \
              prometheus.yml:\n\n{}\n{ask}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
@@ -70,16 +84,19 @@ async fn first_page(State(admin): State<Arc<Admin>>) -> String {
             "Narthex {version} serves PromQL over other processes. Send samples to a receiver.\n\n{ask}\nSee: \
              /metrics, /-/ready\n"
         ),
-        Role::Store => format!(
+        Role::Rule => {
+            format!("Narthex {version} evaluates rules.\n\nSee: /api/v1/rules, /api/v1/alerts, /metrics, /-/ready\n")
+        }
+        _ => format!(
             "Narthex {version} serves the blocks of a bucket over gRPC. Pass that address to queriers with \
              --endpoint.\n\nSee: /metrics, /-/ready\n"
         ),
     }
 }
 
-/// Most who come here have mistyped a path, or send something that is not taken.
-async fn nothing_here(State(admin): State<Arc<Admin>>) -> (StatusCode, &'static str) {
-    let text = match admin.role {
+/// Returns the body of a 404 response, which points to the routes that clients most often mistype.
+fn not_found_text(role: Role) -> &'static str {
+    match role {
         Role::All | Role::Receive => {
             "Not found. Remote write goes to /api/v1/write and queries to /api/v1/query; see / for first steps and \
              /api/v1/openapi.yaml for all routes.\n"
@@ -88,9 +105,9 @@ async fn nothing_here(State(admin): State<Arc<Admin>>) -> (StatusCode, &'static 
             "Not found. Queries go to /api/v1/query and remote write to a receiver; /api/v1/openapi.yaml lists all \
              routes.\n"
         }
-        Role::Store => "Not found. This process serves neither queries nor remote write; see /.\n",
-    };
-    (StatusCode::NOT_FOUND, text)
+        Role::Rule => "Not found. Rules are at /api/v1/rules; /api/v1/openapi.yaml lists all routes.\n",
+        _ => "Not found. This process serves neither queries nor remote write; see /.\n",
+    }
 }
 
 /// 200 once everything is served, before that 503 with the progress of the start; 503 again while senders should write elsewhere.

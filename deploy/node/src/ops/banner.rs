@@ -1,9 +1,12 @@
 //! The start-up banner and the logging set-up.
 
 use super::traces::Export;
-use crate::{server::auth::Web, settings::Settings};
+use crate::{
+    server::auth::Web,
+    settings::{ServerSettings, Settings},
+};
 use anyhow::{Context, bail};
-use config::role::Role;
+use config::Role;
 use std::{
     fmt::Display,
     io::{IsTerminal, Write as _},
@@ -73,8 +76,11 @@ pub(crate) fn start_tool_logging() {
 
 /// The block that a Prometheus user pastes.
 pub fn remote_write_block(address: SocketAddr, web: &Web) -> String {
-    let place = place(address, web);
-    format!("remote_write:\n  - name: narthex\n    url: {place}/api/v1/write\n")
+    remote_write_to(&place(address, web))
+}
+
+fn remote_write_to(url: &str) -> String {
+    format!("remote_write:\n  - name: narthex\n    url: {url}/api/v1/write\n")
 }
 
 /// Where others find a process that listens on `address`. One that listens on all addresses does not know which of them others can use.
@@ -86,9 +92,19 @@ fn place(address: SocketAddr, web: &Web) -> String {
     }
 }
 
-/// What is printed at the start.
-pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
-    let block = remote_write_block(address, web)
+/// Prints the start-up banner, with URLs below the route prefix.
+pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str) {
+    let url = place(address, web) + &settings.listeners.route_prefix();
+    say(banner(role, settings, address, web, bucket, &url));
+}
+
+/// Returns the start-up banner.
+pub fn welcome(role: impl Into<Role>, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
+    banner(role.into(), settings, address, web, bucket, &place(address, web))
+}
+
+fn banner(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str, url: &str) -> String {
+    let block = remote_write_to(url)
         .lines()
         .map(|line| format!("      {line}\n"))
         .collect::<String>();
@@ -99,10 +115,9 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
     } else {
         "open to the network WITHOUT authentication; HOST is this machine's name or address"
     };
-    let place = place(address, web);
     let send = format!("  Send     paste into prometheus.yml:\n\n{block}\n");
-    let send = format!("{send}  Try      curl --data-binary 'hello 1' {place}/api/v1/import/prometheus\n");
-    let query = format!("  Query    {place}   (Prometheus API; in Grafana a data source of type Prometheus)\n");
+    let send = format!("{send}  Try      curl --data-binary 'hello 1' {url}/api/v1/import/prometheus\n");
+    let query = format!("  Query    {url}   (Prometheus API; in Grafana a data source of type Prometheus)\n");
     let store = format!(
         "  StoreAPI {}   (for `narthex query --endpoint`, or a Thanos querier)\n",
         settings.grpc_address
@@ -118,12 +133,16 @@ pub fn welcome(role: Role, settings: &Settings, address: SocketAddr, web: &Web, 
     };
     let (shown, stop) = match role {
         Role::All | Role::Receive => (format!("{send}{query}{data}"), durability),
-        Role::Store => (format!("{store}{data}"), ""),
         Role::Query => (format!("{query}{store}{data}"), ""),
+        Role::QueryFrontend => (query, ""),
+        Role::Rule => (format!("  Rules    {url}/api/v1/rules\n{store}{data}"), ""),
+        Role::Compact => (format!("  Blocks   {url}/api/v1/blocks\n{data}"), ""),
+        Role::Sidecar => (format!("{store}  Bucket   {bucket}\n"), ""),
+        _ => (format!("{store}{data}"), ""),
     };
     format!(
         "\nnarthex {version}: {role}\n\n{shown}  Access   {reach}\n  Stop     Ctrl-C{stop}\n",
-        version = env!("CARGO_PKG_VERSION"),
+        version = env!("NARTHEX_LONG_VERSION"),
     )
 }
 
@@ -138,6 +157,29 @@ mod tests {
         }
         for text in ["warning", "verbose", "info,warning", "ingest=loud"] {
             assert!(filter(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn each_role_has_a_banner_with_only_what_it_serves() {
+        use clap::{Args as _, FromArgMatches as _};
+        let matches = Settings::augment_args(clap::Command::new("narthex")).get_matches_from(["narthex"]);
+        let settings = Settings::from_arg_matches(&matches).unwrap();
+        for (role, title, lines) in [
+            (Role::All, "all roles in one process", "Send Query"),
+            (Role::Receive, "receive (ring member)", "Send Query"),
+            (Role::Store, "store (store gateway)", "StoreAPI"),
+            (Role::Query, "query (querier)", "Query StoreAPI"),
+            (Role::QueryFrontend, "query-frontend (query frontend)", "Query"),
+            (Role::Compact, "compact (compactor)", "Blocks"),
+            (Role::Rule, "rule (ruler)", "Rules StoreAPI"),
+            (Role::Sidecar, "sidecar (Prometheus sidecar)", "StoreAPI"),
+        ] {
+            let text = welcome(role, &settings, settings.http_address, &Web::open(), "s3://b");
+            assert!(text.contains(&format!(": {title}\n")), "{text}");
+            for line in ["Send", "Query", "StoreAPI", "Rules", "Blocks"] {
+                assert_eq!(text.contains(&format!("\n  {line} ")), lines.contains(line), "{text}");
+            }
         }
     }
 

@@ -11,7 +11,7 @@ pub(crate) use ring::register_ring;
 pub(crate) use thanos::Component;
 
 use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics, settings::ServerSettings};
-use config::role::Role;
+use config::Role;
 use model::env::Env;
 use prometheus_client::{
     collector::Collector,

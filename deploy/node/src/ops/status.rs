@@ -72,7 +72,7 @@ impl StatusProvider for Status {
     }
 
     fn revision(&self) -> String {
-        String::new()
+        env!("NARTHEX_COMMIT").to_owned()
     }
 
     fn flags(&self) -> Vec<(String, String)> {

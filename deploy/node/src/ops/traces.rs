@@ -80,15 +80,15 @@ impl Export {
             headers.extend([header.with_context(|| format!("invalid header {name:?} in the tracing configuration"))?]);
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let mut client = reqwest::Client::builder()
+        let env = crate::env::real(runtime.handle().clone());
+        let tls = options.tls.as_ref().map(|tls| tls.load_for_grpc(false, &env));
+        let mut tls = tls.transpose().context("tls_config of the tracing configuration")?;
+        if let Some(tls) = &mut tls {
+            tls.alpn_protocols.retain(|_| options.is_grpc);
+        }
+        let mut client = objstore::http_client(tls, reqwest::redirect::Policy::default())
             .default_headers(headers)
             .timeout(options.timeout.unwrap_or(EXPORT_TIME_MAX));
-        if let Some(tls) = &options.tls {
-            let tls = tls.load_for_grpc(false, &crate::env::real(runtime.handle().clone()));
-            let mut tls = tls.context("tls_config of the tracing configuration")?;
-            tls.alpn_protocols.retain(|_| options.is_grpc);
-            client = client.tls_backend_preconfigured(tls);
-        }
         if options.is_grpc {
             client = client.http2_prior_knowledge();
         }

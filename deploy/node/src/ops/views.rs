@@ -17,7 +17,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use config::role::Role;
+use config::Role;
 use ingest::Ingester;
 use membership::{Membership, limits::LimitBook};
 use model::{

@@ -18,9 +18,8 @@ use crate::{
 };
 use anyhow::Context;
 use config::{
-    self,
+    self, Role,
     reload::{self, SettingsFiles},
-    role::Role,
 };
 use model::env::Env;
 use parking_lot::Mutex;

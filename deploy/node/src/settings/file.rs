@@ -3,7 +3,7 @@
 use super::ServerSettings;
 use anyhow::Context;
 use clap::{Arg, ArgAction, Args as _, Command};
-use config::{self, Error, Node, role::Role};
+use config::{self, Error, Node};
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
@@ -13,9 +13,11 @@ use std::{
 /// Most values that one key may list.
 const VALUES_MAX: usize = 10_000;
 
-/// Whether a word of the command line names a role, which takes the same settings as a process of all roles.
+/// Whether `word` is `receive`, `store` or `query`.
+#[doc(hidden)]
 pub fn is_role(word: &OsStr) -> bool {
-    word.to_str().is_some_and(|word| Role::named(word).is_some())
+    word.to_str()
+        .is_some_and(|word| config::role::Role::named(word).is_some())
 }
 
 /// Inserts the settings of `--config.file` into `arguments`, leaving out those that a variable overrides and those that

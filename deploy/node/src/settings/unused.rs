@@ -2,7 +2,7 @@
 
 use super::{Settings, is_compactor_flag};
 use clap::Command;
-use config::{self, role::Role};
+use config::{self, Role};
 
 /// Why the flag `name` never has an effect on `role`; `None` if it can have one.
 pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {

@@ -107,7 +107,9 @@ impl Credentials {
 
     fn builder(&self, timeout: Duration) -> anyhow::Result<ClientBuilder> {
         let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-        let mut builder = Client::builder().no_proxy().timeout(timeout);
+        let mut builder = objstore::http_client(None, reqwest::redirect::Policy::default())
+            .no_proxy()
+            .timeout(timeout);
         let token = match (&self.token, &self.token_file) {
             (Some(_), Some(_)) => bail!("give either --token or --token-file"),
             (None, Some(path)) => Some(read(path)?.into()),

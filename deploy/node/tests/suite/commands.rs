@@ -162,7 +162,8 @@ fn a_settings_file_is_checked_and_used() {
 #[test]
 fn the_first_page_and_the_version_help_a_newcomer() {
     let output = run(&["--version"]);
-    assert!(text(&output.stdout).starts_with("narthex "), "{}", text(&output.stdout));
+    let expected = concat!("narthex ", env!("CARGO_PKG_VERSION"), " (commit ");
+    assert!(text(&output.stdout).starts_with(expected), "{}", text(&output.stdout));
     let data = tempfile::tempdir().unwrap();
     let server = start(data.path(), &[]);
     let page = request(server.http, "GET", "/").unwrap();

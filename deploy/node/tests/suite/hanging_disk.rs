@@ -1,7 +1,7 @@
 //! A member whose disk hangs is not ready, closes its senders' connections and fails reads at once, until it recovers.
 
 use clap::{Args as _, FromArgMatches as _};
-use config::role::Role;
+use config::Role;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Spawn},

@@ -1,19 +1,15 @@
 //! One host's connection to the shared bucket, with latency and errors.
 
-use crate::world;
-use futures::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
+use crate::{
+    faulty::{FaultyBucket, Injector, Outcome, Request, unavailable},
+    world,
 };
-use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
-};
+use futures::TryStreamExt as _;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
-    fmt,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -44,25 +40,9 @@ impl Bucket {
         }
     }
 
-    async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        while self.faults.lock().hangs {
-            world::sleep_ms(200..400).await;
-        }
-        let faults = *self.faults.lock();
-        let fails = world::percent(faults.error_percent);
-        world::sleep_ms(1..20 + faults.extra_delay_ms).await;
-        let response = if !fails || world::percent(50) {
-            Some(request.await)
-        } else {
-            None
-        };
-        world::sleep_ms(1..20 + faults.extra_delay_ms).await;
-        response.filter(|_| !fails).unwrap_or_else(|| {
-            Err(Error::Generic {
-                store: "simulation",
-                source: "503 Service Unavailable".into(),
-            })
-        })
+    /// Returns the client that a node uses for this connection.
+    pub(crate) fn store(&self) -> Arc<dyn ObjectStore> {
+        FaultyBucket::new(&self.objects, self.clone())
     }
 
     /// Every `meta.json`.
@@ -100,96 +80,47 @@ impl Bucket {
         );
         world::trace("block_deleted", meta);
     }
-
-    fn written(&self, path: &Path) {
-        self.modified.lock().insert(path.clone(), world::now());
-        world::trace("object_written", path);
-    }
-
-    fn stamp(&self, object: &mut ObjectMeta) {
-        let modified = self.modified.lock()[&object.location];
-        object.last_modified = (UNIX_EPOCH + Duration::from_millis(modified as u64)).into();
-    }
 }
 
 fn is_meta(path: &Path) -> bool {
     path.filename() == Some("meta.json")
 }
 
-impl fmt::Display for Bucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("s3://simulation")
-    }
-}
-
-#[async_trait::async_trait]
-impl ObjectStore for Bucket {
-    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let put = async {
-            let result = self.objects.put_opts(path, payload, options).await;
-            result.inspect(|_| self.written(path))
-        };
-        self.call(put).await
-    }
-
-    async fn put_multipart_opts(&self, path: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        panic!("{path} is too large for the simulated bucket, which has no multipart uploads");
-    }
-
-    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        let get = async {
-            let mut result = self.objects.get_opts(path, options).await?;
-            self.stamp(&mut result.meta);
-            Ok(result)
-        };
-        self.call(get).await
-    }
-
-    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let this = self.clone();
-        let delete = move |path: Path| {
-            let this = this.clone();
-            async move {
-                let delete = async {
-                    if is_meta(&path) {
-                        this.check_block_deletion(&path).await;
-                    }
-                    world::trace("object_deleted", &path);
-                    this.objects.delete(&path).await
-                };
-                this.call(delete).await.map(|()| path)
+impl Injector for Bucket {
+    async fn before(&self, request: Request<'_>) -> Outcome {
+        assert!(
+            !matches!(request, Request::Multipart),
+            "an object is too large for the simulated bucket, which has no multipart uploads"
+        );
+        while self.faults.lock().hangs {
+            world::sleep_ms(200..400).await;
+        }
+        let faults = *self.faults.lock();
+        let fails = world::percent(faults.error_percent);
+        world::sleep_ms(1..20 + faults.extra_delay_ms).await;
+        if fails && !world::percent(50) {
+            return Outcome::Failure(unavailable());
+        }
+        if let Request::Delete(path) = request {
+            if is_meta(path) {
+                self.check_block_deletion(path).await;
             }
-        };
-        paths.and_then(delete).boxed()
+            world::trace("object_deleted", path);
+        }
+        if fails { Outcome::LostResponse } else { Outcome::Success }
     }
 
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (this, prefix) = (self.clone(), prefix.cloned());
-        let listed = async move {
-            let list = async {
-                let mut objects: Vec<_> = this.objects.list(prefix.as_ref()).try_collect().await?;
-                objects.iter_mut().for_each(|object| this.stamp(object));
-                Ok(stream::iter(objects).map(Ok))
-            };
-            this.call(list).await
-        };
-        stream::once(listed).try_flatten().boxed()
+    async fn after(&self, request: Request<'_>, took_effect: bool) {
+        if took_effect && let Request::Put(path, _) | Request::CopyTo(path) = request {
+            self.modified.lock().insert(path.clone(), world::now());
+            world::trace("object_written", path);
+        }
+        let extra_delay_ms = self.faults.lock().extra_delay_ms;
+        world::sleep_ms(1..20 + extra_delay_ms).await;
     }
 
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let list = async {
-            let mut listed = self.objects.list_with_delimiter(prefix).await?;
-            listed.objects.iter_mut().for_each(|object| self.stamp(object));
-            Ok(listed)
-        };
-        self.call(list).await
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let copy = async {
-            let result = self.objects.copy_opts(from, to, options).await;
-            result.inspect(|()| self.written(to))
-        };
-        self.call(copy).await
+    fn adjust(&self, object: &mut ObjectMeta) {
+        let modified = self.modified.lock()[&object.location];
+        object.last_modified = (UNIX_EPOCH + Duration::from_millis(modified as u64)).into();
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     machine::{Crash, Machine, grpc_address},
     world,
 };
-use node::role::Role;
+use config::Role;
 use serde_json::json;
 use std::{
     cell::{Cell, RefCell},

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
-use node::role::Role;
+use config::Role;
 use std::{rc::Rc, time::Duration};
 
 /// Within this time the ring has noticed an outage. A bucket that hangs takes three sync periods and 5 s.

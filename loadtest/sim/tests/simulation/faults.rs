@@ -7,7 +7,7 @@ use crate::{
     wire::{Series, write_request},
     world::{self, MINUTE},
 };
-use node::role::Role;
+use config::Role;
 use std::{rc::Rc, sync::atomic::Ordering};
 
 /// Below `--write.future-max` and the delays of the compactor.

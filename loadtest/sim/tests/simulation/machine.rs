@@ -4,10 +4,10 @@ use crate::{bucket::Bucket, env, world};
 use anyhow::Context as _;
 use axum::{body::Body, extract::Request, http::StatusCode};
 use clap::{Args as _, FromArgMatches as _};
+use config::Role;
 use model::env::{Fs as _, memory::MemoryFs};
 use node::{
     assemble::{Addresses, assemble_compactor, assemble_on_bucket},
-    role::Role,
     settings::ServerSettings,
 };
 use std::{
@@ -178,7 +178,7 @@ impl Machine {
             .unwrap();
         let settings = ServerSettings::from_arg_matches(&matches).unwrap();
         let (http, grpc) = (SocketAddr::new(self.ip, 10902), grpc_address(self.ip));
-        let store = Arc::new(self.bucket.clone());
+        let store = self.bucket.store();
         let Some(role) = self.role else {
             assemble_compactor(&settings, store, http, &env, stop)?;
             return std::future::pending().await;

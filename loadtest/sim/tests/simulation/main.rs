@@ -9,6 +9,9 @@
 
 mod world;
 mod system;
+#[path = "../../../../storage/src/bucket/faulty.rs"]
+#[expect(dead_code, reason = "only the tests of `storage` use some faults")]
+mod faulty;
 mod bucket;
 mod env;
 mod machine;

@@ -1,11 +1,11 @@
 use super::*;
-use crate::chunk::{decode, encode_floats};
-use futures::{executor::block_on, stream::BoxStream};
-use model::{label::Labels, sample::SampleBuffer};
-use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, PutMode, PutMultipartOptions,
-    PutOptions, PutResult, Result, memory::InMemory,
+use crate::{
+    bucket::faulty::{FaultyBucket, Injector, Outcome, Request},
+    chunk::{decode, encode_floats},
 };
+use futures::executor::block_on;
+use model::{label::Labels, sample::SampleBuffer};
+use object_store::{PutMode, memory::InMemory};
 
 fn block(number: u128, sources: &[u128]) -> BlockMeta {
     let labels = [("zone", "a"), ("replica", "1")].map(|(name, value)| (name.into(), value.into()));
@@ -90,57 +90,28 @@ fn requests_round_trip_and_a_corrupt_one_fails_the_listing() {
 }
 
 /// Responds to every conditional put as if the object existed.
-#[derive(Debug, Default)]
-struct WithoutConditions(InMemory);
+#[derive(Debug)]
+struct WithoutConditions;
 
-impl std::fmt::Display for WithoutConditions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("bucket without conditions")
-    }
-}
-
-#[async_trait::async_trait]
-impl ObjectStore for WithoutConditions {
-    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        match options.mode {
-            PutMode::Overwrite => self.0.put_opts(path, payload, options).await,
-            _ => Err(object_store::Error::AlreadyExists {
-                path: path.to_string(),
-                source: "412".into(),
-            }),
+impl Injector for WithoutConditions {
+    async fn before(&self, request: Request<'_>) -> Outcome {
+        match request {
+            Request::Put(path, mode) if *mode != PutMode::Overwrite => {
+                Outcome::Failure(object_store::Error::AlreadyExists {
+                    path: path.to_string(),
+                    source: "412".into(),
+                })
+            }
+            _ => Outcome::Success,
         }
-    }
-
-    async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        self.0.put_multipart_opts(path, options).await
-    }
-
-    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.0.get_opts(path, options).await
-    }
-
-    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        self.0.delete_stream(paths)
-    }
-
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.0.list(prefix)
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.0.list_with_delimiter(prefix).await
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.0.copy_opts(from, to, options).await
     }
 }
 
 #[test]
 fn the_first_decision_holds_in_a_bucket_that_refuses_conditions() {
-    let store = WithoutConditions::default();
+    let store = FaultyBucket::new(&Arc::default(), WithoutConditions);
     for decision in [Decision::cancel(1, Corrections::default()), Decision::finalize(2)] {
-        let stored = block_on(decide_deletion(&store, Ulid(7), &decision)).unwrap();
+        let stored = block_on(decide_deletion(&*store, Ulid(7), &decision)).unwrap();
         assert_eq!((stored.state, stored.at), (DeletionState::Cancelled, 1));
     }
 }

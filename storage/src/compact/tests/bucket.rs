@@ -1,15 +1,8 @@
-//! A bucket in memory that fails on demand.
+//! Injects a fault at a chosen request of a compactor to its bucket.
 
-use futures::{
-    StreamExt as _,
-    stream::{self, BoxStream},
-};
-use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
-};
+use crate::bucket::faulty::{FaultyBucket, Injector, Outcome, Request, unavailable};
+use object_store::{Error, memory::InMemory};
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -35,106 +28,55 @@ pub(super) enum Fault {
 }
 
 #[derive(Debug)]
-pub(super) struct FaultyBucket {
-    inner: Arc<InMemory>,
+pub(super) struct FaultAt {
     fault: Fault,
     at: usize,
     pub(super) requests: AtomicUsize,
 }
 
-impl FaultyBucket {
-    pub(super) fn new(inner: &Arc<InMemory>, fault: Fault, at: usize) -> Arc<Self> {
-        Arc::new(Self {
-            inner: Arc::clone(inner),
-            fault,
-            at,
-            requests: AtomicUsize::new(0),
-        })
-    }
+/// Returns a view of `objects` that has `fault` at request number `at`.
+pub(super) fn faulty_bucket(objects: &Arc<InMemory>, fault: Fault, at: usize) -> Arc<FaultyBucket<FaultAt>> {
+    let requests = AtomicUsize::new(0);
+    FaultyBucket::new(objects, FaultAt { fault, at, requests })
+}
 
-    fn next_fault(&self) -> Option<Fault> {
+impl Injector for FaultAt {
+    async fn before(&self, request: Request<'_>) -> Outcome {
+        if matches!(request, Request::ListDirectory | Request::CopyTo(_)) {
+            return Outcome::Success;
+        }
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let lasts = matches!(self.fault, Fault::Hang | Fault::MetaNotFound | Fault::DeletionIgnored);
-        (number == self.at || (number > self.at && lasts)).then_some(self.fault)
+        // Lets concurrent compactors interleave.
+        yield_once().await;
+        match (self.fault, request) {
+            _ if number < self.at || (number > self.at && !lasts) => Outcome::Success,
+            (Fault::Error, _) => Outcome::Failure(unavailable()),
+            (Fault::LostResponse, _) => Outcome::LostResponse,
+            (Fault::Hang, _) => std::future::pending().await,
+            (Fault::Corruption, Request::Put(path, _)) if matches!(path.filename(), Some("index" | "000001")) => {
+                Outcome::SilentFailure
+            }
+            (Fault::MetaNotFound, Request::Get(path)) if path.filename() == Some("meta.json") => {
+                Outcome::Failure(Error::NotFound {
+                    path: path.to_string(),
+                    source: "404".into(),
+                })
+            }
+            (Fault::DeletionIgnored, Request::Delete(_)) => Outcome::SilentFailure,
+            _ => Outcome::Success,
+        }
     }
 }
 
-/// Yields once first, so that concurrent compactors interleave.
-async fn inject<T>(fault: Option<Fault>, request: impl Future<Output = Result<T>>) -> Result<T> {
+async fn yield_once() {
     let mut yielded = false;
     futures::future::poll_fn(|context| {
         context.waker().wake_by_ref();
-        if std::mem::replace(&mut yielded, true) {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
+        match std::mem::replace(&mut yielded, true) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
         }
     })
     .await;
-    match fault {
-        None | Some(Fault::Corruption | Fault::MetaNotFound | Fault::DeletionIgnored) => return request.await,
-        Some(Fault::Hang) => std::future::pending().await,
-        Some(Fault::LostResponse) => drop(request.await),
-        Some(Fault::Error) => {}
-    }
-    Err(Error::Generic {
-        store: "test",
-        source: "injected fault".into(),
-    })
-}
-
-impl fmt::Display for FaultyBucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("faulty bucket")
-    }
-}
-
-#[async_trait::async_trait]
-impl ObjectStore for FaultyBucket {
-    async fn put_opts(&self, path: &Path, mut payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let fault = self.next_fault();
-        if fault == Some(Fault::Corruption) && matches!(path.filename(), Some("index" | "000001")) {
-            let mut bytes = bytes::Bytes::from(payload).to_vec();
-            bytes[20] ^= 1;
-            payload = bytes.into();
-        }
-        inject(fault, self.inner.put_opts(path, payload, options)).await
-    }
-
-    async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        inject(self.next_fault(), self.inner.put_multipart_opts(path, options)).await
-    }
-
-    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        let (fault, absent) = (self.next_fault(), Path::from("absent"));
-        let is_hidden = fault == Some(Fault::MetaNotFound) && path.filename() == Some("meta.json");
-        inject(
-            fault,
-            self.inner.get_opts(if is_hidden { &absent } else { path }, options),
-        )
-        .await
-    }
-
-    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let (fault, inner) = (self.next_fault(), Arc::clone(&self.inner));
-        if fault == Some(Fault::DeletionIgnored) {
-            return paths;
-        }
-        let delete = async move { inner.delete_stream(paths).next().await.unwrap() };
-        stream::once(inject(fault, delete)).boxed()
-    }
-
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let objects = self.inner.list(prefix);
-        let listed = stream::once(inject(self.next_fault(), async { Ok(objects) }));
-        futures::TryStreamExt::try_flatten(listed).boxed()
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.inner.list_with_delimiter(prefix).await
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.inner.copy_opts(from, to, options).await
-    }
 }

@@ -1,7 +1,7 @@
 //! Deletions that can be cancelled, and purges.
 
 use super::{
-    bucket::{Fault, FaultyBucket},
+    bucket::{Fault, faulty_bucket},
     world::{DAY, Data, HOUR, World},
 };
 use crate::{
@@ -149,7 +149,7 @@ fn a_failed_cancellation_is_either_undecided_or_completed_by_the_compactor() {
     for fault in [Fault::Error, Fault::LostResponse] {
         for at in 0.. {
             let world = base.fork();
-            let (bucket, now) = (FaultyBucket::new(&world.bucket, fault, at), world.clock.now());
+            let (bucket, now) = (faulty_bucket(&world.bucket, fault, at), world.clock.now());
             let decision = Decision::cancel(now, Corrections::default());
             let result = block_on(cancel_deletion(&*bucket, &tenant(), deletion.id(), &decision));
             let state = block_on(list_deletion_states(&*world.bucket)).unwrap()[0].state;
@@ -164,7 +164,7 @@ fn a_failed_cancellation_is_either_undecided_or_completed_by_the_compactor() {
                 _ => without(&all, "a"),
             };
             assert_eq!(world.query("t"), expected, "{fault:?} at {at}");
-            if at >= bucket.requests.load(Ordering::Relaxed) {
+            if at >= bucket.injector.requests.load(Ordering::Relaxed) {
                 break;
             }
         }

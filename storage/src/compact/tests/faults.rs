@@ -1,7 +1,7 @@
 //! A fault at every step: queries stay the same, and a later pass ends with the same blocks.
 
 use super::{
-    bucket::{Fault, FaultyBucket},
+    bucket::{Fault, faulty_bucket},
     world::{DAY, Data, HOUR, World},
 };
 use crate::{bucket::missing_blocks, compact::lease::LEASE_TTL_MS};
@@ -50,9 +50,9 @@ impl Scenario {
     /// The number of bucket requests and of file operations in a pass without faults.
     fn steps(&self) -> (usize, u64) {
         let (world, fs) = (self.world.fork(), MemoryFs::new());
-        let bucket = FaultyBucket::new(&world.bucket, Fault::Error, usize::MAX);
+        let bucket = faulty_bucket(&world.bucket, Fault::Error, usize::MAX);
         block_on(world.compactor(bucket.clone(), &fs).run_once(&|_| {})).unwrap();
-        (bucket.requests.load(Ordering::Relaxed), fs.steps())
+        (bucket.injector.requests.load(Ordering::Relaxed), fs.steps())
     }
 
     fn check_recovery(&self, world: &World, fs: &MemoryFs, case: &str) {
@@ -69,7 +69,7 @@ impl Scenario {
     fn at_every_request(&self, fault: Fault) {
         for at in 0..self.steps().0 {
             let (world, fs) = (self.world.fork(), MemoryFs::new());
-            let mut compactor = world.compactor(FaultyBucket::new(&world.bucket, fault, at), &fs);
+            let mut compactor = world.compactor(faulty_bucket(&world.bucket, fault, at), &fs);
             let mut pass = Box::pin(compactor.run_once(&|_| {}));
             (0..10_000).find_map(|_| (&mut pass).now_or_never());
             let survivor = fs.power_loss(at as u64);
@@ -130,11 +130,11 @@ fn a_compactor_that_outlives_its_lease_does_no_harm() {
     let scenario = Scenario::new();
     for stall in 0..scenario.steps().0 {
         let (world, fs) = (scenario.world.fork(), MemoryFs::new());
-        let buckets = [(); 2].map(|()| FaultyBucket::new(&world.bucket, Fault::Error, usize::MAX));
+        let buckets = [(); 2].map(|()| faulty_bucket(&world.bucket, Fault::Error, usize::MAX));
         let mut first = world.compactor(buckets[0].clone(), &fs);
         let mut second = world.compactor(buckets[1].clone(), &MemoryFs::new());
         let mut stalled = Box::pin(first.run_once(&|_| {}).map(Result::unwrap).shared());
-        while buckets[0].requests.load(Ordering::Relaxed) < stall && (&mut stalled).now_or_never().is_none() {}
+        while buckets[0].injector.requests.load(Ordering::Relaxed) < stall && (&mut stalled).now_or_never().is_none() {}
         world.clock.set(world.clock.now() + LEASE_TTL_MS);
         let mut other = Box::pin(second.run_once(&|_| {}).map(Result::unwrap).shared());
         if stall % 2 == 0 {

@@ -1,7 +1,7 @@
 //! Nothing is deleted on trust, and mistakes can be undone.
 
 use super::{
-    bucket::{Fault, FaultyBucket},
+    bucket::{Fault, faulty_bucket},
     days, editor,
     world::{DAY, HOUR, World},
 };
@@ -153,7 +153,7 @@ fn a_bucket_that_hides_or_keeps_objects_fails_the_pass() {
     for fault in [Fault::MetaNotFound, Fault::DeletionIgnored] {
         let (world, ..) = merged();
         world.clock.set(30 * DAY);
-        let mut compactor = world.compactor(FaultyBucket::new(&world.bucket, fault, 0), &MemoryFs::new());
+        let mut compactor = world.compactor(faulty_bucket(&world.bucket, fault, 0), &MemoryFs::new());
         let report = block_on(compactor.run_once(&|_| {})).unwrap();
         assert_eq!((report.deleted, report.is_success()), (0, false), "{fault:?}");
     }

@@ -1,74 +1,38 @@
 //! A bucket that is gone, or does not answer.
 
 use super::*;
-use crate::bucket::delete_block;
-use futures::stream::BoxStream;
+use crate::bucket::{
+    delete_block,
+    faulty::{FaultyBucket, Injector, Outcome, Request},
+};
 use model::env::testing::{Sleep, TestClock};
-use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, PutMultipartOptions, PutOptions,
-    PutResult, Result, path::Path as ObjectPath,
-};
 use parking_lot::Mutex;
-use std::{
-    fmt,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
-};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// A bucket that may stop to answer.
+/// Counts, delays and stalls the reads of a bucket.
 #[derive(Debug, Default)]
-pub(super) struct Moody {
-    pub(super) inner: Arc<InMemory>,
-    pub(super) is_silent: AtomicBool,
-    pub(super) asked: AtomicUsize,
-    /// Each request yields so often before it is answered.
+pub(super) struct SlowReads {
+    /// While set, new reads never complete.
+    pub(super) hangs: AtomicBool,
+    pub(super) requests: AtomicUsize,
+    /// How many times each read yields before it proceeds.
     pub(super) latency: AtomicUsize,
 }
 
-impl fmt::Display for Moody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("moody")
-    }
-}
+pub(super) type SlowBucket = FaultyBucket<SlowReads>;
 
-#[async_trait::async_trait]
-impl ObjectStore for Moody {
-    async fn put_opts(&self, path: &ObjectPath, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.inner.put_opts(path, payload, options).await
-    }
-
-    async fn put_multipart_opts(
-        &self,
-        path: &ObjectPath,
-        options: PutMultipartOptions,
-    ) -> Result<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(path, options).await
-    }
-
-    async fn get_opts(&self, path: &ObjectPath, options: GetOptions) -> Result<GetResult> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        if self.is_silent.load(Ordering::Relaxed) {
-            futures::future::pending::<()>().await;
+impl Injector for SlowReads {
+    async fn before(&self, request: Request<'_>) -> Outcome {
+        if let Request::Get(_) = request {
+            self.requests.fetch_add(1, Ordering::Relaxed);
+            if self.hangs.load(Ordering::Relaxed) {
+                futures::future::pending::<()>().await;
+            }
+            for _ in 0..self.latency.load(Ordering::Relaxed) {
+                tokio::task::yield_now().await;
+            }
         }
-        for _ in 0..self.latency.load(Ordering::Relaxed) {
-            tokio::task::yield_now().await;
-        }
-        self.inner.get_opts(path, options).await
-    }
-
-    fn delete_stream(&self, paths: BoxStream<'static, Result<ObjectPath>>) -> BoxStream<'static, Result<ObjectPath>> {
-        self.inner.delete_stream(paths)
-    }
-
-    fn list(&self, prefix: Option<&ObjectPath>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.inner.list(prefix)
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&ObjectPath>) -> Result<ListResult> {
-        self.inner.list_with_delimiter(prefix).await
-    }
-
-    async fn copy_opts(&self, from: &ObjectPath, to: &ObjectPath, options: CopyOptions) -> Result<()> {
-        self.inner.copy_opts(from, to, options).await
+        Outcome::Success
     }
 }
 
@@ -92,9 +56,12 @@ impl Spawn for Hand {
     }
 }
 
-fn world() -> (World, Arc<Moody>, Arc<Hand>) {
+fn world() -> (World, Arc<SlowBucket>, Arc<Hand>) {
     let (clock, tasks) = (TestClock::with(0, Sleep::Skip), Mutex::default());
-    let (bucket, hand) = (Arc::new(Moody::default()), Arc::new(Hand { clock, tasks }));
+    let (bucket, hand) = (
+        SlowBucket::new(&Arc::default(), SlowReads::default()),
+        Arc::new(Hand { clock, tasks }),
+    );
     let env = Env {
         clock: hand.clock.clone(),
         rng: Arc::new(Still),
@@ -106,7 +73,7 @@ fn world() -> (World, Arc<Moody>, Arc<Hand>) {
     Disk.create_dir(&dir.path().join("local")).unwrap();
     let world = World {
         gateway: Gateway::new(env, bucket.clone(), settings, &mut Registry::default()),
-        bucket: bucket.inner.clone(),
+        bucket: bucket.objects.clone(),
         dir,
     };
     (world, bucket, hand)
@@ -118,14 +85,14 @@ fn a_bucket_that_does_not_answer_is_waited_for_once() {
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     world.sync();
     let read = || world.read("t", vec![], TimeRange::ALL);
-    let asked = || bucket.asked.load(Ordering::Relaxed);
-    bucket.is_silent.store(true, Ordering::Relaxed);
+    let asked = || bucket.injector.requests.load(Ordering::Relaxed);
+    bucket.injector.hangs.store(true, Ordering::Relaxed);
     let told = read().unwrap_err().to_string();
     assert!(told.contains("does not respond"), "{told}");
     let before = asked();
     assert!(read().is_err());
     assert_eq!(asked(), before, "it was asked again");
-    bucket.is_silent.store(false, Ordering::Relaxed);
+    bucket.injector.hangs.store(false, Ordering::Relaxed);
     let mut tasks = std::mem::take(&mut *hand.tasks.lock());
     assert_eq!(tasks.len(), 1);
     block_on(tasks.remove(0));

@@ -1,6 +1,9 @@
 //! How many requests a cold query makes, and that it reads ahead within its memory.
 
-use super::{absent::Moody, *};
+use super::{
+    absent::{SlowBucket, SlowReads},
+    *,
+};
 use model::{
     env::testing::TestSpawn,
     memory::{Budget, Consumer},
@@ -33,9 +36,9 @@ fn large_block() -> World {
     world
 }
 
-async fn cold(world: &World, memory: u64) -> (Gateway, Arc<Moody>) {
-    let mut bucket = Moody::default();
-    (bucket.inner, bucket.latency) = (world.bucket.clone(), 10.into());
+async fn cold(world: &World, memory: u64) -> (Gateway, Arc<SlowBucket>) {
+    let bucket = SlowBucket::new(&world.bucket, SlowReads::default());
+    bucket.injector.latency.store(10, Relaxed);
     let env = Env {
         clock: TestClock::with(0, Sleep::Forever),
         rng: Arc::new(Still),
@@ -45,10 +48,9 @@ async fn cold(world: &World, memory: u64) -> (Gateway, Arc<Moody>) {
     let mut settings = GatewaySettings::new(world.dir.path().join("cache"));
     (settings.query_memory_bytes, settings.cache_memory_bytes) = (memory, 1 << 20);
     settings.in_flight_bytes_max = memory;
-    let bucket = Arc::new(bucket);
     let gateway = Gateway::new(env, bucket.clone(), settings, &mut Registry::default());
     gateway.sync().await.unwrap();
-    bucket.asked.store(0, Relaxed);
+    bucket.injector.requests.store(0, Relaxed);
     (gateway, bucket)
 }
 
@@ -96,7 +98,7 @@ async fn few_requests(world: &World) {
             let ((gateway, bucket), usage) = (cold(world, memory).await, Arc::<BucketUsage>::default());
             let query = async { count(select(&gateway, Matcher::equal(name, "00001"), range).await, range).await };
             assert_eq!(usage.scope(query).await, series);
-            let (requests, metrics) = (bucket.asked.load(Relaxed) as u64, &gateway.shared.metrics);
+            let (requests, metrics) = (bucket.injector.requests.load(Relaxed) as u64, &gateway.shared.metrics);
             assert!(requests <= requests_max, "{name}: {requests} requests");
             assert_eq!(usage.totals().0, requests, "{name}");
             assert!(name != "host" || usage.totals().1 < 3 << 20, "{usage:?}");
@@ -116,21 +118,24 @@ async fn reading_ahead(world: &World) {
     let mut set = select(&gateway, everything(), all).await;
     let first = set.next().await.unwrap().unwrap().len();
     settle().await;
-    let requests = bucket.asked.load(Relaxed);
+    let requests = bucket.injector.requests.load(Relaxed);
     assert!(first < SERIES / 3);
     assert_eq!(first + count(set, all).await, SERIES);
-    assert_eq!(bucket.asked.load(Relaxed), requests, "all was read ahead");
+    assert_eq!(bucket.injector.requests.load(Relaxed), requests, "all was read ahead");
 
     // A canceled query leaves nothing behind, although its reads never end.
     let mut set = select(&gateway, everything(), all).await;
-    bucket.is_silent.store(true, Relaxed);
-    bucket.asked.store(0, Relaxed);
+    bucket.injector.hangs.store(true, Relaxed);
+    bucket.injector.requests.store(0, Relaxed);
     futures::future::select(set.next(), Box::pin(settle())).await;
-    assert!(bucket.asked.load(Relaxed) >= 4, "several batches wait for their chunks");
+    assert!(
+        bucket.injector.requests.load(Relaxed) >= 4,
+        "several batches wait for their chunks"
+    );
     drop(set);
     settle().await;
     assert_eq!(Arc::strong_count(&gateway.shared), 1);
-    bucket.is_silent.store(false, Relaxed);
+    bucket.injector.hangs.store(false, Relaxed);
 
     // Reading ahead is given up before the query is refused.
     let budget = Budget::new(100 << 20);

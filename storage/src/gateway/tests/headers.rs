@@ -1,6 +1,9 @@
 //! Index headers are loaded on demand and kept within a bound.
 
-use super::{absent::Moody, *};
+use super::{
+    absent::{SlowBucket, SlowReads},
+    *,
+};
 use futures::FutureExt as _;
 use model::{env::memory::MemoryFs, memory::Budget, select::SeriesSet};
 use std::{path::Path, sync::atomic::Ordering::Relaxed};
@@ -11,7 +14,7 @@ const BLOCKS: i64 = 6;
 /// Blocks that are a week apart and have headers of one size, and a gateway whose disk is in memory.
 struct Weeks {
     world: World,
-    bucket: Arc<Moody>,
+    bucket: Arc<SlowBucket>,
     fs: Arc<MemoryFs>,
     /// The size of a header.
     bytes: u64,
@@ -33,11 +36,10 @@ impl Weeks {
             let hour = week * WEEK_HOURS;
             world.upload(week as u128, hour, &[("tenant_id", "t")], &Vec::from_iter(series));
         }
-        let mut bucket = Moody::default();
-        bucket.inner = world.bucket.clone();
+        let bucket = SlowBucket::new(&world.bucket, SlowReads::default());
         let mut this = Self {
             world,
-            bucket: Arc::new(bucket),
+            bucket,
             fs: Arc::new(MemoryFs::new()),
             bytes: 1 << 20,
         };
@@ -102,7 +104,7 @@ fn only_the_newest_and_the_queried_are_loaded() {
     assert_eq!(world.metrics().index_downloads.get(), 3);
 
     // Concurrent queries share a download.
-    world.bucket.latency.store(3, Relaxed);
+    world.bucket.injector.latency.store(3, Relaxed);
     block_on(futures::future::join(world.select(0), world.select(0)));
     assert_eq!(world.metrics().index_downloads.get(), 4);
 

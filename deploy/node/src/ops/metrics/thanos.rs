@@ -11,7 +11,7 @@ use super::{
     grpc::METHODS,
 };
 use crate::settings::ServerSettings;
-use config::role::Role;
+use config::Role;
 use model::label::Labels;
 use rules::ruler::Ruler;
 use std::{
@@ -31,8 +31,8 @@ pub(crate) struct Component {
 
 impl Component {
     pub(crate) fn new(role: Role, settings: &ServerSettings, ruler: Option<&Arc<Ruler>>) -> Self {
-        let is_ruler = settings.rules.is_separate_role;
-        let is_querier = matches!(role, Role::Query | Role::All) && !is_ruler;
+        let is_ruler = role == Role::Rule;
+        let is_querier = matches!(role, Role::Query | Role::All);
         Self {
             is_receiver: role.ingests() && !is_ruler,
             query_concurrency: is_querier.then_some(settings.query_concurrency),
