@@ -1,7 +1,8 @@
-//! Time per sample of a steady sender: 2,000 series of about ten labels and 230 label bytes, one sample each, all known.
+//! Measures the time per sample for a steady sender: 2,000 cached series per request, each with about ten labels (230
+//! bytes) and one sample.
 //!
-//! `cargo bench -p receiver` prints the stages one on top of the other: snappy, the walk, and the whole write up to a
-//! taker that does nothing. No harness: the median of many rounds on one thread says enough.
+//! `cargo bench -p receiver` times three stages: snappy decompression, the protobuf walk, and the whole write into a
+//! no-op sink. It uses no harness and reports the median of many single-threaded rounds.
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
 #[path = "../tests/common/mod.rs"]
@@ -25,14 +26,14 @@ use std::time::Instant;
 const SERIES: usize = 2_000;
 const ROUNDS: usize = 3_000;
 
-/// Numbers new series and throws everything away.
+/// A sink that assigns references to new series and discards all samples.
 #[derive(Default)]
-struct Void {
+struct NullSink {
     next: AtomicU64,
     known: AtomicU64,
 }
 
-impl Push for Void {
+impl Push for NullSink {
     fn push<'a>(&'a self, batch: &'a WriteBatch, _: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let mut outcome = WriteOutcome::default();
         for (index, series) in batch.series.iter().enumerate() {
@@ -48,7 +49,7 @@ impl Push for Void {
     }
 }
 
-/// Labels as a container exporter gives them.
+/// Returns labels typical of a container exporter.
 fn labels(group: usize, index: usize) -> Vec<(&'static str, String)> {
     let metric = index % 50;
     let target = group * (SERIES / 50) + index / 50;
@@ -118,7 +119,7 @@ fn v2_body(group: usize, round: usize) -> Vec<u8> {
     encoder.finish()
 }
 
-/// Runs `work` for each body in turn and prints the best and the median time per sample.
+/// Runs `work` on the bodies round-robin and prints the best and the median time per sample.
 fn measure(name: &str, bodies: &[Vec<u8>], mut work: impl FnMut(&[u8])) {
     let mut nanos: Vec<f64> = (0..ROUNDS)
         .map(|round| {
@@ -137,11 +138,11 @@ fn measure(name: &str, bodies: &[Vec<u8>], mut work: impl FnMut(&[u8])) {
 }
 
 fn write(name: &str, content_type: &str, bodies: &[Vec<u8>]) {
-    let void = Arc::new(Void::default());
+    let sink = Arc::new(NullSink::default());
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        void.clone(),
+        sink.clone(),
         &mut Registry::default(),
     );
     let requests: Vec<_> = bodies
@@ -151,19 +152,19 @@ fn write(name: &str, content_type: &str, bodies: &[Vec<u8>]) {
     for request in &requests {
         assert_eq!(block_on(receiver.write(request.clone())).status, 204);
     }
-    let new = void.next.load(Ordering::Relaxed);
+    let new = sink.next.load(Ordering::Relaxed);
     let mut next = 0;
     measure(name, bodies, |_| {
-        let answer = block_on(receiver.write(requests[next % requests.len()].clone()));
+        let response = block_on(receiver.write(requests[next % requests.len()].clone()));
         next += 1;
-        assert_eq!(answer.status, 204);
+        assert_eq!(response.status, 204);
     });
-    assert_eq!(void.next.load(Ordering::Relaxed), new, "every series was found");
-    assert!(void.known.load(Ordering::Relaxed) >= (ROUNDS * SERIES) as u64);
+    assert_eq!(sink.next.load(Ordering::Relaxed), new, "every series was found");
+    assert!(sink.known.load(Ordering::Relaxed) >= (ROUNDS * SERIES) as u64);
 }
 
 fn main() {
-    // One scrape of 2,000 series over and over, then 100,000 and a million series, which no cache of the processor holds.
+    // Repeat one scrape of 2,000 series, then use 100,000 and a million series, which exceed the CPU caches.
     for groups in [1, 50, 500] {
         let bodies: Vec<Vec<u8>> = (0..groups).map(|group| v1_body(group, 1)).collect();
         let wire: Vec<Vec<u8>> = bodies.iter().map(|body| snappy(body)).collect();

@@ -16,8 +16,8 @@ pub(crate) use work::Work;
 use crate::{
     rejections::Rejections,
     series::{
-        cache::{Found, Key, KeyHasher, RouteReader},
-        rewrite::{Shaped, Shaping},
+        cache::{CacheReader, Found, Key, KeyHasher},
+        rewrite::{RewriteRules, Rewritten},
         validate::{Refusal, show},
     },
     settings::LabelLimits,
@@ -31,23 +31,24 @@ use model::sample::{Exemplar, FloatSample, HistogramSample};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
-use others::{Other, Others};
+use others::{Rerouted, ReroutedSeries};
 use proto::histogram::{self, HistogramError};
 use proto::protobuf::WireError;
 use std::ops::Range;
 use symbols::SymbolTable;
 
-/// When a slice weighs so much it is pushed before the walk goes on. A float weighs 1, other things by their size.
+/// The weight at which a slice is pushed before decoding continues. A float sample weighs 1; other items weigh in
+/// proportion to their size.
 const SLICE_WEIGHT: usize = 65_536;
 
-/// The weight and the new series of a slice of a throttled tenant. Prometheus's usual request of known series fits.
+/// Maximum weight and new series per slice of a throttled tenant. A typical Prometheus request of known series fits.
 const THROTTLED_WEIGHT: usize = 4_096;
 const THROTTLED_NEW_SERIES: usize = 256;
 
-/// What a series with one float weighs.
+/// The weight of a series with one float sample.
 const KNOWN_WEIGHT: usize = 2;
 
-/// What one series of a request may weigh, since it cannot be divided between slices.
+/// Maximum weight of one series in a request, since a series cannot be split across slices.
 const SERIES_WEIGHT_MAX: usize = 4 * SLICE_WEIGHT;
 
 /// The memory that one unit of weight stands for.
@@ -57,24 +58,24 @@ const WEIGHT_BYTES: usize = 48;
 /// share texts of the body, so their labels can be thousands of times larger than the body.
 const SLICE_LABEL_BYTES: usize = 4 << 20;
 
-/// Longest text of metadata that is kept.
+/// Maximum total size of one metadata entry's text, in bytes. Larger entries are dropped.
 const METADATA_BYTES_MAX: usize = 64 << 10;
 
-/// Why a request cannot be understood as a whole.
+/// An error that makes the whole request undecodable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Broken(pub(crate) String);
+pub(crate) struct MalformedRequest(pub(crate) String);
 
-impl From<WireError> for Broken {
+impl From<WireError> for MalformedRequest {
     fn from(error: WireError) -> Self {
-        Broken(error.to_string())
+        MalformedRequest(error.to_string())
     }
 }
 
-/// What stays the same for all slices of a request.
+/// The decoding context shared by all slices of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
     pub(crate) work: &'a Work,
-    /// Whether it is pushed in small slices.
+    /// Whether the request is pushed in small slices.
     pub(crate) is_throttled: bool,
     /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
@@ -82,24 +83,24 @@ pub(crate) struct Request<'a> {
     pub(crate) document: Option<&'a Document<'a>>,
     /// The decompressed body.
     pub(crate) body: &'a [u8],
-    /// Symbols of a 2.0 request.
+    /// The symbol table of a remote write 2.0 request.
     pub(crate) symbols: &'a SymbolTable,
     pub(crate) hasher: &'a KeyHasher,
     pub(crate) limits: &'a LabelLimits,
-    /// Samples that the tenant may send in one request.
+    /// The tenant's limit on samples per request.
     pub(crate) samples_max: Option<u64>,
-    /// Series that the tenant may send in one request.
+    /// The tenant's limit on series per request.
     pub(crate) series_max: Option<u64>,
-    /// Whether type and unit of a metric become labels of its series.
+    /// Whether to add the metric's type and unit as labels.
     pub(crate) type_and_unit_labels: bool,
-    /// What becomes of new series; none when they stay what they are.
-    pub(crate) shaping: Option<&'a Shaping>,
-    /// Whether credentials named the tenant, so that nothing else can.
+    /// The relabelling and tenant-splitting rules for new series, if any.
+    pub(crate) rules: Option<&'a RewriteRules>,
+    /// Whether the tenant was set by credentials and so cannot be overridden.
     pub(crate) bound: bool,
 }
 
 impl<'a> Request<'a> {
-    /// The labels of a series, and in 2.0 its metadata unless they are the `known` ones, decoded from where it stands in the body.
+    /// Decodes the labels of the series at `origin`. In 2.0, also returns its metadata unless that equals `known`.
     fn decode(&self, origin: &Origin, known: Option<&Metadata>) -> Result<(Labels, Option<Metadata>), Refusal> {
         if let Some(document) = self.document {
             return foreign::labels_and_metadata(self, document, origin, known);
@@ -111,30 +112,30 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// The same, and what becomes of the series as one of `tenant`, who has the metadata that are `known`. Adds the bytes
-    /// that this examined to `bytes`.
-    fn shape(
+    /// Decodes the series at `origin` and applies the rewrite rules for `tenant`, which already has the `known`
+    /// metadata. Adds the number of bytes examined to `bytes`.
+    fn rewrite(
         &self,
         origin: &Origin,
         tenant: &Tenant,
         known: Option<&Metadata>,
         bytes: &mut usize,
-    ) -> Result<(Shaped, Option<Metadata>), WireError> {
-        // Other tenants may not have them.
-        let (labels, metadata) = match self.decode(origin, known.filter(|_| self.shaping.is_none())) {
+    ) -> Result<(Rewritten, Option<Metadata>), WireError> {
+        // With rewrite rules the series may move to another tenant, which may lack the known metadata.
+        let (labels, metadata) = match self.decode(origin, known.filter(|_| self.rules.is_none())) {
             Ok(decoded) => decoded,
             Err(Refusal::Wire(error)) => return Err(error),
             Err(Refusal::Invalid { reason, text }) => {
                 *bytes += self.label_bytes(origin);
-                return Ok((Shaped::Refused(reason, text), None));
+                return Ok((Rewritten::Refused(reason, text), None));
             }
         };
         *bytes += labels.text_len() + metadata.as_ref().map_or(0, metadata_len);
-        let shaped = match self.shaping {
-            Some(shaping) => shaping.shape(labels, tenant, self.bound),
-            None => Shaped::Kept(labels),
+        let rewritten = match self.rules {
+            Some(rules) => rules.rewrite(labels, tenant, self.bound),
+            None => Rewritten::Kept(labels),
         };
-        Ok((shaped, metadata))
+        Ok((rewritten, metadata))
     }
 
     /// The size of the labels of a series that is not valid.
@@ -147,12 +148,12 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Whether exemplars that cannot be stored are dropped instead of failing the request, which 2.0 does not allow.
+    /// Returns whether invalid exemplars are dropped instead of failing the request. Remote write 2.0 forbids that.
     pub(crate) fn exemplars_never_fail(&self) -> bool {
         self.version == Version::V1
     }
 
-    /// The labels of a series in words, for an answer.
+    /// Formats the labels of the series at `origin` for an error response.
     pub(crate) fn describe(&self, origin: &Origin) -> String {
         match self.decode(origin, None) {
             Ok((labels, _)) => show(&labels),
@@ -179,11 +180,11 @@ impl<'a> Request<'a> {
         });
     }
 
-    /// Where the bytes of a series stand in the body.
+    /// Returns the origin of `series`, which must be a subslice of the body.
     #[inline(always)]
     fn origin(&self, series: &'a [u8], key: Key) -> Origin {
         let start = series.as_ptr().addr() - self.body.as_ptr().addr();
-        // Bodies are far below 4 GiB.
+        // Bodies are far smaller than 4 GiB, so the casts are lossless.
         Origin {
             start: start as u32,
             len: series.len() as u32,
@@ -207,49 +208,49 @@ impl Origin {
     }
 }
 
-/// A part of a request on its way to the takers. Used again for the next part.
+/// One part of a request, decoded and ready to push. Reused for the next part.
 #[derive(Default)]
 pub(crate) struct Slice {
     pub(crate) batch: WriteBatch,
-    /// One for each series of the batch.
+    /// The origin of each series in the batch.
     pub(crate) origins: Vec<Origin>,
-    /// Series whose labels must be decoded; their id in the batch is a placeholder until then.
+    /// Indices of the series that missed the cache. Their id is a placeholder until their labels are decoded.
     missing: Vec<u32>,
-    /// Routes that were found but will be forgotten unless they are learnt again, and keys under which a series is to be found as well.
-    pub(crate) to_learn: Vec<(Key, SeriesRef)>,
+    /// Entries to insert into the series cache: hits in the old generation, and additional keys for known series.
+    pub(crate) cache_inserts: Vec<(Key, SeriesRef)>,
     pub(crate) counts: Counts,
-    /// Series that belong to other tenants than the batch, a slice for each of them.
+    /// The series that belong to other tenants, in one slice per tenant.
     pub(crate) elsewhere: Vec<Slice>,
     weight: usize,
-    /// The part of `weight` that it began with, so that it is full sooner.
+    /// The weight that the slice starts with, which makes a throttled slice fill sooner.
     initial_weight: usize,
-    /// The size of the labels and metadata that were decoded for it.
+    /// Bytes of labels and metadata decoded for this slice.
     pub(crate) label_bytes: usize,
-    /// Labels that do not stand together in their message, put together.
+    /// A buffer for gathering labels that are not contiguous in their message.
     scratch: Vec<u8>,
 }
 
-/// What was met in a slice.
+/// Counters for one slice.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counts {
-    /// Samples and histograms, and in 2.0 exemplars, good or not.
+    /// Samples and histograms, plus exemplars in 2.0, whether valid or not.
     pub(crate) seen: u64,
     pub(crate) dropped_exemplars: u64,
     pub(crate) dropped_metadata: u64,
     /// Influx string fields.
     pub(crate) skipped_strings: u64,
-    /// Top-level fields of this version, and of the other one.
+    /// Top-level fields of the declared protocol version; `foreign_fields` counts those of the other version.
     pub(crate) own_fields: u64,
     pub(crate) foreign_fields: u64,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
     /// Floats, histograms and exemplars that relabelling dropped.
     pub(crate) dropped: [u64; 3],
-    /// Samples that belong to other tenants than that of the request.
+    /// Samples routed to a tenant other than the request's.
     pub(crate) elsewhere: u64,
 }
 
-/// How long the columns were when a series began.
+/// The column lengths and weight of a slice at the start of a series.
 #[derive(Clone, Copy)]
 struct Mark {
     floats: usize,
@@ -258,7 +259,7 @@ struct Mark {
     weight: usize,
 }
 
-/// The number of a series that has none yet.
+/// The reference of a series that has not been resolved yet.
 const PLACEHOLDER: SeriesRef = SeriesRef(u64::MAX);
 
 impl Slice {
@@ -266,13 +267,13 @@ impl Slice {
         self.batch.clear();
         self.origins.clear();
         self.missing.clear();
-        self.to_learn.clear();
+        self.cache_inserts.clear();
         self.elsewhere.clear();
         self.counts = Counts::default();
         (self.weight, self.initial_weight, self.label_bytes) = (0, 0, 0);
     }
 
-    /// Empties it for the next part of `request`.
+    /// Clears the slice for the next part of `request`.
     pub(crate) fn begin(&mut self, request: &Request<'_>) {
         self.clear();
         if request.is_throttled {
@@ -281,7 +282,7 @@ impl Slice {
         }
     }
 
-    /// The memory of its samples, roughly.
+    /// Returns the approximate memory used by the slice's samples, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         (self.weight - self.initial_weight) * WEIGHT_BYTES
     }
@@ -290,7 +291,7 @@ impl Slice {
         self.weight >= SLICE_WEIGHT
     }
 
-    /// Bytes that stay allocated for the next use, roughly.
+    /// Returns the approximate bytes that stay allocated between uses.
     pub(crate) fn retained_bytes(&self) -> usize {
         self.scratch.capacity()
             + self.batch.floats.capacity() * 24
@@ -310,9 +311,10 @@ impl Slice {
         }
     }
 
-    /// Called after each part of a series, so that one with too many is left before its columns have grown with it.
+    /// Fails if the series begun at `mark` is too large. Called after each field, so that decoding stops before the
+    /// columns grow further.
     #[inline]
-    fn check_weight(&self, mark: Mark) -> Result<(), Broken> {
+    fn check_weight(&self, mark: Mark) -> Result<(), MalformedRequest> {
         if self.weight > mark.weight + SERIES_WEIGHT_MAX {
             Err(series_too_large())
         } else {
@@ -320,7 +322,7 @@ impl Slice {
         }
     }
 
-    /// Takes back what was added since `mark`.
+    /// Removes everything added to the columns since `mark`.
     fn abandon(&mut self, mark: Mark) {
         self.batch.floats.truncate(mark.floats);
         self.batch.histograms.truncate(mark.histograms);
@@ -329,14 +331,14 @@ impl Slice {
         self.weight += 1;
     }
 
-    /// Samples of all kinds in the columns since `mark`.
+    /// Returns the number of floats, histograms and exemplars added since `mark`.
     fn added_since(&self, mark: Mark) -> u64 {
         let floats = self.batch.floats.len() - mark.floats;
         let histograms = self.batch.histograms.len() - mark.histograms;
         (floats + histograms + self.batch.exemplars.len() - mark.exemplars) as u64
     }
 
-    /// Time of the first sample since `mark`.
+    /// Returns the timestamp of the first sample added since `mark`.
     fn first_time_since(&self, mark: Mark) -> Option<Timestamp> {
         let float = self.batch.floats.get(mark.floats).map(|sample| sample.at);
         float.or_else(|| self.batch.histograms.get(mark.histograms).map(|sample| sample.at))
@@ -347,7 +349,7 @@ impl Slice {
         self.batch.floats.len() > mark.floats || self.batch.histograms.len() > mark.histograms
     }
 
-    /// Adds a known series with one float. [`Self::note_known`] follows when no more come.
+    /// Appends a cached series with one float sample. Call [`Self::count_known`] after the last one.
     #[inline(always)]
     fn push_known(&mut self, reference: SeriesRef, sample: FloatSample, origin: Origin) {
         self.batch.floats.push(sample);
@@ -355,42 +357,43 @@ impl Slice {
         self.origins.push(origin);
     }
 
-    /// Counts what [`Self::push_known`] added.
-    fn note_known(&mut self, count: usize) {
+    /// Updates the counters and weight for `count` calls of [`Self::push_known`].
+    fn count_known(&mut self, count: usize) {
         self.counts.own_fields += count as u64;
         self.counts.seen += count as u64;
         self.weight += KNOWN_WEIGHT * count;
     }
 
-    /// So many known series can be added before the slice is full.
+    /// Returns how many more cached single-sample series fit in the slice.
     fn room_for_known(&self) -> usize {
         SLICE_WEIGHT.saturating_sub(self.weight).div_ceil(KNOWN_WEIGHT)
     }
 
-    /// Closes a series: its number as it was found in the routes, or a note that it must be decoded.
+    /// Finishes a series with its cached reference, or marks it for label decoding on a cache miss.
     #[inline]
     fn close_series(&mut self, found: Found, origin: Origin, mark: Mark) {
         if self.batch.exemplars.len() > mark.exemplars {
-            self.date_exemplars(mark);
+            self.fill_exemplar_timestamps(mark);
         }
         let reference = self.identify(self.batch.series.len(), found, origin.key);
         self.batch.finish_series(SeriesId::Known(reference));
         self.origins.push(origin);
     }
 
-    /// Looks up and closes the series whose origins stand from `begin` on, each with one float. Gives how many were closed: it ends before
-    /// one that is not known and of which `is_whole` says that its key was made of something else than its labels.
+    /// Looks up and finishes the single-float series whose origins start at index `begin`, and returns how many were
+    /// finished. Stops before a cache miss for which `has_valid_key` is false, meaning that its key was not computed
+    /// from exactly its labels.
     fn close_scattered(
         &mut self,
         begin: usize,
-        routes: &mut RouteReader<'_>,
-        is_whole: impl Fn(&Origin) -> bool,
+        cache: &mut CacheReader<'_>,
+        has_valid_key: impl Fn(&Origin) -> bool,
     ) -> usize {
         let mut floats_end = self.batch.floats.len() - (self.origins.len() - begin);
-        let found = routes.find_lost(self.origins[begin..].iter().map(|origin| origin.key));
+        let found = cache.find_batch(self.origins[begin..].iter().map(|origin| origin.key));
         for (index, found) in (begin..self.origins.len()).zip(found) {
             let origin = self.origins[index];
-            if found == Found::Missing && !is_whole(&origin) {
+            if found == Found::Missing && !has_valid_key(&origin) {
                 self.origins.truncate(index);
                 self.batch.floats.truncate(floats_end);
                 return index - begin;
@@ -407,14 +410,15 @@ impl Slice {
         self.origins.len() - begin
     }
 
-    /// The number of series `index` in the batch, by what was found. A number and not an id: an id of either kind would be put together in
-    /// memory and copied from there, for which the processor waits.
+    /// Returns the reference for series `index` from a lookup result, and records misses and old-generation hits.
+    /// Returns a `SeriesRef` rather than a `SeriesId`, because the enum would be built in memory and copied, which
+    /// stalls the CPU.
     #[inline]
     fn identify(&mut self, index: usize, found: Found, key: Key) -> SeriesRef {
         match found {
             Found::Known(reference) => reference,
-            Found::Fading(reference) => {
-                self.to_learn.push((key, reference));
+            Found::Expiring(reference) => {
+                self.cache_inserts.push((key, reference));
                 reference
             }
             Found::Missing => {
@@ -424,9 +428,9 @@ impl Slice {
         }
     }
 
-    /// An exemplar without a timestamp is as old as the newest sample beside it.
+    /// Gives exemplars without a timestamp that of the newest sample of their series in this request.
     #[cold]
-    fn date_exemplars(&mut self, mark: Mark) {
+    fn fill_exemplar_timestamps(&mut self, mark: Mark) {
         let floats = self.batch.floats[mark.floats..].iter().map(|sample| sample.at);
         let histograms = self.batch.histograms[mark.histograms..].iter().map(|sample| sample.at);
         let Some(newest) = floats.chain(histograms).max() else {
@@ -439,7 +443,7 @@ impl Slice {
         }
     }
 
-    /// Adds a histogram, or refuses it alone; `describe` names its series.
+    /// Adds a histogram, or rejects just that sample if it is invalid. `describe` formats its series for the error.
     fn add_histogram(
         &mut self,
         bytes: &[u8],
@@ -485,17 +489,18 @@ impl Slice {
         self.batch.metadata.push(metadata);
     }
 
-    /// Decodes the labels of the series that no route was found for; those that cannot be admitted leave the batch.
-    /// After [`SLICE_LABEL_BYTES`] or [`THROTTLED_NEW_SERIES`], the remaining series are split off and returned.
+    /// Decodes and validates the labels of the series that missed the cache, and removes those that are rejected,
+    /// dropped or moved to another tenant. After [`SLICE_LABEL_BYTES`] or [`THROTTLED_NEW_SERIES`], the remaining
+    /// series are split off and returned.
     pub(crate) fn admit_missing(
         &mut self,
         request: &Request<'_>,
         rejections: &mut Rejections,
-    ) -> Result<Option<Box<Slice>>, Broken> {
+    ) -> Result<Option<Box<Slice>>, MalformedRequest> {
         let mut missing = std::mem::take(&mut self.missing);
-        // Series that do not stay in this batch, and those of them that belong to others.
+        // The series to remove from this batch, and those among them that move to other tenants.
         let mut leaving = Vec::new();
-        let mut others = Others::default();
+        let mut others = Rerouted::default();
         let (mut bytes, mut decoded) = (0, 0);
         let room = request.work.room();
         let series_max = if request.is_throttled {
@@ -510,31 +515,31 @@ impl Slice {
             decoded += 1;
             let index = *series as usize;
             let (tenant, known) = (&self.batch.tenant, self.batch.metadata.last());
-            let (mut shaped, metadata) = match bytes < room {
-                true => request.shape(&self.origins[index], tenant, known, &mut bytes)?,
-                false => (Shaped::Dropped, None),
+            let (mut rewritten, metadata) = match bytes < room {
+                true => request.rewrite(&self.origins[index], tenant, known, &mut bytes)?,
+                false => (Rewritten::Dropped, None),
             };
             if bytes >= room {
-                shaped = Shaped::Refused(Reason::InvalidLabel, request.work.refusal());
+                rewritten = Rewritten::Refused(Reason::InvalidLabel, request.work.refusal());
             }
-            if let Shaped::Kept(labels) = shaped {
+            if let Rewritten::Kept(labels) = rewritten {
                 self.batch.series[index].id = SeriesId::New(labels);
                 metadata.into_iter().for_each(|metadata| self.add_metadata(metadata));
                 continue;
             }
             leaving.push(*series);
-            match shaped {
-                Shaped::Refused(reason, text) => self.refuse(index, request, reason, text, rejections),
-                Shaped::Elsewhere(tenant, labels) => {
+            match rewritten {
+                Rewritten::Refused(reason, text) => self.refuse(index, request, reason, text, rejections),
+                Rewritten::Elsewhere(tenant, labels) => {
                     let index = *series;
-                    let other = Other {
+                    let other = ReroutedSeries {
                         index,
                         labels,
                         metadata,
                     };
                     others.note(tenant, other)?;
                 }
-                Shaped::Kept(_) | Shaped::Dropped => {
+                Rewritten::Kept(_) | Rewritten::Dropped => {
                     for (dropped, column) in self.counts.dropped.iter_mut().zip(columns(&self.batch, index)) {
                         *dropped += column.len() as u64;
                     }
@@ -552,7 +557,7 @@ impl Slice {
             self.elsewhere = elsewhere;
         }
         self.label_bytes = bytes;
-        // Keep the memory of the list.
+        // Reuse the allocation.
         missing.clear();
         self.missing = missing;
         Ok(rest)
@@ -574,7 +579,7 @@ impl Slice {
         rest
     }
 
-    /// Counts the samples of a series as refused.
+    /// Records the samples of series `index` as rejected.
     fn refuse(
         &mut self,
         index: usize,
@@ -586,7 +591,7 @@ impl Slice {
         let [floats, histograms, exemplars] = columns(&self.batch, index);
         let samples = (floats.len() + histograms.len()) as u64;
         let count = match request.version {
-            // Exemplars never fail a request of 1.0.
+            // Exemplars never fail a remote write 1.0 request.
             Version::V1 => {
                 self.counts.dropped_exemplars += exemplars.len() as u64;
                 samples
@@ -601,15 +606,16 @@ impl Slice {
         request.reject(self.origins.get(index), (reason, count, at), rejections, || text);
     }
 
-    /// Samples of all its series.
+    /// Returns the number of float and histogram samples.
     pub(crate) fn samples(&self) -> u64 {
         (self.batch.floats.len() + self.batch.histograms.len()) as u64
     }
 
-    /// Puts the numbers of series in the place of their labels where a route is known. Metadata comes with new series only, as everywhere.
-    pub(crate) fn take_routes(&mut self, routes: &mut RouteReader<'_>) {
+    /// Replaces the labels of each cached series with its reference. Clears the metadata if all series are cached,
+    /// since metadata is sent only with new series.
+    pub(crate) fn resolve_cached(&mut self, cache: &mut CacheReader<'_>) {
         for (series, origin) in self.batch.series.iter_mut().zip(&self.origins) {
-            if let Found::Known(reference) | Found::Fading(reference) = routes.find(origin.key) {
+            if let Found::Known(reference) | Found::Expiring(reference) = cache.find(origin.key) {
                 series.id = SeriesId::Known(reference);
             }
         }
@@ -619,17 +625,17 @@ impl Slice {
         }
     }
 
-    /// The same slice without the `refused` series, whose numbers are sorted.
+    /// Returns a copy without the series at the sorted indices `refused`.
     fn without(&self, refused: &[u32]) -> Slice {
         let kept = (0..self.batch.series.len() as u32).filter(|series| refused.binary_search(series).is_err());
         let mut slice = self.only(kept, |series| series.id.clone());
         slice.batch.metadata.clone_from(&self.batch.metadata);
-        slice.to_learn.clone_from(&self.to_learn);
+        slice.cache_inserts.clone_from(&self.cache_inserts);
         slice.counts = self.counts;
         slice
     }
 
-    /// A slice of the given series, each under the id that `id` gives it. Numbers beyond the batch are passed over.
+    /// Returns a slice of the series at the given indices, with ids chosen by `id`. Out-of-range indices are skipped.
     fn only(&self, series: impl Iterator<Item = u32>, id: impl Fn(&BatchSeries) -> SeriesId) -> Slice {
         let mut slice = Slice::default();
         slice.batch.tenant = self.batch.tenant.clone();
@@ -666,13 +672,13 @@ fn metadata_len(metadata: &Metadata) -> usize {
 }
 
 #[cold]
-fn series_too_large() -> Broken {
-    Broken(format!(
+fn series_too_large() -> MalformedRequest {
+    MalformedRequest(format!(
         "a series has more than {SERIES_WEIGHT_MAX} samples and buckets; split it over several requests"
     ))
 }
 
-/// Where the samples of a series lie in the columns of its batch.
+/// Returns the ranges of series `index` in the batch's float, histogram and exemplar columns.
 pub(crate) fn columns(batch: &WriteBatch, index: usize) -> [Range<usize>; 3] {
     let series = &batch.series[index];
     let ends = |series: &BatchSeries| [series.floats_end, series.histograms_end, series.exemplars_end];

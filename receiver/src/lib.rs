@@ -1,8 +1,7 @@
-//! The write APIs: decoding, validation, limits, placement, replication.
+//! The write APIs: decoding, validation, limits, placement and replication.
 //!
-//! A request passes through the modules in the order in which they are listed: [`http`] takes the body and calls
-//! [`Receiver::ingest`], which negotiates, gathers series into a batch by routes it already knows, admits the new ones,
-//! pushes, and answers.
+//! [`api::http`] reads the body and calls [`Receiver::ingest`], which checks the headers, resolves cached series,
+//! validates new ones, pushes the batch and builds the response.
 //!
 //! A module imports only from those above it.
 #![warn(missing_docs)]
@@ -25,12 +24,19 @@ pub mod pushgateway;
 pub use resources::MERGED_RESOURCES;
 pub use settings::{LabelLimits, ReceiverSettings};
 pub use write::protocol::Protocol;
-pub use write::response::WriteAnswer;
+pub use write::response::WriteResponse;
 pub use write::{Ingested, Receiver, WriteRequest};
 
-// Released module paths.
+// Released names and module paths.
+#[doc(hidden)]
+pub use WriteResponse as WriteAnswer;
+#[doc(hidden)]
 pub use api::http;
+#[doc(hidden)]
 pub use api::thanos;
+#[doc(hidden)]
 pub use replicate::transport as reach;
+#[doc(hidden)]
 pub use series::relabel;
+#[doc(hidden)]
 pub use series::rewrite as shape;

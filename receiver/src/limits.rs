@@ -1,8 +1,8 @@
-//! What one tenant may send, and what this process takes from all together, applied where the requests come in.
+//! Enforces per-tenant and per-process write limits where requests arrive.
 //!
-//! A request asks for its [`Allowance`] once. Whether one is too long or has too many samples is decided from it alone; samples per second
-//! are counted here, in a bucket for each tenant, and in one for the process. A tenant's bucket fills with what the other nodes leave of its
-//! rate, and with an even share at least. One tenant's bucket is nothing to another's. Series are limited by the ingester, which knows them.
+//! Each request looks up its limits once. Size and sample limits depend on the request alone. Rates use token buckets,
+//! one per tenant and one for the process. A tenant's bucket refills at the rate that other nodes leave unused, and at
+//! least at an even share. Series limits are enforced by the ingester.
 
 mod bucket;
 
@@ -18,35 +18,35 @@ use prometheus_client::{
 };
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
-/// Tenants whose rates are counted at the same time; one that has not sent for longest makes room.
+/// Maximum number of tenants with a token bucket. The least recently used one is evicted.
 const BUCKETS_MAX: usize = 100_000;
 
-/// Tenants that the metrics show: those that come closest to their limits.
+/// Maximum number of tenants in the metrics. Those closest to their limits are exported.
 const SHOWN_MAX: usize = 500;
 
-/// Where limits come from. They may change at any time.
+/// A source of limits, which may change at any time.
 pub trait LimitSource: Send + Sync {
-    /// What `tenant` may use over the whole cluster.
+    /// Returns the cluster-wide limits of `tenant`.
     fn limits(&self, tenant: &Tenant) -> Limits;
 
-    /// Nodes that share the requests, at least one.
+    /// Returns the number of nodes that share the requests, at least one.
     fn nodes(&self) -> usize;
 
-    /// Samples per second of `tenant` that other nodes take at present.
+    /// Returns the samples per second of `tenant` that other nodes currently accept.
     fn taken_elsewhere(&self, _tenant: &Tenant) -> f64 {
         0.0
     }
 
-    /// Is told of the samples that this node accepts from a tenant with a rate limit.
+    /// Records samples that this node accepted from a tenant with a rate limit.
     fn count_accepted(&self, _tenant: &Tenant, _samples: u64) {}
 
-    /// What this process takes from all tenants together; only rates are asked for.
+    /// Returns the limits of this process across all tenants. Only the rate fields are used.
     fn of_process(&self) -> Limits {
         Limits::default()
     }
 }
 
-/// Applies limits.
+/// The limit source and the token buckets.
 #[derive(Default)]
 pub(crate) struct TenantLimits {
     source: RwLock<Option<Arc<dyn LimitSource>>>,
@@ -54,36 +54,37 @@ pub(crate) struct TenantLimits {
     process: Mutex<Option<Bucket>>,
 }
 
-/// What one request may be.
+/// The limits that apply to one request.
 #[derive(Debug, Clone)]
-pub(crate) struct Allowance {
+pub(crate) struct RequestLimits {
     pub(crate) body_bytes_max: Option<usize>,
     pub(crate) samples_max: Option<u64>,
     pub(crate) series_max: Option<u64>,
     pub(crate) labels: LabelLimits,
-    /// Of the tenant on this node.
+    /// The tenant's rate limit on this node.
     rate: Option<Rate>,
-    /// Of all tenants on this node.
+    /// The rate limit across all tenants on this node.
     process_rate: Option<Rate>,
 }
 
-/// Whose rate is used up, and when to come again.
+/// The rate limit that was exceeded, and how long to wait before retrying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TooMuch {
+pub(crate) enum RateLimited {
     Tenant(Duration),
     Process(Duration),
 }
 
-/// 0 is without bound.
-fn set(limit: Option<u64>) -> Option<u64> {
+/// Maps 0, which means unlimited, to `None`.
+fn nonzero(limit: Option<u64>) -> Option<u64> {
     limit.filter(|limit| *limit > 0)
 }
 
-/// What is left of a rate when others take `elsewhere` of it; an even share at least, and no more than that at once.
+/// Returns this node's rate: the limit minus the `elsewhere` used by other nodes, but at least an even share. The burst
+/// is an even share of the cluster-wide burst.
 fn rate(limits: &Limits, nodes: usize, elsewhere: f64) -> Option<Rate> {
-    let whole = set(limits.samples_per_second_max)? as f64;
+    let whole = nonzero(limits.samples_per_second_max)? as f64;
     let share = |limit: f64| limit / nodes as f64;
-    let burst = set(limits.samples_burst_max).map(|burst| share(burst as f64));
+    let burst = nonzero(limits.samples_burst_max).map(|burst| share(burst as f64));
     let burst = burst.unwrap_or(share(whole) * BURST_SECONDS);
     Some(Rate::new(share(whole).max(whole - elsewhere), Some(burst)))
 }
@@ -93,21 +94,22 @@ impl TenantLimits {
         *self.source.write() = Some(source);
     }
 
-    /// What a request of `tenant` may be; `labels` are the bounds of the process, which hold in any case.
-    pub(crate) fn allowance(&self, tenant: &Tenant, labels: &LabelLimits) -> Allowance {
+    /// Returns the limits for a request of `tenant`. `labels` holds the process's label limits, which a tenant's can
+    /// only tighten.
+    pub(crate) fn allowance(&self, tenant: &Tenant, labels: &LabelLimits) -> RequestLimits {
         let source = self.source.read().clone();
         let limits = source.as_ref().map(|source| source.limits(tenant)).unwrap_or_default();
         let of_process = source.as_ref().map(|source| source.of_process()).unwrap_or_default();
         let nodes = source.as_ref().map_or(1, |source| source.nodes().max(1));
-        let source = source.filter(|_| set(limits.samples_per_second_max).is_some());
+        let source = source.filter(|_| nonzero(limits.samples_per_second_max).is_some());
         let elsewhere = source.map_or(0.0, |source| source.taken_elsewhere(tenant));
         let tighter = |own: usize, limit: Option<u64>| {
-            set(limit).map_or(own, |limit| own.min(usize::try_from(limit).unwrap_or(usize::MAX)))
+            nonzero(limit).map_or(own, |limit| own.min(usize::try_from(limit).unwrap_or(usize::MAX)))
         };
-        Allowance {
-            body_bytes_max: set(limits.request_bytes_max).map(|max| usize::try_from(max).unwrap_or(usize::MAX)),
-            samples_max: set(limits.request_samples_max),
-            series_max: set(limits.request_series_max),
+        RequestLimits {
+            body_bytes_max: nonzero(limits.request_bytes_max).map(|max| usize::try_from(max).unwrap_or(usize::MAX)),
+            samples_max: nonzero(limits.request_samples_max),
+            series_max: nonzero(limits.request_series_max),
             labels: LabelLimits {
                 labels_max: tighter(labels.labels_max, limits.labels_per_series_max),
                 name_bytes_max: tighter(labels.name_bytes_max, limits.label_name_bytes_max),
@@ -119,24 +121,29 @@ impl TenantLimits {
         }
     }
 
-    /// Whether the tenant may send now.
-    pub(crate) fn may_send(&self, tenant: &Tenant, allowance: &Allowance, now: Duration) -> Result<(), TooMuch> {
+    /// Checks the tenant's and the process's rate limits.
+    pub(crate) fn may_send(
+        &self,
+        tenant: &Tenant,
+        allowance: &RequestLimits,
+        now: Duration,
+    ) -> Result<(), RateLimited> {
         if let Some(rate) = allowance.rate {
             let mut buckets = self.buckets.lock();
             make_room(&mut buckets, tenant);
             let bucket = buckets.entry(tenant.clone()).or_insert_with(|| Bucket::full(rate, now));
-            bucket.may_send(rate, now).map_err(TooMuch::Tenant)?;
+            bucket.may_send(rate, now).map_err(RateLimited::Tenant)?;
         }
         let Some(rate) = allowance.process_rate else {
             return Ok(());
         };
         let mut process = self.process.lock();
         let bucket = process.get_or_insert_with(|| Bucket::full(rate, now));
-        bucket.may_send(rate, now).map_err(TooMuch::Process)
+        bucket.may_send(rate, now).map_err(RateLimited::Process)
     }
 
-    /// Counts samples that were sent.
-    pub(crate) fn sent(&self, tenant: &Tenant, allowance: &Allowance, samples: u64) {
+    /// Charges `samples` to the token buckets.
+    pub(crate) fn sent(&self, tenant: &Tenant, allowance: &RequestLimits, samples: u64) {
         if allowance.rate.is_some()
             && let Some(bucket) = self.buckets.lock().get_mut(tenant)
         {
@@ -165,7 +172,7 @@ fn make_room(buckets: &mut HashMap<Tenant, Bucket>, tenant: &Tenant) {
     }
 }
 
-/// Shows how near tenants are to their rates.
+/// A collector that exports tenants' sample rates and rate limits.
 pub(crate) struct LimitMetrics {
     pub(crate) limits: Arc<TenantLimits>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -177,8 +184,8 @@ impl fmt::Debug for LimitMetrics {
     }
 }
 
-/// One tenant's numbers.
-struct Shown {
+/// One tenant's exported values.
+struct TenantRate {
     tenant: Tenant,
     sent: f64,
     max: f64,
@@ -186,16 +193,16 @@ struct Shown {
 }
 
 impl LimitMetrics {
-    fn shown(&self) -> Vec<Shown> {
+    fn shown(&self) -> Vec<TenantRate> {
         let now = self.clock.monotonic();
         let buckets = self.limits.buckets.lock();
-        let shown = buckets.iter().map(|(tenant, bucket)| Shown {
+        let shown = buckets.iter().map(|(tenant, bucket)| TenantRate {
             tenant: tenant.clone(),
             sent: bucket.sent_per_second(now),
             max: bucket.rate.per_second,
             refused: bucket.refused,
         });
-        let mut shown: Vec<Shown> = shown.collect();
+        let mut shown: Vec<TenantRate> = shown.collect();
         drop(buckets);
         shown.sort_by(|a, b| (b.sent / b.max).total_cmp(&(a.sent / a.max)));
         shown.truncate(SHOWN_MAX);
@@ -209,7 +216,7 @@ impl Collector for LimitMetrics {
         if shown.is_empty() {
             return Ok(());
         }
-        type Read = fn(&Shown) -> f64;
+        type Read = fn(&TenantRate) -> f64;
         let gauges: [(&str, &str, Read); 2] = [
             (
                 "narthex_receiver_tenant_samples_per_second",
@@ -257,7 +264,7 @@ mod tests {
         fn nodes(&self) -> usize {
             2
         }
-        /// Most of what the tenant may send.
+        /// Other nodes use most of the tenant's rate.
         fn taken_elsewhere(&self, _: &Tenant) -> f64 {
             150.0
         }
@@ -280,17 +287,18 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_sends_its_share_and_some_at_once() {
+    fn tenant_is_limited_to_its_share_plus_a_burst() {
         let limits = limited(per_second(200), Limits::default());
         let tenant = Tenant::new("bounded").unwrap();
         let allowance = limits.allowance(&tenant, &LabelLimits::default());
         let at = Duration::from_secs;
-        // Half is its share of two nodes, however much the other takes: 100 a second, and ten seconds' worth at once.
+        // With two nodes the share is at least half, whatever the other node uses: 100 per second, with a ten-second
+        // burst.
         assert_eq!(limits.may_send(&tenant, &allowance, at(0)), Ok(()));
         limits.sent(&tenant, &allowance, 1_500);
         let refused = limits.may_send(&tenant, &allowance, at(1));
         assert!(
-            matches!(refused, Err(TooMuch::Tenant(wait)) if wait.as_secs() == 4),
+            matches!(refused, Err(RateLimited::Tenant(wait)) if wait.as_secs() == 4),
             "{refused:?}"
         );
         assert_eq!(limits.may_send(&tenant, &allowance, at(6)), Ok(()));
@@ -302,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_takes_what_the_others_leave() {
+    fn node_may_use_the_rate_that_others_leave_unused() {
         let limits = Limits {
             samples_burst_max: Some(500),
             ..per_second(200)
@@ -315,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_process_takes_is_shared_by_all_and_not_divided_by_nodes() {
+    fn process_rate_limit_is_shared_by_tenants_and_not_divided_by_nodes() {
         let limits = limited(Limits::default(), per_second(100));
         let [one, other] = ["one", "other"].map(|id| Tenant::new(id).unwrap());
         let allowance = limits.allowance(&one, &LabelLimits::default());
@@ -323,12 +331,12 @@ mod tests {
         assert_eq!(limits.may_send(&one, &allowance, at(0)), Ok(()));
         limits.sent(&one, &allowance, 1_100);
         let refused = limits.may_send(&other, &allowance, at(0));
-        assert!(matches!(refused, Err(TooMuch::Process(_))), "{refused:?}");
+        assert!(matches!(refused, Err(RateLimited::Process(_))), "{refused:?}");
         assert_eq!(limits.may_send(&other, &allowance, at(2)), Ok(()));
     }
 
     #[test]
-    fn the_tighter_bound_on_labels_holds_and_zero_is_none() {
+    fn tighter_label_limit_applies_and_zero_means_unlimited() {
         let tenant = Limits {
             labels_per_series_max: Some(5),
             label_value_bytes_max: Some(u64::MAX),

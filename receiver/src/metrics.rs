@@ -1,4 +1,4 @@
-//! What the receiver counts about itself.
+//! Prometheus metrics of the receiver and the replicator.
 
 use model::verdict::Reason;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -8,26 +8,26 @@ use prometheus_client::registry::Registry;
 /// Labels of a finished request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
-    /// The version of remote write, the name of another protocol, or `unknown` when the headers were refused.
+    /// The remote write version, the name of another protocol, or `unknown` if the headers were rejected.
     pub(crate) version: &'static str,
-    /// Status code of the answer.
+    /// The HTTP status code of the response.
     pub(crate) code: u16,
 }
 
-/// Label of refused samples.
+/// Label of rejected samples.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ReasonLabel {
     pub(crate) reason: &'static str,
 }
 
-/// Label of samples taken.
+/// Label of written samples.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct KindLabel {
     /// `float`, `histogram` or `exemplar`.
     pub(crate) kind: &'static str,
 }
 
-/// Label of requests turned away by a limit of their tenant.
+/// Label of requests rejected by a tenant limit.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct LimitLabel {
     pub(crate) limit: &'static str,
@@ -55,7 +55,7 @@ pub(crate) struct Metrics {
     pub(crate) limited: Family<LimitLabel, Counter>,
 }
 
-/// A quantile never exceeds the last bound, so that lies above the thresholds of alerts.
+/// The last bound exceeds the alert thresholds, because a quantile estimate never exceeds that bound.
 const SECONDS_BUCKETS: [f64; 10] = [0.000_25, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0];
 
 impl Metrics {
@@ -86,7 +86,7 @@ impl Metrics {
         metrics
     }
 
-    /// Counts a request turned away by a limit of its tenant.
+    /// Counts a request rejected by a tenant limit.
     pub(crate) fn count_limited(&self, limit: &'static str) {
         self.limited.get_or_create(&LimitLabel { limit }).inc();
     }
@@ -97,7 +97,7 @@ impl Metrics {
         self.register_routes(registry);
     }
 
-    /// What came, and how it was answered.
+    /// Registers the metrics about requests and responses.
     fn register_requests(&self, registry: &mut Registry) {
         let requests = self.requests.clone();
         registry.register("write_requests", "Remote write requests completed", requests);
@@ -124,7 +124,7 @@ impl Metrics {
         );
     }
 
-    /// What became of what was in them.
+    /// Registers the metrics about written, rejected and dropped samples.
     fn register_samples(&self, registry: &mut Registry) {
         let written = self.written.clone();
         registry.register("samples_written", "Samples stored, duplicates included", written);
@@ -147,7 +147,7 @@ impl Metrics {
         );
     }
 
-    /// How series were recognised.
+    /// Registers the metrics of the series cache.
     fn register_routes(&self, registry: &mut Registry) {
         let hits = self.route_hits.clone();
         registry.register("route_hits", "Series cache hits", hits);

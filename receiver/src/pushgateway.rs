@@ -15,7 +15,7 @@ mod http;
 
 pub use self::http::{LIST_PATH, PUSH_PATHS};
 
-use crate::write::{Receiver, response::WriteAnswer};
+use crate::write::{Receiver, response::WriteResponse};
 use ::http::StatusCode;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -169,13 +169,13 @@ impl Pushgateway {
         Ok(Arc::new(gateway))
     }
 
-    fn unavailable(&self, text: String) -> WriteAnswer {
-        WriteAnswer::unavailable(text, Duration::from_secs(1), &*self.env.rng)
+    fn unavailable(&self, text: String) -> WriteResponse {
+        WriteResponse::unavailable(text, Duration::from_secs(1), &*self.env.rng)
     }
 }
 
-fn bad_request(text: String) -> WriteAnswer {
-    WriteAnswer::refused(StatusCode::BAD_REQUEST, text)
+fn bad_request(text: String) -> WriteResponse {
+    WriteResponse::refused(StatusCode::BAD_REQUEST, text)
 }
 
 /// Runs `work` to its end even if the caller stops waiting.

@@ -1,7 +1,7 @@
-//! What could not be taken of a request: counts by reason and the first offender of each, for the answer.
+//! Collects the rejected samples of a request for its response: a count and the first example per reason.
 //!
-//! One bad sample never costs a good one, so refusals are collected here and not thrown. However many there are, this
-//! keeps a bounded number of descriptions.
+//! A bad sample must not fail the good ones, so rejections are accumulated rather than returned as errors. The number
+//! of stored descriptions is bounded.
 
 use model::push::Push;
 use model::tenant::Tenant;
@@ -11,20 +11,20 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Longest description of a first offender.
-const OFFENDER_BYTES_MAX: usize = 700;
+/// Maximum length of an example's description, in bytes.
+const EXAMPLE_BYTES_MAX: usize = 700;
 
 /// How many unreadable lines or data points a response describes.
 const UNREADABLE_SHOWN_MAX: usize = 10;
 
-/// The id under which they are counted.
+/// The reason id under which unreadable lines and data points are counted.
 const UNREADABLE: &str = "invalid_input";
 
-/// Refusals of one request.
+/// The rejections of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
-    by_reason: [Option<Offence>; Reason::ALL.len()],
-    /// Lines or OTLP data points that gave no sample, and the first of them in words.
+    by_reason: [Option<Rejection>; Reason::ALL.len()],
+    /// Number of lines or OTLP data points that yielded no sample. `unreadable_shown` describes the first few.
     unreadable: u64,
     unreadable_shown: Vec<String>,
     /// The OTLP data points of which a sample was rejected.
@@ -34,23 +34,23 @@ pub(crate) struct Rejections {
 }
 
 #[derive(Debug)]
-struct Offence {
+struct Rejection {
     count: u64,
-    /// When the first of them was taken, in words; empty when it has no time.
+    /// The first sample's timestamp, formatted, or empty if it has none.
     at: String,
     first: String,
 }
 
 impl Rejections {
-    /// Counts `count` samples refused for `reason`, the first of them taken `at` a time if it has one; `offender`
-    /// describes it and is only called for the first of the whole request.
-    pub(crate) fn add(&mut self, reason: Reason, count: u64, at: Option<Timestamp>, offender: impl FnOnce() -> String) {
+    /// Counts `count` samples rejected for `reason`. `at` is the first one's timestamp, if any. `describe` is called
+    /// only for the request's first rejection with this reason.
+    pub(crate) fn add(&mut self, reason: Reason, count: u64, at: Option<Timestamp>, describe: impl FnOnce() -> String) {
         match &mut self.by_reason[reason as usize] {
-            Some(offence) => offence.count += count,
+            Some(rejection) => rejection.count += count,
             none => {
                 let at = at.map_or_else(String::new, |at| format!("at timestamp {at}"));
-                let first = shortened(offender());
-                *none = Some(Offence { count, at, first });
+                let first = shortened(describe());
+                *none = Some(Rejection { count, at, first });
             }
         }
     }
@@ -59,11 +59,15 @@ impl Rejections {
     #[inline]
     pub(crate) fn explain(&mut self, push: &dyn Push) {
         if let Some(tenant) = &self.limited_tenant
-            && let Some(offence) = &mut self.by_reason[Reason::SeriesLimit as usize]
+            && let Some(rejection) = &mut self.by_reason[Reason::SeriesLimit as usize]
             && let Some(note) = push.explain_refusal(tenant)
         {
             let general = format!("{} for series", Reason::SeriesLimit);
-            offence.first = shortened(offence.first.replacen(&general, &format!("{note}; refused series"), 1));
+            rejection.first = shortened(
+                rejection
+                    .first
+                    .replacen(&general, &format!("{note}; refused series"), 1),
+            );
         }
     }
 
@@ -96,17 +100,17 @@ impl Rejections {
         Reason::ALL
             .into_iter()
             .zip(&self.by_reason)
-            .filter_map(|(reason, offence)| offence.as_ref().map(|offence| (reason.id(), offence.count)))
+            .filter_map(|(reason, rejection)| rejection.as_ref().map(|rejection| (reason.id(), rejection.count)))
             .chain((self.unreadable > 0).then_some((UNREADABLE, self.unreadable)))
     }
 
     /// A description of the first offender for each of [`Self::counts`].
     pub(crate) fn examples(&self) -> impl Iterator<Item = &str> {
-        let offences = self.by_reason.iter().flatten().map(|offence| &*offence.first);
-        offences.chain(self.unreadable_shown.first().map(String::as_str))
+        let entries = self.by_reason.iter().flatten().map(|rejection| &*rejection.first);
+        entries.chain(self.unreadable_shown.first().map(String::as_str))
     }
 
-    /// The text of the answer: counts first, since some senders keep only 256 bytes, then a line for each reason.
+    /// Formats the response body: the counts first, since some senders keep only 256 bytes, then one line per reason.
     pub(crate) fn text(&self, total: u64) -> String {
         let refused: u64 = self.counts().map(|(_, count)| count).sum();
         let counts: Vec<String> = self
@@ -118,33 +122,33 @@ impl Rejections {
         for shown in &self.unreadable_shown {
             text.extend(["\n", shown]);
         }
-        for offence in self.by_reason.iter().flatten() {
-            // The time first: the description may be long, and some senders cut the text.
-            let space = if offence.at.is_empty() { "" } else { " " };
-            text.push_str(&format!("\nfirst{space}{}: {}", offence.at, offence.first));
+        for rejection in self.by_reason.iter().flatten() {
+            // Put the timestamp first, since the description may be long and some senders truncate the text.
+            let space = if rejection.at.is_empty() { "" } else { " " };
+            text.push_str(&format!("\nfirst{space}{}: {}", rejection.at, rejection.first));
         }
         text
     }
 }
 
-/// Writes refusals to the log, seldom: a sender in trouble repeats itself with each request.
+/// A rate-limited log of rejections. A misbehaving sender repeats its errors in every request.
 #[derive(Debug, Default)]
 pub(crate) struct RejectionLog {
-    /// For each reason, when it was last logged: seconds of the monotonic clock plus one, 0 for never.
+    /// For each reason, when it was last logged: monotonic seconds plus one, or 0 for never.
     logged: [AtomicU64; Reason::ALL.len() + 1],
 }
 
-/// At most one line for a reason in so many seconds.
+/// Minimum interval between log lines for one reason.
 const LOG_INTERVAL_SECONDS: u64 = 10;
 
 impl RejectionLog {
-    /// Logs the reasons that have not been logged for a while; `now` is the monotonic time.
+    /// Logs each reason that was not logged recently. `now` is the monotonic time.
     pub(crate) fn note(&self, rejections: &Rejections, tenant: &Tenant, now: Duration) {
         let now = now.as_secs() + 1;
-        for (reason, offence) in Reason::ALL.into_iter().zip(&rejections.by_reason) {
-            let Some(offence) = offence else { continue };
+        for (reason, rejection) in Reason::ALL.into_iter().zip(&rejections.by_reason) {
+            let Some(rejection) = rejection else { continue };
             if self.is_due(reason as usize, now) {
-                let Offence { count, at, first } = offence;
+                let Rejection { count, at, first } = rejection;
                 tracing::warn!(%tenant, reason = reason.id(), count, at, first, "rejected samples of a request");
             }
         }
@@ -167,8 +171,8 @@ impl RejectionLog {
 }
 
 fn shortened(mut text: String) -> String {
-    if text.len() > OFFENDER_BYTES_MAX {
-        text.truncate(text.floor_char_boundary(OFFENDER_BYTES_MAX));
+    if text.len() > EXAMPLE_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(EXAMPLE_BYTES_MAX));
         text.push('…');
     }
     text
@@ -179,14 +183,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_index_their_own_place() {
+    fn reason_discriminants_match_their_index_in_all() {
         for (index, reason) in Reason::ALL.into_iter().enumerate() {
             assert_eq!(reason as usize, index);
         }
     }
 
     #[test]
-    fn the_text_counts_by_reason_and_shows_the_first_of_each() {
+    fn text_has_counts_and_first_example_per_reason() {
         let mut rejections = Rejections::default();
         rejections.add(Reason::DuplicateTimestamp, 1, None, || "b".to_owned());
         rejections.add(Reason::OutOfOrder, 1, Some(7), || "a".to_owned());
@@ -200,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn long_descriptions_are_cut_between_characters() {
+    fn long_descriptions_are_truncated_at_a_char_boundary() {
         let mut rejections = Rejections::default();
         rejections.add(Reason::InvalidLabel, 1, None, || "ü".repeat(10_000));
-        assert!(rejections.text(1).len() < OFFENDER_BYTES_MAX + 100);
+        assert!(rejections.text(1).len() < EXAMPLE_BYTES_MAX + 100);
     }
 
     #[test]
-    fn a_reason_is_logged_now_and_then() {
+    fn logging_is_rate_limited_per_reason() {
         let log = RejectionLog::default();
         let due: Vec<u64> = (1..40)
             .filter(|second| log.is_due(Reason::TooOld as usize, *second))

@@ -1,8 +1,8 @@
-//! Hands batches on to the nodes that own their series, and answers when a quorum holds them on disk.
+//! Replicates batches to the nodes that own their series, and responds once a quorum has them on disk.
 //!
-//! [`Replicator`] is a [`Push`] like the ingester that stands behind it: whoever pushes does not see the difference. Alone in its ring it
-//! passes batches on as they are. With others it divides them by the ring ([`round`]), counts the votes ([`ballot`], by the rule in
-//! [`quorum`]) and remembers the numbers by which each node knows the series ([`catalog`]).
+//! [`Replicator`] implements [`Push`], like the ingester behind it, so callers cannot tell them apart. In a single-node
+//! ring it forwards batches unchanged. Otherwise it splits them by owner (`round`), counts the votes (`ballot`, by the
+//! rule in [`quorum`]) and caches each node's series references (`catalog`).
 
 mod ballot;
 mod catalog;
@@ -47,43 +47,44 @@ use std::{
 };
 use view::View;
 
-/// When a sender may come again while nobody is there to take its samples.
+/// The retry delay returned to a sender when the write cannot be accepted.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the disk of this node may keep a request waiting. Senders give up after half a minute and more, and then do not know why.
-const ANSWER_WITHIN: Duration = Duration::from_secs(25);
+/// How long a request waits for the local disk. Shorter than senders' usual timeout of 30 s or more, so that they learn
+/// the cause.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Stands before the takers of a ring.
+/// A [`Push`] that replicates writes across the ring.
 pub struct Replicator {
     shared: Arc<Shared>,
     connect: Arc<dyn Connect>,
-    /// None before the ring is known.
+    /// The current view of the ring. `None` until the ring is known.
     view: RwLock<Option<Arc<View>>>,
 }
 
 impl Replicator {
-    /// A replicator on the node whose own samples go to `near`; others are reached by `connect`. It keeps the numbers of up to `series_max`
-    /// series, and for a while as many again.
+    /// Creates a replicator that stores this node's samples through `local` and reaches other nodes through `connect`.
+    /// It caches the references of up to `series_max` series per generation, for two generations.
     pub fn new(
         env: Env,
-        near: Arc<dyn Push>,
+        local: Arc<dyn Push>,
         connect: Arc<dyn Connect>,
         series_max: usize,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        // 0 stands for a process that does not tell.
+        // 0 is reserved for peers that do not report a process id.
         let process = env.rng.next_u64().max(1);
         let shared = Shared {
             catalog: Catalog::new(&*env.rng, series_max, env.memory()),
             notes: RefusalNotes::default(),
             env,
-            near,
+            local,
             metrics: ReplicationMetrics::new(registry),
-            spares: Spares::default(),
-            near_samples: AtomicUsize::new(0),
+            batch_pool: Spares::default(),
+            local_samples: AtomicUsize::new(0),
             process,
             has_missed: AtomicBool::new(false),
-            told_twice: AtomicBool::new(false),
+            logged_duplicate_process: AtomicBool::new(false),
         };
         Arc::new(Self {
             shared: Arc::new(shared),
@@ -92,7 +93,7 @@ impl Replicator {
         })
     }
 
-    /// Places series by `placement` from now on; this node is number `own` in it, if it takes series.
+    /// Switches to `placement`. `own` is this node's index in it, if it owns series.
     pub fn follow(&self, placement: Arc<Placement>, own: Option<NodeIndex>) {
         let before = self.view.read().clone();
         self.connect.follow(&placement);
@@ -101,37 +102,37 @@ impl Replicator {
         *self.view.write() = Some(Arc::new(view));
     }
 
-    /// The placement that is followed.
+    /// Returns the current placement.
     pub fn placement(&self) -> Option<Arc<Placement>> {
         self.view.read().as_ref().map(|view| Arc::clone(&view.placement))
     }
 
-    /// The placement that is followed and this node's number in it, if it takes series.
+    /// Returns the current placement and this node's index in it, if it owns series.
     pub fn own_placement(&self) -> Option<(Arc<Placement>, NodeIndex)> {
         let view = self.view.read().clone()?;
         let own = view
-            .takers
+            .replicas
             .iter()
-            .position(|taker| matches!(taker, view::Taker::Near))?;
+            .position(|replica| matches!(replica, view::Replica::Local))?;
         Some((Arc::clone(&view.placement), own as NodeIndex))
     }
 
-    /// The number of this process, by which others know that two addresses lead to it.
+    /// Returns this process's random id, which lets peers detect that two addresses lead to the same process.
     pub fn process(&self) -> u64 {
         self.shared.process
     }
 
-    /// Addresses of the other nodes that take series, and whether they can be reached.
+    /// Returns the address of every other node that owns series, and whether it is reachable.
     pub fn peers(&self) -> Vec<(String, bool)> {
         let Some(view) = self.view.read().clone() else {
             return Vec::new();
         };
-        let nodes = view.placement.nodes().iter().zip(&view.takers);
-        let far = nodes.filter_map(|(node, taker)| match taker {
-            view::Taker::Near => None,
-            view::Taker::Far(peer) => Some((node.address.clone(), peer.is_up())),
+        let nodes = view.placement.nodes().iter().zip(&view.replicas);
+        let remote = nodes.filter_map(|(node, replica)| match replica {
+            view::Replica::Local => None,
+            view::Replica::Remote(peer) => Some((node.address.clone(), peer.is_up())),
         });
-        far.collect()
+        remote.collect()
     }
 
     /// Whether a write may have reached fewer nodes than the replication factor since the last call.
@@ -146,50 +147,50 @@ impl Replicator {
         view.map_or(0.0, |view| share::of(&view, tenant))
     }
 
-    /// How many of the nodes that take series cannot be reached.
-    pub fn away(&self) -> usize {
+    /// Returns how many of the nodes that own series are unreachable.
+    pub fn unreachable_count(&self) -> usize {
         let view = self.view.read();
-        let takers = view.iter().flat_map(|view| &view.takers);
-        let away = takers.filter(|taker| matches!(taker, view::Taker::Far(peer) if !peer.is_up()));
+        let replicas = view.iter().flat_map(|view| &view.replicas);
+        let away = replicas.filter(|replica| matches!(replica, view::Replica::Remote(peer) if !peer.is_up()));
         away.count()
     }
 
     async fn replicate(&self, view: &View, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         if batch.series.is_empty() {
-            // Metadata alone never fails a batch, and one node is enough for it.
+            // A metadata-only batch never fails, and one node suffices for it.
             let taken = match view.stand_in() {
                 Some(peer) => peer.push(batch, received).await,
-                None => self.push_near(batch, received).await,
+                None => self.push_local(batch, received).await,
             };
             return Ok(taken.unwrap_or_default());
         }
         let placement = view
             .placement
             .tenant(&batch.tenant)
-            .map_err(|error| not_now(error.to_string()))?;
+            .map_err(|error| retryable_error(error.to_string()))?;
         self.shared.catalog.expire(self.shared.env.clock.now());
         let result = Round::new(&self.shared, view, placement, batch, received).run().await;
         self.shared.metrics.series.set(self.shared.catalog.len() as i64);
         result
     }
 
-    async fn push_near(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
-        let deadline = self.shared.env.clock.sleep(ANSWER_WITHIN);
-        match select(self.shared.near.push(batch, received), deadline).await {
+    async fn push_local(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+        let deadline = self.shared.env.clock.sleep(LOCAL_TIMEOUT);
+        match select(self.shared.local.push(batch, received), deadline).await {
             Either::Left((taken, _)) => taken,
-            Either::Right(_) => Err(not_now(no_answer())),
+            Either::Right(_) => Err(retryable_error(timeout_message())),
         }
     }
 }
 
-fn no_answer() -> String {
+fn timeout_message() -> String {
     format!(
         "the write timed out after {} s; check whether a disk is hanging",
-        ANSWER_WITHIN.as_secs()
+        LOCAL_TIMEOUT.as_secs()
     )
 }
 
-fn not_now(reason: String) -> PushError {
+fn retryable_error(reason: String) -> PushError {
     PushError::Unavailable {
         reason,
         retry_after: RETRY_AFTER,
@@ -204,18 +205,27 @@ impl Push for Replicator {
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let view = self.view.read().clone();
         match view {
-            Some(view) if view.alone => Box::pin(self.push_near(batch, received)),
+            Some(view) if view.alone => Box::pin(self.push_local(batch, received)),
             Some(view) => Box::pin(async move { self.replicate(&view, batch, received).await }),
-            None => Box::pin(async { Err(not_now("this node has not joined a ring yet".to_owned())) }),
+            None => Box::pin(async { Err(retryable_error("this node has not joined a ring yet".to_owned())) }),
         }
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
         let is_alone = self.view.read().as_ref().is_some_and(|view| view.alone);
         match is_alone {
-            true => self.shared.near.explain_refusal(tenant),
+            true => self.shared.local.explain_refusal(tenant),
             false => self.shared.notes.get(tenant),
         }
+    }
+}
+
+// Released names.
+impl Replicator {
+    #[doc(hidden)]
+    #[inline]
+    pub fn away(&self) -> usize {
+        self.unreachable_count()
     }
 }
 

@@ -1,8 +1,9 @@
-//! Which nodes own a series: the placement that the write path follows.
+//! Series placement: which nodes own a series.
 //!
-//! A hash of tenant and labels ([`series_hash`]) is looked up in a table that is made of the ring document ([`placement`]) or of a ring
-//! file in Thanos's schema ([`thanos`]). A table is immutable and pure: nodes that have seen the same document place every series alike.
-//! [`Placement`] is either of them; whoever writes holds on to one for as long as it counts by its node numbers.
+//! A hash of tenant and labels ([`series_hash`]) is looked up in a table built from the ring document ([`placement`])
+//! or from a ring file in Thanos's schema ([`thanos`]). Tables are immutable and deterministic, so nodes with the same
+//! document place every series identically. [`Placement`] wraps either kind. Node indices are valid only for the
+//! placement that produced them.
 
 mod circle;
 mod owners;
@@ -18,37 +19,37 @@ use placement::Ring;
 use spread::Zoning;
 use thanos::Rings;
 
-/// Where series go.
+/// A mapping from series to their owners.
 #[derive(Debug)]
 pub enum Placement {
-    /// By the ring document.
+    /// Built from the ring document.
     Document(Ring),
-    /// By a static ring file.
+    /// Built from a static ring file.
     File(Rings),
 }
 
-/// Why a tenant's series have no place.
+/// The reason why a tenant's series cannot be placed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlaceError {
-    /// Nobody takes writes.
+    /// No node accepts writes.
     #[error("no member of the ring is active yet")]
     NoMembers,
-    /// The ring file leaves the tenant out.
+    /// No hashring in the ring file matches the tenant.
     #[error("no hashring in the ring file matches tenant {0}")]
     NoRing(Tenant),
 }
 
-/// Placement for one tenant. Cheap to make, so it is made for each request.
+/// The placement of one tenant's series. Cheap enough to create per request.
 #[derive(Debug, Clone)]
 pub enum TenantPlacement<'a> {
-    /// By the ring document.
+    /// Built from the ring document.
     Document(placement::TenantRing<'a>),
-    /// By a static ring file.
+    /// Built from a static ring file.
     File(thanos::TenantRing<'a>),
 }
 
 impl Placement {
-    /// Counts the ring documents; 0 for a ring file.
+    /// Returns the ring document's epoch, or 0 for a ring file.
     pub fn epoch(&self) -> u64 {
         match self {
             Placement::Document(ring) => ring.document().epoch,
@@ -56,7 +57,7 @@ impl Placement {
         }
     }
 
-    /// Nodes that take series; their numbers are indices into this list.
+    /// Returns the nodes that own series. A [`NodeIndex`] is an index into this list.
     pub fn nodes(&self) -> &[Node] {
         match self {
             Placement::Document(ring) => ring.nodes(),
@@ -64,7 +65,8 @@ impl Placement {
         }
     }
 
-    /// Copies of each series that are wanted. A ring with fewer members gives fewer owners; a quorum is counted by this number all the same.
+    /// Returns the configured replication factor. A smaller ring yields fewer owners, but the quorum is still based on
+    /// this number.
     pub fn replication_factor(&self) -> usize {
         match self {
             Placement::Document(ring) => ring.document().replication_factor as usize,
@@ -82,7 +84,7 @@ impl Placement {
         is_apart && self.replication_factor() >= spread::ZONED_COPIES_MIN
     }
 
-    /// Placement for one tenant.
+    /// Returns the placement of one tenant's series.
     pub fn tenant(&self, tenant: &Tenant) -> Result<TenantPlacement<'_>, PlaceError> {
         match self {
             Placement::Document(ring) if ring.nodes().is_empty() => Err(PlaceError::NoMembers),
@@ -101,7 +103,7 @@ impl Placement {
 }
 
 impl TenantPlacement<'_> {
-    /// The owners of the series with this hash, the first one first: distinct, at least one.
+    /// Returns the distinct owners of the series with this hash, primary first. There is at least one.
     #[inline]
     pub fn owners(&self, hash: u64) -> Owners {
         match self {
@@ -110,7 +112,8 @@ impl TenantPlacement<'_> {
         }
     }
 
-    /// The owners of every series, in no particular order, when all have the same: there are no more nodes than copies.
+    /// Returns all nodes, in no particular order, if each owns every series because there are no more nodes than
+    /// replicas.
     pub fn everyone(&self) -> Option<Owners> {
         match self {
             TenantPlacement::Document(view) => view.everyone(),
@@ -118,8 +121,8 @@ impl TenantPlacement<'_> {
         }
     }
 
-    /// The owners for a write while some nodes are not `usable`: each of those is replaced, at its place in the list, by the next usable
-    /// node whose zone has the fewest copies. A place that nobody can take keeps its owner.
+    /// Returns the owners with each one that is not `usable` replaced, in the same position, by the next usable node
+    /// whose zone has the fewest replicas. An owner without a replacement stays in the list.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         match self {
             TenantPlacement::Document(view) => view.owners_among(hash, usable),
@@ -144,7 +147,7 @@ mod tests {
     use thanos::Algorithm;
 
     #[test]
-    fn both_kinds_answer_alike() {
+    fn document_and_file_placements_share_one_interface() {
         let tenant = Tenant::new("a").unwrap();
         let nobody = Placement::Document(Ring::new(Document::default()));
         assert_eq!(nobody.tenant(&tenant).unwrap_err(), PlaceError::NoMembers);

@@ -52,7 +52,7 @@ pub struct Rejection {
     pub count: u64,
     /// When it last happened.
     pub last_at: Timestamp,
-    /// What the sender was told then.
+    /// The message that the sender received.
     pub example: String,
 }
 

@@ -1,30 +1,30 @@
-//! What an operator may set about the receiver, with the defaults and their reasons.
+//! The receiver's settings and their defaults.
 
 use model::memory::{Budget, Consumer};
 use proto::compression::BODY_BYTES_MAX_DEFAULT;
 use std::time::Duration;
 
-/// Settings of a receiver. All bounds hold per process unless they say otherwise.
+/// Settings of a receiver. All limits are per process unless stated otherwise.
 #[derive(Debug, Clone)]
 pub struct ReceiverSettings {
-    /// Longest body as it comes over the wire.
+    /// Maximum body size before decompression, in bytes.
     pub body_bytes_max: usize,
-    /// Longest body once decompressed.
+    /// Maximum body size after decompression, in bytes.
     pub decoded_bytes_max: usize,
-    /// Bytes of all requests in progress, compressed and decompressed; beyond it requests are told to come again.
+    /// Maximum bytes of all requests in progress, compressed and decompressed. Further requests get a retryable error.
     pub in_flight_bytes_max: usize,
-    /// How long a sender may take to send one body.
+    /// Timeout for receiving one request body.
     pub body_timeout: Duration,
-    /// Length of a remote write 2.0 symbol table.
+    /// Maximum number of symbols in a remote write 2.0 request.
     pub symbols_max: usize,
-    /// Spellings of series that are remembered, over all tenants. One takes 40 to 80 bytes; a series has one for each
-    /// way in which its senders encode it, usually one.
+    /// Maximum entries in the series cache, across all tenants. An entry takes 40 to 80 bytes. A series has one entry
+    /// for each way in which its senders encode it, usually one.
     pub spellings_max: usize,
-    /// Tenants whose spellings are remembered at the same time.
+    /// Maximum number of tenants in the series cache.
     pub tenants_max: usize,
-    /// Bounds on label sets.
+    /// Limits on label sets.
     pub labels: LabelLimits,
-    /// Whether type and unit that remote write 2.0 tells become the labels `__type__` and `__unit__`.
+    /// Whether the type and unit in remote write 2.0 metadata become the labels `__type__` and `__unit__`.
     pub type_and_unit_labels: bool,
 }
 
@@ -47,22 +47,23 @@ impl Default for ReceiverSettings {
 /// A value of [`ReceiverSettings::spellings_max`] with which the cache takes at most a sixth of the series' share of the
 /// budget. That is room for every series that the head can hold.
 pub fn spellings_max(memory: &Budget) -> usize {
-    (memory.share(Consumer::Series) / 6 / SPELLING_BYTES).min(u32::MAX as usize)
+    (memory.share(Consumer::Series) / 6 / CACHE_ENTRY_BYTES).min(u32::MAX as usize)
 }
 
-/// A slot of the series cache and its part of the index.
-pub(crate) const SPELLING_BYTES: usize = 48;
+/// Memory per series cache entry, including its share of the index, in bytes.
+pub(crate) const CACHE_ENTRY_BYTES: usize = 48;
 
-/// Bounds on the labels of one series. Generous: they are there against accidents and attacks, not to educate.
+/// Limits on the labels of one series. The defaults are generous: they guard against accidents and attacks, not bad
+/// style.
 #[derive(Debug, Clone)]
 pub struct LabelLimits {
-    /// Labels of one series. Container labels alone can be some dozens.
+    /// Maximum labels per series. Container labels alone can number several dozen.
     pub labels_max: usize,
-    /// Bytes of a label name.
+    /// Maximum length of a label name, in bytes.
     pub name_bytes_max: usize,
-    /// Bytes of a label value.
+    /// Maximum length of a label value, in bytes.
     pub value_bytes_max: usize,
-    /// Bytes of all names and values of a series together.
+    /// Maximum total length of a series' label names and values, in bytes.
     pub total_bytes_max: usize,
 }
 

@@ -1,8 +1,7 @@
-//! One write from its first check to its answer: negotiate, decompress, gather, push, settle, answer.
+//! Handles one write request: checks the headers, decompresses, decodes, pushes, and builds the response.
 //!
-//! Every protocol enters through [`Receiver::ingest`]; tests call it without a socket.
-//! It is safe to drop the future at any
-//! await: what was pushed is stored or not, and the sender, which got no answer, sends it again.
+//! Every protocol enters through [`Receiver::ingest`], which tests call without a socket. The future is
+//! cancellation-safe: pushed samples may or may not be stored, and the sender retries because it got no response.
 
 pub(crate) mod budget;
 mod outcome;
@@ -15,19 +14,19 @@ mod otlp;
 
 use crate::{
     decode::{
-        Broken, Request, Slice, Work, foreign,
+        MalformedRequest, Request, Slice, Work, foreign,
         headers::{self, Refusal, Version},
         v1, v2,
     },
     deltas::Totals,
-    limits::{Allowance, LimitMetrics, LimitSource, TenantLimits, TooMuch},
+    limits::{LimitMetrics, LimitSource, RateLimited, RequestLimits, TenantLimits},
     metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
     rejections::RejectionLog,
     resources::{MERGED_RESOURCES, Resources},
     senders::{Failure, Observation, REFUSED, Senders, UNAVAILABLE},
     series::{
-        cache::{Resolver, Routes},
-        rewrite::Shaping,
+        cache::{SeriesCache, TenantCache},
+        rewrite::RewriteRules,
     },
     settings::ReceiverSettings,
 };
@@ -46,37 +45,37 @@ use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
 use protocol::Protocol;
-use response::WriteAnswer;
+use response::WriteResponse;
 use scratch::{Scratch, ScratchPool};
 use std::{net::IpAddr, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use throttle::Throttle;
 use tracing::{Instrument as _, Span, field::Empty, trace_span};
 
-/// After how long a sender may come again when memory is short.
+/// The retry delay returned when memory is short.
 const OVERLOAD_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The same after a panic.
+/// The retry delay returned after a panic.
 const PANIC_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What gzip and headerless zstd are thought to unfold to before it is known.
+/// The compression ratio assumed for bodies that do not declare their size: gzip, and zstd without a content size.
 const ASSUMED_RATIO: usize = 20;
 
-/// A fault of ours: what was sent may be stored once that is mended, so the sender is to keep it.
+/// Returns a retryable error for a panic. The fault is the server's, so the sender should keep its data.
 fn panicked() -> Stop {
     let text = "unexpected error: the write path panicked, see the log; retry later";
     Stop::Unavailable(text.to_owned(), PANIC_RETRY_AFTER)
 }
 
-/// Accepts writes of every protocol and hands their samples on.
+/// Accepts writes of every protocol and pushes their samples to a sink.
 pub struct Receiver {
     pub(crate) env: Env,
     pub(crate) settings: ReceiverSettings,
     pub(crate) budget: Arc<Budget>,
     pub(crate) metrics: Metrics,
-    resolver: Resolver,
+    series_cache: SeriesCache,
     push: Arc<dyn Push>,
     limits: Arc<TenantLimits>,
-    shaping: RwLock<Option<Arc<Shaping>>>,
+    rules: RwLock<Option<Arc<RewriteRules>>>,
     otlp: RwLock<Arc<Options>>,
     created: RwLock<formats::text::prometheus::Created>,
     totals: Arc<Totals>,
@@ -88,16 +87,16 @@ pub struct Receiver {
     closes_connections: std::sync::atomic::AtomicBool,
 }
 
-/// A write as it came.
+/// A write request as received.
 #[derive(Debug, Clone, Default)]
 pub struct WriteRequest {
-    /// Headers of the request.
+    /// The request headers.
     pub headers: HeaderMap,
-    /// The tenant that the path names, if it does.
+    /// The tenant named in the path, if any.
     pub tenant: Option<String>,
-    /// Whether credentials named the tenant, so that the label of a series cannot name another one.
+    /// Whether the tenant was set by credentials, so that a series' label cannot override it.
     pub bound: bool,
-    /// The body as it came over the wire.
+    /// The body, still compressed.
     pub body: Bytes,
 }
 
@@ -105,17 +104,17 @@ pub struct WriteRequest {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Ingested {
-    /// The response in the terms of remote write.
-    pub answer: WriteAnswer,
-    /// The OTLP data points that are not stored completely.
+    /// The response, with remote write's status codes.
+    pub answer: WriteResponse,
+    /// Number of OTLP data points that were not stored completely.
     pub rejected_points: u64,
-    /// Whether that is all of them.
+    /// Whether all data points were rejected.
     pub(crate) is_all_rejected: bool,
-    /// What an OTLP sender should know about samples that were stored.
+    /// A warning for an OTLP sender about samples that were stored.
     pub(crate) warning: Option<String>,
 }
 
-/// Why a request ends early.
+/// An error that aborts a request.
 enum Stop {
     Refused(StatusCode, String),
     Unavailable(String, Duration),
@@ -127,9 +126,9 @@ impl From<Refusal> for Stop {
     }
 }
 
-impl From<Broken> for Stop {
-    fn from(broken: Broken) -> Self {
-        Stop::Refused(StatusCode::BAD_REQUEST, broken.0)
+impl From<MalformedRequest> for Stop {
+    fn from(malformed: MalformedRequest) -> Self {
+        Stop::Refused(StatusCode::BAD_REQUEST, malformed.0)
     }
 }
 
@@ -152,7 +151,7 @@ impl From<CompressionError> for Stop {
 }
 
 impl Receiver {
-    /// A receiver that hands everything to `push`.
+    /// Creates a receiver that pushes all samples to `push`.
     pub fn new(env: Env, settings: ReceiverSettings, push: Arc<dyn Push>, registry: &mut Registry) -> Arc<Self> {
         let limits = Arc::<TenantLimits>::default();
         registry.register_collector(Box::new(LimitMetrics {
@@ -162,11 +161,12 @@ impl Receiver {
         Arc::new(Self {
             budget: Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory())),
             metrics: Metrics::new(registry),
-            resolver: Resolver::new(&*env.rng, settings.spellings_max, settings.tenants_max).charged_to(env.memory()),
+            series_cache: SeriesCache::new(&*env.rng, settings.spellings_max, settings.tenants_max)
+                .charged_to(env.memory()),
             totals: Arc::new(Totals::new(env.clone(), push.clone())),
             push,
             limits,
-            shaping: RwLock::default(),
+            rules: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
             resources: Resources::default(),
@@ -180,20 +180,20 @@ impl Receiver {
         })
     }
 
-    /// A receiver beside this one, for what was shaped and replicated elsewhere: it hands everything to `push`, knows no limits of tenants
-    /// and no rules, and shares memory and metrics with this one.
-    pub fn beside(&self, push: Arc<dyn Push>) -> Arc<Self> {
+    /// Creates a second receiver for writes that another node has already relabelled and replicated. It pushes to
+    /// `push`, applies no tenant limits or rules, and shares this receiver's memory budget and metrics.
+    pub fn for_replicas(&self, push: Arc<dyn Push>) -> Arc<Self> {
         let settings = self.settings.clone();
         Arc::new(Self {
             env: self.env.clone(),
             budget: Arc::clone(&self.budget),
             metrics: self.metrics.clone(),
-            resolver: Resolver::new(&*self.env.rng, settings.spellings_max, settings.tenants_max)
+            series_cache: SeriesCache::new(&*self.env.rng, settings.spellings_max, settings.tenants_max)
                 .charged_to(self.env.memory()),
             totals: Arc::new(Totals::new(self.env.clone(), push.clone())),
             push,
             limits: Arc::default(),
-            shaping: RwLock::default(),
+            rules: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
             resources: Resources::default(),
@@ -217,22 +217,23 @@ impl Receiver {
         self.closes_connections.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Applies the limits of tenants that `source` gives from now on.
-    pub fn limit_by(&self, source: Arc<dyn LimitSource>) {
+    /// Sets the source of tenant limits for subsequent requests.
+    pub fn set_limit_source(&self, source: Arc<dyn LimitSource>) {
         self.limits.follow(source);
     }
 
-    /// Shapes series by these rules from now on. Routes rest on the old rules and are forgotten, after the new ones are in place.
-    pub fn shape_by(&self, shaping: Shaping) {
-        let shaping = Some(Arc::new(shaping)).filter(|shaping| !shaping.is_empty());
-        *self.shaping.write() = shaping;
-        self.resolver.forget();
+    /// Sets the rewrite rules for subsequent requests. Then clears the series cache, whose entries depend on the old
+    /// rules.
+    pub fn set_rewrite_rules(&self, rules: RewriteRules) {
+        let rules = Some(Arc::new(rules)).filter(|rules| !rules.is_empty());
+        *self.rules.write() = rules;
+        self.series_cache.forget();
     }
 
     /// Translates OTLP by these options from now on.
     pub fn translate_otlp_by(&self, options: Options) {
         *self.otlp.write() = Arc::new(options);
-        self.resolver.forget();
+        self.series_cache.forget();
     }
 
     /// Reads the `_created` lines of OpenMetrics as start timestamps. With `keeps_series`, they stay samples too.
@@ -245,13 +246,13 @@ impl Receiver {
         };
     }
 
-    /// Who has sent to this receiver.
+    /// Returns the statistics of this receiver's senders.
     pub fn senders(&self) -> &Senders {
         &self.senders
     }
 
     /// Accepts one request of remote write.
-    pub async fn write(&self, request: WriteRequest) -> WriteAnswer {
+    pub async fn write(&self, request: WriteRequest) -> WriteResponse {
         self.ingest(Protocol::RemoteWrite, &request).await.answer
     }
 
@@ -283,17 +284,17 @@ impl Receiver {
             }
             Err(refusal) => Err(refusal.clone().into()),
         };
-        let answer = self
-            .answer(result, &tally)
-            .in_terms_of(protocol)
-            .understood_by(&request.headers)
-            .with_written(*version.as_ref().unwrap_or(&Version::V1), tally.told());
+        let reply = self
+            .build_response(result, &tally)
+            .for_protocol(protocol)
+            .for_sender(&request.headers)
+            .with_written(*version.as_ref().unwrap_or(&Version::V1), tally.reported_counts());
         let name = version.map_or("unknown", |version| protocol.name(version));
-        self.observe(name, &answer, &tally);
+        self.observe(name, &reply, &tally);
         self.track(
             (peer, &request.headers, request.tenant.as_deref()),
             name,
-            &answer,
+            &reply,
             &tally,
         );
         self.metrics
@@ -301,39 +302,35 @@ impl Receiver {
             .observe(self.env.clock.monotonic().saturating_sub(begun).as_secs_f64());
         let rejected_points = tally.rejections.rejected_points();
         Ingested {
-            answer,
+            answer: reply,
             rejected_points,
             is_all_rejected: rejected_points > 0 && rejected_points >= tally.points,
             warning: tally.warning,
         }
     }
 
-    /// The answer to a request that never came to its end: too large, too slow, or one too many.
-    pub(crate) fn answer_unread(
+    /// Finalises and records the response to a request whose body was not read completely: too large, too slow, or over
+    /// the memory budget.
+    pub(crate) fn respond_unread(
         &self,
         peer: Option<IpAddr>,
         protocol: Protocol<'_>,
         headers: &HeaderMap,
-        answer: WriteAnswer,
-    ) -> WriteAnswer {
+        reply: WriteResponse,
+    ) -> WriteResponse {
         let version = protocol.version(headers).unwrap_or(Version::V1);
-        let answer = answer
-            .in_terms_of(protocol)
-            .understood_by(headers)
+        let reply = reply
+            .for_protocol(protocol)
+            .for_sender(headers)
             .with_written(version, Written::default());
-        self.observe(protocol.name(version), &answer, &Tally::default());
-        self.track(
-            (peer, headers, None),
-            protocol.name(version),
-            &answer,
-            &Tally::default(),
-        );
-        answer
+        self.observe(protocol.name(version), &reply, &Tally::default());
+        self.track((peer, headers, None), protocol.name(version), &reply, &Tally::default());
+        reply
     }
 
-    /// Not now: too many bytes are in progress.
-    pub(crate) fn overloaded(&self, overload: Overload) -> WriteAnswer {
-        self.answer(Err(self.out_of_memory(overload)), &Tally::default())
+    /// Returns the response for a request that exceeds the memory budget.
+    pub(crate) fn overloaded(&self, overload: Overload) -> WriteResponse {
+        self.build_response(Err(self.out_of_memory(overload)), &Tally::default())
     }
 
     /// An empty reservation for the body of a request with these headers and this tenant in its path.
@@ -361,7 +358,7 @@ impl Receiver {
         let allowance = self.limits.allowance(&tenant, &self.settings.labels);
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
-        self.resolver.age(Duration::from_millis(received.max(0) as u64));
+        self.series_cache.age(Duration::from_millis(received.max(0) as u64));
         let mut reservation = self.budget.reserve(Some(&tenant));
         let mut scratch = self.pool.take();
         let Scratch {
@@ -378,14 +375,14 @@ impl Receiver {
         let body = body.map_err(|stop| explain(stop, &request.body))?;
         symbols.clear();
         if version == Version::V2 {
-            let resolver = &self.resolver;
-            let is_repeated = |table| resolver.is_repeated_table(table);
-            symbols.read(body, resolver.hasher(), self.settings.symbols_max, is_repeated)?;
+            let series_cache = &self.series_cache;
+            let is_repeated = |table| series_cache.is_repeated_table(table);
+            symbols.read(body, series_cache.hasher(), self.settings.symbols_max, is_repeated)?;
             self.reserve(&mut reservation, body.len() + symbols.bytes())?;
         }
-        // The routes before the rules: whoever got new routes sees new rules.
-        let routes = self.resolver.routes(&tenant);
-        let shaping = self.shaping.read().clone();
+        // Get the cache before the rules, so that a request with a fresh cache also sees the new rules.
+        let cache = self.series_cache.tenant(&tenant);
+        let rules = self.rules.read().clone();
         let (options, document);
         let document = if protocol == Protocol::RemoteWrite {
             None
@@ -398,7 +395,7 @@ impl Receiver {
                 decoded_bytes_max: self.settings.decoded_bytes_max,
             };
             self.reserve(&mut reservation, body.len() + protocol.opening_bytes(body.len()))?;
-            let (opened, bytes) = protocol.open(body, transcoded, &context).map_err(Broken)?;
+            let (opened, bytes) = protocol.open(body, transcoded, &context).map_err(MalformedRequest)?;
             document = opened.map(|opened| opened.with_created(*self.created.read()));
             self.reserve(&mut reservation, body.len() + bytes)?;
             document.as_ref()
@@ -411,17 +408,17 @@ impl Receiver {
             document,
             body,
             symbols,
-            hasher: self.resolver.hasher(),
+            hasher: self.series_cache.hasher(),
             limits: &allowance.labels,
             samples_max: allowance.samples_max,
             series_max: allowance.series_max,
             type_and_unit_labels: self.settings.type_and_unit_labels,
-            shaping: shaping.as_deref(),
+            rules: rules.as_deref(),
             bound: request.bound,
         };
         slice.batch.tenant = tenant.clone();
         let stored = self
-            .store(received, &request, &routes, (slice, &mut reservation), tally)
+            .store(received, &request, &cache, (slice, &mut reservation), tally)
             .await;
         let others = tally.counts.elsewhere;
         self.limits
@@ -444,33 +441,33 @@ impl Receiver {
         Ok(())
     }
 
-    /// Turns requests away that their tenant may not send, or not now.
-    fn admit_request(&self, tenant: &Tenant, allowance: &Allowance, body_bytes: usize) -> Result<(), Stop> {
+    /// Enforces the tenant's request size limit and the rate limits.
+    fn admit_request(&self, tenant: &Tenant, allowance: &RequestLimits, body_bytes: usize) -> Result<(), Stop> {
         if let Some(max) = allowance.body_bytes_max.filter(|max| body_bytes > *max) {
             self.metrics.count_limited("request_bytes");
             let text = format!("the request exceeds the tenant's limit of {max} bytes; send smaller requests");
             return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
         }
         let now = self.env.clock.monotonic();
-        self.limits.may_send(tenant, allowance, now).map_err(|too_much| {
-            let (text, wait) = match too_much {
-                TooMuch::Tenant(wait) => (
+        self.limits.may_send(tenant, allowance, now).map_err(|limited| {
+            let (text, wait) = match limited {
+                RateLimited::Tenant(wait) => (
                     format!("tenant {tenant} exceeded its limit of samples per second"),
                     wait,
                 ),
-                TooMuch::Process(wait) => ("this node exceeded its limit of samples per second".to_owned(), wait),
+                RateLimited::Process(wait) => ("this node exceeded its limit of samples per second".to_owned(), wait),
             };
             self.metrics.count_limited("samples_per_second");
             Stop::Unavailable(text + "; retry later", wait)
         })
     }
 
-    /// Walks the request and pushes it, slice by slice.
+    /// Decodes the request and pushes it, one slice at a time.
     async fn store(
         &self,
         received: Timestamp,
         request: &Request<'_>,
-        routes: &Routes,
+        cache: &TenantCache,
         (slice, reservation): (&mut Slice, &mut Reservation<'_>),
         tally: &mut Tally,
     ) -> Result<(), Stop> {
@@ -491,19 +488,19 @@ impl Receiver {
                 more = match (request.document, request.version) {
                     (Some(document), _) => {
                         let cursor: &mut Box<_> = cursor.get_or_insert_default();
-                        foreign::fill(document, cursor, request, routes, slice, rejections)?
+                        foreign::fill(document, cursor, request, cache, slice, rejections)?
                     }
-                    (None, Version::V1) => v1::fill(&mut v1_entries, request, routes, slice, rejections)?,
-                    (None, Version::V2) => v2::fill(&mut v2_entries, request, routes, slice, rejections)?,
+                    (None, Version::V1) => v1::fill(&mut v1_entries, request, cache, slice, rejections)?,
+                    (None, Version::V2) => v2::fill(&mut v2_entries, request, cache, slice, rejections)?,
                 };
             }
-            // A slice is bounded and no task switch lies in between, so it can be charged after it was filled.
+            // A slice is bounded and is filled without yielding, so it can be charged afterwards.
             let slice_bytes = slice.bytes();
             rest = slice.admit_missing(request, rejections)?;
             self.reserve(reservation, body_bytes + slice_bytes + slice.label_bytes)?;
-            tally.met(slice.counts);
+            tally.add_counts(slice.counts);
             self.check_size(request, tally)?;
-            self.push(slice, received, request, routes, tally).await?;
+            self.push(slice, received, request, cache, tally).await?;
             if !slice.elsewhere.is_empty() {
                 let others = std::mem::take(&mut slice.elsewhere);
                 limited = self.push_others(others, received, request, tally).await?.or(limited);
@@ -511,13 +508,13 @@ impl Receiver {
             if !more && rest.is_none() {
                 break;
             }
-            // A slice without valid samples awaits nothing.
+            // Yield explicitly, since a slice without valid samples awaits nothing.
             tokio::task::yield_now().await;
         }
         limited.map_or(Ok(()), Err)
     }
 
-    /// Errs when the request has more in it than its tenant may send at once.
+    /// Fails if the request exceeds the tenant's limit of samples or series per request.
     fn check_size(&self, request: &Request<'_>, tally: &Tally) -> Result<(), Stop> {
         let counts = &tally.counts;
         for (limit, what, max, found) in [
@@ -538,8 +535,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Pushes series that belong to other tenants than the request. A tenant that may not send now costs the others nothing, but the
-    /// request is answered so that it comes again, which is what is handed back.
+    /// Pushes the series routed to other tenants. A rate-limited tenant is skipped without affecting the rest, and its
+    /// error is returned as `Ok(Some(_))` so that the sender retries.
     async fn push_others(
         &self,
         others: Vec<Slice>,
@@ -557,26 +554,26 @@ impl Receiver {
                 continue;
             }
             self.limits.sent(&tenant, &allowance, slice.samples());
-            let routes = self.resolver.routes(&tenant);
-            slice.take_routes(&mut routes.reader());
-            parts.push((slice, routes));
+            let cache = self.series_cache.tenant(&tenant);
+            slice.resolve_cached(&mut cache.reader());
+            parts.push((slice, cache));
         }
-        // At the same time, so that they share an fsync.
+        // Push concurrently, so that the batches share an fsync.
         let pushes = parts.iter().map(|(slice, _)| self.push_batch(slice, request, received));
         let outcomes = futures::future::join_all(pushes).await;
-        for ((slice, routes), outcome) in parts.iter().zip(outcomes) {
-            self.settle(slice, outcome?, received, request, routes, tally).await?;
+        for ((slice, cache), outcome) in parts.iter().zip(outcomes) {
+            self.settle(slice, outcome?, received, request, cache, tally).await?;
         }
         Ok(limited)
     }
 
-    /// Pushes a slice.
+    /// Pushes a slice and processes its outcome.
     async fn push(
         &self,
         slice: &Slice,
         received: Timestamp,
         request: &Request<'_>,
-        routes: &Routes,
+        cache: &TenantCache,
         tally: &mut Tally,
     ) -> Result<(), Stop> {
         if slice.batch.series.is_empty() && slice.batch.metadata.is_empty() {
@@ -584,26 +581,26 @@ impl Receiver {
         }
         let pushed = self.push_batch(slice, request, received);
         let outcome = pushed.instrument(trace_span!(target: "spans", "commit")).await?;
-        self.settle(slice, outcome, received, request, routes, tally).await
+        self.settle(slice, outcome, received, request, cache, tally).await
     }
 
-    /// Counts what became of a slice, and pushes with labels what the taker does not know by number.
+    /// Records the outcome of a slice, and resends with labels the series whose references the sink does not know.
     async fn settle(
         &self,
         slice: &Slice,
         outcome: WriteOutcome,
         received: Timestamp,
         request: &Request<'_>,
-        routes: &Routes,
+        cache: &TenantCache,
         tally: &mut Tally,
     ) -> Result<(), Stop> {
         tally.settle(slice, &outcome, request);
-        self.learn(slice, &outcome, routes);
+        self.learn(slice, &outcome, cache);
         self.note_resources(slice, &outcome, request, received);
         if outcome.unknown.is_empty() {
             return Ok(());
         }
-        tally.refused_routes += outcome.unknown.len() as u64;
+        tally.stale_references += outcome.unknown.len() as u64;
         let mut rest = Some(Box::new(slice.without_references(&outcome.unknown)));
         while let Some(mut again) = rest {
             rest = again.admit_missing(request, &mut tally.rejections)?;
@@ -617,31 +614,31 @@ impl Receiver {
                 return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
             }
             tally.settle(&again, &outcome, request);
-            self.learn(&again, &outcome, routes);
+            self.learn(&again, &outcome, cache);
         }
         Ok(())
     }
 
-    /// Remembers the numbers that an outcome gave.
-    fn learn(&self, slice: &Slice, outcome: &WriteOutcome, routes: &Routes) {
-        if outcome.refs.is_empty() && slice.to_learn.is_empty() {
+    /// Stores the references from `outcome` in the series cache.
+    fn learn(&self, slice: &Slice, outcome: &WriteOutcome, cache: &TenantCache) {
+        if outcome.refs.is_empty() && slice.cache_inserts.is_empty() {
             return;
         }
-        let mut learnt = Vec::with_capacity(slice.to_learn.len() + outcome.refs.len());
-        learnt.extend_from_slice(&slice.to_learn);
-        // In the order of the request, so that the routes lie in memory as they will be asked for.
+        let mut inserts = Vec::with_capacity(slice.cache_inserts.len() + outcome.refs.len());
+        inserts.extend_from_slice(&slice.cache_inserts);
+        // Insert in request order, so that the entries lie in memory in the order of later lookups.
         let mut refs = outcome.refs.clone();
         refs.sort_unstable();
         for (series, reference) in refs {
             if let Some(origin) = slice.origins.get(series as usize) {
-                learnt.push((origin.key, reference));
+                inserts.push((origin.key, reference));
             }
         }
-        self.resolver.learn(routes, &learnt);
-        self.metrics.spellings.set(self.resolver.spellings() as i64);
+        self.series_cache.learn(cache, &inserts);
+        self.metrics.spellings.set(self.series_cache.entries() as i64);
     }
 
-    /// Decompresses a body after memory for it was reserved.
+    /// Reserves memory for the decompressed body, then decompresses it.
     fn decompress<'a>(
         &self,
         encoding: Encoding,
@@ -669,15 +666,15 @@ impl Receiver {
         }
     }
 
-    fn answer(&self, result: Result<(), Stop>, tally: &Tally) -> WriteAnswer {
+    fn build_response(&self, result: Result<(), Stop>, tally: &Tally) -> WriteResponse {
         match result {
-            Ok(()) if tally.rejections.is_empty() => WriteAnswer::stored(),
-            Ok(()) => WriteAnswer {
+            Ok(()) if tally.rejections.is_empty() => WriteResponse::stored(),
+            Ok(()) => WriteResponse {
                 is_partial: true,
-                ..WriteAnswer::refused(StatusCode::BAD_REQUEST, tally.rejections.text(tally.counts.seen))
+                ..WriteResponse::refused(StatusCode::BAD_REQUEST, tally.rejections.text(tally.counts.seen))
             },
-            Err(Stop::Refused(status, text)) => WriteAnswer::refused(status, text),
-            Err(Stop::Unavailable(text, retry_after)) => WriteAnswer::unavailable(text, retry_after, &*self.env.rng),
+            Err(Stop::Refused(status, text)) => WriteResponse::refused(status, text),
+            Err(Stop::Unavailable(text, retry_after)) => WriteResponse::unavailable(text, retry_after, &*self.env.rng),
         }
     }
 
@@ -686,7 +683,7 @@ impl Receiver {
         &self,
         (peer, headers, path_tenant): (Option<IpAddr>, &HeaderMap, Option<&str>),
         protocol: &'static str,
-        answer: &WriteAnswer,
+        reply: &WriteResponse,
         tally: &Tally,
     ) {
         let parsed;
@@ -697,14 +694,14 @@ impl Receiver {
                 (parsed.as_ref(), self.env.clock.now())
             }
         };
-        let failure = match answer.status {
+        let failure = match reply.status {
             StatusCode::NO_CONTENT => tally
                 .warning
                 .as_deref()
                 .map(|text| Failure::Request(MERGED_RESOURCES, text)),
-            StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Request(UNAVAILABLE, &answer.body)),
-            _ if answer.is_partial => Some(Failure::Samples(&tally.rejections)),
-            _ => Some(Failure::Request(REFUSED, &answer.body)),
+            StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Request(UNAVAILABLE, &reply.body)),
+            _ if reply.is_partial => Some(Failure::Samples(&tally.rejections)),
+            _ => Some(Failure::Request(REFUSED, &reply.body)),
         };
         self.senders.observe(&Observation {
             tenant,
@@ -718,11 +715,11 @@ impl Receiver {
         });
     }
 
-    fn observe(&self, version: &'static str, answer: &WriteAnswer, tally: &Tally) {
+    fn observe(&self, version: &'static str, reply: &WriteResponse, tally: &Tally) {
         let metrics = &self.metrics;
         let labels = RequestLabels {
             version,
-            code: answer.status.as_u16(),
+            code: reply.status.as_u16(),
         };
         metrics.requests.get_or_create(&labels).inc();
         let written = tally.written;
@@ -745,15 +742,15 @@ impl Receiver {
         metrics.skipped_strings.inc_by(tally.counts.skipped_strings);
         metrics.route_hits.inc_by(tally.counts.hits);
         metrics.route_misses.inc_by(tally.counts.misses);
-        metrics.routes_refused.inc_by(tally.refused_routes);
+        metrics.routes_refused.inc_by(tally.stale_references);
         metrics.in_flight_bytes.set(self.budget.used() as i64);
     }
 }
 
-/// The body speaks the other version than its content type says. By the letter it is an empty request, but to answer
-/// success would lose what it holds.
+/// Returns the error for a body in the other remote write version than its content type declares. Strictly it is an
+/// empty request, but reporting success would silently lose its data.
 fn other_version(version: Version) -> Stop {
-    let (says, is) = match version {
+    let (declared, actual) = match version {
         Version::V1 => (Version::V1, Version::V2),
         Version::V2 => (Version::V2, Version::V1),
     };
@@ -761,8 +758,8 @@ fn other_version(version: Version) -> Stop {
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         format!(
             "the headers declare remote write {}, but the body is a remote write {} message",
-            says.as_str(),
-            is.as_str()
+            declared.as_str(),
+            actual.as_str()
         ),
     )
 }
@@ -777,4 +774,25 @@ fn is_other_message(body: &[u8]) -> bool {
         }
     }
     !body.is_empty()
+}
+
+// Released names.
+impl Receiver {
+    #[doc(hidden)]
+    #[inline]
+    pub fn beside(&self, push: Arc<dyn Push>) -> Arc<Self> {
+        self.for_replicas(push)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn limit_by(&self, source: Arc<dyn LimitSource>) {
+        self.set_limit_source(source)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn shape_by(&self, rules: RewriteRules) {
+        self.set_rewrite_rules(rules)
+    }
 }

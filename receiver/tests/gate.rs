@@ -1,4 +1,5 @@
-//! What `make gate` counts here: walking a request, and the whole way of a known series up to a taker that does nothing.
+//! Workloads whose instructions `make gate` counts: decompression, the protobuf walk, and the whole write path into a
+//! no-op sink.
 
 mod common;
 
@@ -25,11 +26,11 @@ use std::sync::{
 const SERIES: usize = 2_000;
 const ROUNDS: i64 = 20;
 
-/// Numbers new series and throws everything away.
+/// A sink that assigns references to new series and discards all samples.
 #[derive(Default)]
-struct Void(AtomicU64);
+struct NullSink(AtomicU64);
 
-impl Push for Void {
+impl Push for NullSink {
     fn push<'a>(&'a self, batch: &'a WriteBatch, _: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let mut outcome = WriteOutcome::default();
         let series = (0u32..).zip(&batch.series);
@@ -41,7 +42,7 @@ impl Push for Void {
     }
 }
 
-/// Ten labels as a container exporter gives them.
+/// Returns ten labels typical of a container exporter.
 fn labels(index: usize) -> Vec<(&'static str, String)> {
     let target = index / 50;
     vec![
@@ -61,14 +62,14 @@ fn labels(index: usize) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Whether the symbol table of 2.0 is the same in each round.
+/// Whether the 2.0 symbol table is the same in every round.
 #[derive(Clone, Copy, PartialEq)]
 enum Table {
     Same,
     Other,
 }
 
-/// A request with one sample of each series from `first` on.
+/// Encodes a request with one sample for each of `SERIES` series, numbered from `first`.
 fn body(version: &str, table: Table, first: usize, round: i64) -> Vec<u8> {
     let (mut one, mut two) = (V1Encoder::default(), V2Encoder::default());
     if table == Table::Other {
@@ -93,7 +94,7 @@ fn body(version: &str, table: Table, first: usize, round: i64) -> Vec<u8> {
     }
 }
 
-/// The bodies of a request per round, each decompressed.
+/// Returns one uncompressed body per round.
 fn bodies(version: &str, table: Table) -> Vec<Vec<u8>> {
     (0..ROUNDS).map(|round| body(version, table, 0, round)).collect()
 }
@@ -128,16 +129,16 @@ fn counted_write(receiver: &Receiver, requests: Vec<WriteRequest>) {
     }
 }
 
-fn tell_samples() {
+fn print_sample_count() {
     eprintln!("samples {}", SERIES as i64 * ROUNDS);
 }
 
 fn write(version: &'static str, table: Table) {
-    let taker = Arc::new(Void::default());
+    let sink = Arc::new(NullSink::default());
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        taker.clone(),
+        sink.clone(),
         &mut Registry::default(),
     );
     let mut requests: Vec<_> = bodies(version, table)
@@ -148,11 +149,11 @@ fn write(version: &'static str, table: Table) {
     requests.rotate_left(1);
     counted_write(&receiver, requests);
     assert_eq!(
-        taker.0.load(Ordering::Relaxed),
+        sink.0.load(Ordering::Relaxed),
         SERIES as u64,
         "every series was known the second time"
     );
-    tell_samples();
+    print_sample_count();
 }
 
 #[test]
@@ -162,14 +163,14 @@ fn decode() {
     let wire: Vec<_> = bodies.iter().map(|body| snappy(body)).collect();
     let unpacked = counted_decompress(&mut Decompressor::default(), &wire);
     assert_eq!(unpacked, bodies.iter().map(Vec::len).sum::<usize>());
-    tell_samples();
+    print_sample_count();
 }
 
 #[test]
 #[ignore = "counted by `make gate`"]
 fn walk() {
     assert!(counted_walk(&bodies(V1, Table::Same)) > 0);
-    tell_samples();
+    print_sample_count();
 }
 
 #[test]
@@ -190,20 +191,20 @@ fn resolve_2_other_table() {
     write(V2, Table::Other);
 }
 
-/// Series that nobody saw before: decoded, checked, numbered and learnt.
+/// Measures series seen for the first time: decoding, validation, reference assignment and cache insertion.
 #[test]
 #[ignore = "counted by `make gate`"]
 fn new_series() {
-    let taker = Arc::new(Void::default());
+    let sink = Arc::new(NullSink::default());
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        taker.clone(),
+        sink.clone(),
         &mut Registry::default(),
     );
     let requests = (0..ROUNDS).map(|round| body(V1, Table::Same, round as usize * SERIES, round));
     let requests = requests.map(|body| request(V1, "snappy", snappy(&body))).collect();
     counted_write(&receiver, requests);
-    assert_eq!(taker.0.load(Ordering::Relaxed), SERIES as u64 * ROUNDS as u64);
-    tell_samples();
+    assert_eq!(sink.0.load(Ordering::Relaxed), SERIES as u64 * ROUNDS as u64);
+    print_sample_count();
 }

@@ -1,4 +1,5 @@
-//! How much memory hostile bodies take: the peak of the whole process, so this test stands alone in its file.
+//! Bounds the memory used by hostile bodies. It measures the process's peak, so it must be the only test in this
+//! binary.
 
 mod common;
 
@@ -10,19 +11,19 @@ use proto::protobuf::{put_bytes, put_integer};
 use receiver::{Receiver, ReceiverSettings};
 use std::sync::Arc;
 
-/// Length of a hostile body once decompressed: just what is allowed.
+/// Decompressed size of each hostile body: the configured limit.
 const BODY_BYTES: usize = 8 << 20;
 
-/// What one such request may take beyond its body and the copy that the test made it of: the slice and the tables.
+/// Memory allowed per request for the slice and the tables, beyond the body and the test's own copy of it.
 const BEYOND_BODY_BYTES_MAX: usize = 48 << 20;
 
-/// Forgets the highest use of memory so far; `None` where the system cannot.
+/// Resets the process's peak memory counter. Returns `None` if the system does not support that.
 #[expect(clippy::disallowed_methods, reason = "tells the system, and writes no file of ours")]
 fn reset_peak() -> Option<()> {
     std::fs::write("/proc/self/clear_refs", "5").ok()
 }
 
-/// A line of the system's account of this process, in bytes.
+/// Reads the field `line` of `/proc/self/status`, in bytes.
 #[expect(clippy::disallowed_methods, reason = "asks the system, and reads no file of ours")]
 fn memory_bytes(line: &str) -> Option<usize> {
     let status = String::from_utf8(std::fs::read("/proc/self/status").ok()?).ok()?;
@@ -38,7 +39,8 @@ fn memory_bytes(line: &str) -> Option<usize> {
     )
 }
 
-/// `piece` again and again, in a message field of its own when `field` says so.
+/// Returns `before` followed by `piece` repeated almost up to the body limit, wrapped in message field `field` if
+/// given.
 fn filled(piece: &[u8], before: &[u8], field: Option<u32>) -> Vec<u8> {
     let mut content = before.to_vec();
     while content.len() + piece.len() < BODY_BYTES - 64 {
@@ -50,7 +52,7 @@ fn filled(piece: &[u8], before: &[u8], field: Option<u32>) -> Vec<u8> {
     message
 }
 
-/// Histograms of many buckets, which cost a byte each on the wire and eight in memory.
+/// Returns a body of histograms with many buckets, each one byte on the wire and eight in memory.
 fn histograms() -> Vec<u8> {
     let (mut span, mut histogram, mut series) =
         (Vec::new(), Vec::new(), b"\x0a\x0e\x0a\x08__name__\x12\x02up".to_vec());
@@ -65,7 +67,7 @@ fn histograms() -> Vec<u8> {
     message
 }
 
-/// One series of nothing but label references.
+/// Returns a body with one series that consists only of label references.
 fn list_of_references() -> Vec<u8> {
     let mut message = b"\x22\x00".to_vec();
     put_bytes(&mut message, 5, &filled(b"\x00", b"", Some(1)));
@@ -73,7 +75,7 @@ fn list_of_references() -> Vec<u8> {
 }
 
 #[test]
-fn hostile_bodies_take_little_more_than_themselves() {
+fn peak_memory_of_hostile_bodies_is_bounded() {
     if reset_peak().is_none() || memory_bytes("VmHWM").is_none() {
         eprintln!("SKIPPED: this system does not tell the peak of memory");
         return;
@@ -118,22 +120,26 @@ fn hostile_bodies_take_little_more_than_themselves() {
         ..ReceiverSettings::default()
     };
     let baseline = memory_bytes("VmRSS").unwrap();
-    let taker = Arc::new(model::push::memory::MemoryTaker::new());
+    let sink = Arc::new(model::push::memory::MemoryTaker::new());
     for (name, version, make) in cases {
         let body = make();
         let wire = snappy(&body);
         drop(body);
-        let receiver = Receiver::new(env(), settings.clone(), taker.clone(), &mut Registry::default());
+        let receiver = Receiver::new(env(), settings.clone(), sink.clone(), &mut Registry::default());
         reset_peak().unwrap();
-        let answer = block_on(receiver.write(request(version, "snappy", wire)));
+        let response = block_on(receiver.write(request(version, "snappy", wire)));
         let grown = memory_bytes("VmHWM").unwrap().saturating_sub(baseline);
         println!(
             "{name}: {} and {} MiB: {}",
-            answer.status.as_u16(),
+            response.status.as_u16(),
             grown >> 20,
-            answer.body.lines().next().unwrap_or("")
+            response.body.lines().next().unwrap_or("")
         );
-        assert!([204, 400].contains(&answer.status.as_u16()), "{name}: {}", answer.body);
+        assert!(
+            [204, 400].contains(&response.status.as_u16()),
+            "{name}: {}",
+            response.body
+        );
         assert!(
             grown < 2 * BODY_BYTES + BEYOND_BODY_BYTES_MAX,
             "{name} took {} MiB",

@@ -1,9 +1,12 @@
-//! The database in which a member keeps the group's log, vote and document: sled, made durable.
+//! The sled database that stores a member's Raft log, vote and ring document.
 //!
-//! sled opens, writes and syncs its own files, so this is the one place of the project where local state does not go through
-//! `model::env::Fs` and faults cannot be injected below. Three of its ways are mended here. Its `flush` asks the kernel to write but not
-//! the disk to keep, so each flush is followed by an `fdatasync` of its file. It cannot open when its snapshot file (`snap.*`, a mere
-//! shortcut) is damaged, so that file is moved away and the log replayed. And it flushes on a timer of its own, which is switched off.
+//! sled does its own file I/O, so this is the only local state that bypasses `model::env::Fs` and its fault injection.
+//! This module works around three behaviours of sled:
+//!
+//! - `flush` writes to the kernel but does not make the data durable, so each flush is followed by an `fdatasync`.
+//! - A damaged snapshot file (`snap.*`, only an optimisation) prevents opening, so it is quarantined and the log
+//!   replayed.
+//! - sled flushes on a background timer, which is disabled.
 
 use std::{
     io,
@@ -11,65 +14,65 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Memory for the database's pages. The whole content is smaller, unless the ring document is very large.
+/// Size of the page cache. The whole database fits unless the ring document is very large.
 const CACHE_BYTES: u64 = 16 << 20;
 
 /// The free space below which a disk counts as full: one segment of the database's log.
 const PROBE_BYTES: usize = 512 << 10;
 
-/// The version of the keys and values below.
+/// Version of the key and value encoding.
 const FORMAT: &[u8] = b"1";
 
-/// Why the database cannot be used.
+/// An error that makes the database unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The database itself failed.
+    /// A sled operation failed.
     #[error("{verb} {}: {error}", path.display())]
     Sled {
-        /// What was to be done.
+        /// The operation that failed.
         verb: &'static str,
-        /// Where the database lies.
+        /// The database directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         error: sled::Error,
     },
-    /// A file or folder of it failed.
+    /// An operation on one of the database's files or directories failed.
     #[error("{verb} {}: {error}", path.display())]
     Io {
-        /// What was to be done.
+        /// The operation that failed.
         verb: &'static str,
-        /// Which file.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         error: io::Error,
     },
-    /// Something in it cannot be understood.
+    /// A stored value cannot be decoded.
     #[error("{} holds {what} that cannot be read: {why}; start this node with an empty ring directory to join again", path.display())]
     Malformed {
-        /// Where the database lies.
+        /// The database directory.
         path: PathBuf,
-        /// What was read.
+        /// Description of the value.
         what: String,
-        /// What is wrong with it.
+        /// The decoding error.
         why: String,
     },
 }
 
-/// An open database. Only one process can have it open.
+/// An open database, locked against other processes.
 #[derive(Debug)]
 pub(crate) struct Disk {
     path: PathBuf,
-    /// Entries of the log by their index, big-endian.
+    /// Raft log entries, keyed by big-endian index.
     pub(crate) log: sled::Tree,
-    /// Everything else by its name.
+    /// All other state, keyed by name.
     pub(crate) state: sled::Tree,
-    /// The database's file once more, to sync it.
+    /// A second handle to sled's data file, used for `fdatasync`.
     file: std::fs::File,
     database: sled::Db,
 }
 
 impl Disk {
-    /// Opens the database in a folder, which is created when it is not there.
+    /// Opens the database in `path`, creating the directory if needed.
     pub(crate) fn open(path: &Path) -> Result<Self, DiskError> {
         let io = |verb, path: &Path, error| DiskError::Io {
             verb,
@@ -78,7 +81,7 @@ impl Disk {
         };
         std::fs::create_dir_all(path).map_err(|error| io("create", path, error))?;
         let database = match open_database(path) {
-            Err(sled::Error::Corruption { .. }) if move_snapshots_away(path)? > 0 => open_database(path),
+            Err(sled::Error::Corruption { .. }) if quarantine_snapshots(path)? > 0 => open_database(path),
             other => other,
         };
         let sled = |verb| {
@@ -101,7 +104,7 @@ impl Disk {
             database,
         };
         disk.check_format()?;
-        // The names of the files must survive as well as what is in them.
+        // Fsync the directory so that the file entries are durable too.
         open_file(path)
             .and_then(|folder| folder.sync_all())
             .map_err(|error| io("sync", path, error))?;
@@ -150,7 +153,7 @@ impl Disk {
     }
 }
 
-/// Whether the disk of a database is too full to open it, which writes a snapshot and begins a log segment.
+/// Returns whether the disk is too full to open the database, which writes a snapshot and begins a log segment.
 #[expect(
     clippy::disallowed_methods,
     reason = "the database's directory, which does not go through Fs"
@@ -162,7 +165,8 @@ pub(crate) fn is_full(path: &Path) -> bool {
     written.is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
-/// Runs `read` on a temporary copy of a database that cannot be opened in place. `name` is not used by another process.
+/// Runs `read` on a temporary copy of a database that cannot be opened in place. `name` names the copy's directory and
+/// must be unique across processes.
 pub(crate) fn read_copy<T>(
     path: &Path,
     name: &str,
@@ -207,12 +211,12 @@ fn open_database(path: &Path) -> Result<sled::Db, sled::Error> {
         .open()
 }
 
-/// Renames sled's snapshot files so that it does not see them; says how many there were.
+/// Renames sled's snapshot files so that sled ignores them. Returns how many were renamed.
 #[expect(
     clippy::disallowed_methods,
     reason = "files of the database, which does not go through Fs"
 )]
-fn move_snapshots_away(path: &Path) -> Result<usize, DiskError> {
+fn quarantine_snapshots(path: &Path) -> Result<usize, DiskError> {
     let io = |verb, path: &Path, error| DiskError::Io {
         verb,
         path: path.to_owned(),
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_is_there_after_opening_again() {
+    fn synced_data_survives_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path()).unwrap();
         disk.state.insert("a", "1").unwrap();
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn two_processes_cannot_have_it() {
+    fn second_open_of_locked_database_fails() {
         let dir = tempfile::tempdir().unwrap();
         let _disk = Disk::open(dir.path()).unwrap();
         let error = Disk::open(dir.path()).unwrap_err().to_string();
@@ -275,7 +279,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "damages a file on purpose")]
-    fn a_damaged_snapshot_costs_nothing() {
+    fn damaged_snapshot_is_quarantined_without_data_loss() {
         for kept_bytes in [0, 7, 40] {
             let dir = tempfile::tempdir().unwrap();
             let disk = Disk::open(dir.path()).unwrap();
@@ -284,7 +288,7 @@ mod tests {
             }
             disk.sync().unwrap();
             drop(disk);
-            // It writes a snapshot after replaying its log.
+            // sled writes a snapshot after replaying its log.
             drop(Disk::open(dir.path()).unwrap());
             let snapshots = snapshots(dir.path());
             assert!(!snapshots.is_empty(), "the database left no snapshot to damage");
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused() {
+    fn unknown_format_version_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path()).unwrap();
         disk.state.insert("format", "2").unwrap();

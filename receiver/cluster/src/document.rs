@@ -1,12 +1,12 @@
-//! The ring document: who is in the ring and what all agree on, as one value with an epoch.
+//! The ring document: the members and cluster-wide settings, versioned by an epoch.
 //!
-//! A [`Command`] applied to a document gives the next one or says why not; there is no other way to change it, and it needs no clock, no
-//! file and no network. Each member applies the same commands in the same order and so has the same document.
-//! [`Document::check`] is what always holds; it is asked where a document is made and where one is read.
+//! The only way to change a document is to apply a [`Command`], a pure function that returns the next document or an
+//! error. All members apply the same commands in the same order and so reach the same document. [`Document::check`]
+//! verifies the invariants when a document is parsed and, in debug builds, after each command.
 
 mod trust;
 
-pub use trust::AHEAD_MS;
+pub use trust::CLOCK_MARGIN_MS;
 
 use crate::{
     limits::Limits,
@@ -15,178 +15,179 @@ use crate::{
 use model::tenant::{Tenant, TenantError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
-use trust::spare_of;
+use trust::tolerated_failures_for;
 
-/// Most copies of a series.
+/// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u32 = 9;
 
-/// Most members, those that are gone not counted. It bounds the lookup table and the fan-out of a read.
+/// Maximum number of members, excluding GONE ones. Bounds the placement table and the read fan-out.
 pub const MEMBERS_MAX: usize = 500;
 
-/// Most members that are remembered as gone; the one that left first is forgotten first.
+/// Maximum number of GONE members retained. The earliest to leave is dropped first.
 pub const GONE_MAX: usize = 100;
 
-/// Most tenants with limits of their own.
+/// Maximum number of tenants with limit overrides.
 pub const TENANTS_MAX: usize = 10_000;
 
-/// Largest document as JSON: all bounds above reached, with room to spare.
+/// Maximum size of the JSON document. Leaves headroom when all the limits above are reached.
 pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 
-/// Who is in the ring and what all agree on.
+/// The ring's members and cluster-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Document {
-    /// Counts the changes; a higher one is newer. 0 is the document before the ring was founded.
+    /// Version, incremented by each change. 0 means that the ring has not been bootstrapped.
     pub epoch: u64,
-    /// The member that founded the ring, whether or not it is still there. Rings are told apart by it, since a node whose disk was lost comes
-    /// back with another id. Documents of the first version have none; such a ring may be any.
+    /// The member that bootstrapped the ring, even if it has since left. Identifies the ring: a node that lost its disk
+    /// gets a new id, so a ring that it bootstraps is distinct. `None` in first-version documents, which match any
+    /// ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founder: Option<MemberId>,
-    /// Copies of each series, on distinct members.
+    /// Number of replicas of each series, on distinct members.
     pub replication_factor: u32,
-    /// Older samples of which there are fewer copies than that.
+    /// The time range whose samples have fewer replicas than `replication_factor`, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub thin: Option<Thin>,
-    /// All members, ascending by id.
+    pub thin: Option<UnderReplication>,
+    /// All members, sorted by id.
     pub members: Vec<Member>,
-    /// Limits of tenants that have none of their own.
+    /// Default limits for all tenants.
     #[serde(default, skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
-    /// Limits of single tenants, by tenant id.
+    /// Per-tenant limit overrides, by tenant id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tenants: BTreeMap<String, Limits>,
 }
 
-/// Samples that were written before the factor was raised, before a member was lost with its disk, or on a member before it came: no one
-/// copies what lies on the disks of a ring, it comes into the bucket in time. Readers must not take an answer without some member for a
-/// whole one as lightly.
+/// A record of under-replicated samples: those written before the replication factor was raised, before a member lost
+/// its disk, or on a node before it joined. Local data is never re-replicated; it eventually reaches the bucket. For
+/// these samples, queries tolerate fewer failed members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Thin {
-    /// Milliseconds since 1970: samples of earlier times are meant.
+pub struct UnderReplication {
+    /// Samples before this time (Unix milliseconds) are affected.
     pub until_ms: i64,
-    /// Members that may fail while some other still has each of them.
+    /// Number of members that may fail while every affected sample is still readable.
     pub spare: u32,
 }
 
-/// A change of the document. A new kind may be proposed only when every member runs a version that knows it: a member that cannot read
-/// an agreed command stops following the group rather than going another way.
+/// A change to the document. A new variant may be proposed only once every member runs a version that knows it: a
+/// member that cannot decode a committed command stops following the group rather than diverge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
 pub enum Command {
-    /// Founds the ring with its first member, which is active at once.
+    /// Bootstraps the ring with its first member, which is immediately ACTIVE.
     Found {
         /// The first member.
         member: Newcomer,
-        /// Copies of each series.
+        /// Number of replicas of each series.
         replication_factor: u32,
     },
-    /// A member announces itself: a new one is JOINING afterwards, one that was GONE too; one that is known keeps its state and weight and
-    /// tells where it is now.
+    /// Announces a member. A new or GONE member becomes JOINING. An existing member keeps its state and weight and
+    /// updates its address and zone.
     Join {
-        /// Who announces itself.
+        /// The announcing member.
         member: Newcomer,
     },
-    /// A member that is JOINING or LEAVING owns series from now on.
+    /// Makes a JOINING or LEAVING member ACTIVE, so that it owns series.
     Activate {
-        /// Which member.
+        /// The member to activate.
         id: MemberId,
     },
-    /// A member takes no new series from now on and is to ship what it has.
+    /// Marks a member as LEAVING: it stops owning series and must upload its data.
     Drain {
-        /// Which member.
+        /// The member to drain.
         id: MemberId,
     },
-    /// A member is gone for good: it has shipped everything, or its disk is lost.
+    /// Marks a member as GONE, after it uploaded all its data or lost its disk.
     Remove {
-        /// Which member.
+        /// The member to remove.
         id: MemberId,
-        /// Also when fewer active members than copies would remain.
+        /// Whether to proceed even if fewer active members than the replication factor would remain.
         #[serde(default)]
         force: bool,
-        /// When its disk was lost, in milliseconds since 1970; nothing when it has shipped everything.
+        /// When the disk was lost, in Unix milliseconds. `None` if the member uploaded all its data.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lost_ms: Option<i64>,
     },
-    /// Changes the share of a member.
+    /// Changes a member's weight, and so its share of the series.
     SetWeight {
-        /// Which member.
+        /// The member to change.
         id: MemberId,
-        /// Its new weight.
+        /// The new weight.
         weight: u32,
     },
-    /// Changes the number of copies of each series.
+    /// Changes the replication factor.
     SetReplicationFactor {
-        /// The new number.
+        /// The new replication factor.
         replication_factor: u32,
-        /// When that is, in milliseconds since 1970.
+        /// Time of the change, in Unix milliseconds.
         #[serde(default)]
         at_ms: i64,
     },
-    /// Replaces the limits of all tenants that have none of their own.
+    /// Replaces the default limits.
     SetLimits {
         /// The new limits.
         limits: Limits,
     },
-    /// Replaces the limits of one tenant; empty limits take them away.
+    /// Replaces one tenant's limit overrides. Empty limits remove the overrides.
     SetTenant {
-        /// Which tenant.
+        /// The tenant id.
         tenant: String,
-        /// Its new limits.
+        /// The new overrides.
         limits: Limits,
     },
 }
 
-/// What a member says of itself when it announces itself.
+/// The description that a member sends when it joins or bootstraps a ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Newcomer {
-    /// Who it is.
+    /// The member's id.
     pub id: MemberId,
-    /// Where its gRPC listener is reached: `host:port`.
+    /// The advertised gRPC address, as `host:port`.
     pub address: String,
-    /// Its zone, or empty.
+    /// The availability zone, or empty.
     pub zone: String,
-    /// Its weight when it is new.
+    /// The initial weight. Ignored for an existing member.
     pub weight: u32,
-    /// Time of the newest sample that it brings along, in milliseconds since 1970; nothing when its disk is empty.
+    /// Timestamp of the newest sample on the member's disk, in Unix milliseconds. `None` if it has no samples.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_ms: Option<i64>,
 }
 
-/// Why a command does not fit the document, or bytes are none.
+/// A rejected command or an invalid document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum DocumentError {
-    /// The ring was not founded yet.
+    /// The ring has not been bootstrapped.
     #[error(
         "there is no ring yet: start one receiver without --cluster.join to bootstrap it, or give all receivers \
          the same --cluster.join"
     )]
     NotFounded,
-    /// The ring was founded before.
+    /// The ring is already bootstrapped. Holds the current epoch.
     #[error("the ring already exists, at epoch {0}")]
     Founded(u64),
     /// No such member.
     #[error("no member {0} in the ring")]
     Unknown(MemberId),
-    /// The member is in a state that the command does not fit.
+    /// The command is not allowed in the member's current state.
     #[error("member {id} is {state}, so it cannot be {verb}")]
     State {
-        /// Which member.
+        /// The member's id.
         id: MemberId,
-        /// Its state.
+        /// The member's current state.
         state: State,
-        /// What was to be done.
+        /// The attempted operation, as a past participle.
         verb: String,
     },
-    /// Another member is reached at that address.
+    /// The address belongs to another member.
     #[error(
         "address {address} belongs to member {id} ({state}): if that member is lost, remove it first (narthex \
          tools ring remove {id}, with --force if too few others remain)"
     )]
     AddressTaken {
-        /// The address.
+        /// The conflicting address.
         address: String,
-        /// Whose it is.
+        /// The member that holds the address.
         id: MemberId,
-        /// That one's state.
+        /// The state of that member.
         state: State,
     },
     /// Too few active members would remain.
@@ -195,7 +196,7 @@ pub enum DocumentError {
          the factor; --force removes a lost member"
     )]
     TooFewActive {
-        /// Members that would remain active.
+        /// The replication factor.
         remaining: usize,
         /// Copies of each series.
         factor: u32,
@@ -206,29 +207,29 @@ pub enum DocumentError {
     /// The replication factor is out of range.
     #[error("replication factor {0} is not between 1 and {REPLICATION_FACTOR_MAX}")]
     ReplicationFactor(u32),
-    /// Fewer active members than copies.
+    /// The new replication factor exceeds the number of active members.
     #[error("replication factor {factor} needs {factor} active members, there are {active}")]
     FactorAboveActive {
-        /// The factor asked for.
+        /// The requested factor.
         factor: u32,
-        /// Members that are active.
+        /// Number of active members.
         active: usize,
     },
-    /// The description of a member makes no sense.
+    /// A member's id, address, zone or weight is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// Not a tenant id.
+    /// The tenant id is invalid.
     #[error("{0}")]
     Tenant(String),
-    /// More of something than the document may hold.
+    /// A size limit of the document was reached.
     #[error("the ring document holds at most {max} {what}")]
     Full {
-        /// What there is too much of.
+        /// The kind of item, such as "members".
         what: String,
-        /// How many there may be.
+        /// The limit.
         max: usize,
     },
-    /// Bytes that are no document, or one whose parts contradict each other.
+    /// The input is not a valid document or violates an invariant.
     #[error("not a ring document: {0}")]
     Malformed(String),
 }
@@ -254,7 +255,7 @@ impl Default for Document {
 }
 
 impl Document {
-    /// The member with this id.
+    /// Returns the member with this id.
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         self.members
             .binary_search_by_key(&id, |member| member.id)
@@ -262,23 +263,23 @@ impl Document {
             .map(|index| &self.members[index])
     }
 
-    /// The member that a person means by `text`: its id, or the address of one that is not gone.
+    /// Returns the member that user input names: by id, or by address unless the member is GONE.
     pub fn find(&self, text: &str) -> Option<&Member> {
         let by_id = text.parse().ok().and_then(|id| self.member(id));
         by_id.or_else(|| self.present().find(|member| member.address == text))
     }
 
-    /// Members that own series, ascending by id.
+    /// Returns the members that own series, sorted by id.
     pub fn active(&self) -> impl Iterator<Item = &Member> + Clone {
         self.members.iter().filter(|member| member.state == State::Active)
     }
 
-    /// Members that may hold samples and are asked by readers: all but those that are gone.
+    /// Returns all members that are not GONE. They may hold samples, so readers query them.
     pub fn present(&self) -> impl Iterator<Item = &Member> + Clone {
         self.members.iter().filter(|member| member.state != State::Gone)
     }
 
-    /// What `tenant` may use: its own limits, and for what they leave open those of all.
+    /// Returns the effective limits of `tenant`: its overrides, with defaults for the unset fields.
     pub fn limits_of(&self, tenant: &Tenant) -> Limits {
         self.tenants
             .get(tenant.as_str())
@@ -287,7 +288,7 @@ impl Document {
             .or(self.limits)
     }
 
-    /// The document after `command`, with the next epoch; the same document when the command changes nothing.
+    /// Returns the document that results from `command`. The epoch advances only if the command changes something.
     pub fn apply(&self, command: &Command) -> Result<Document, DocumentError> {
         if self.epoch == 0 && !matches!(command, Command::Found { .. }) {
             return Err(DocumentError::NotFounded);
@@ -361,8 +362,10 @@ impl Document {
             }
             Ok(index) => drop(self.members.remove(index)),
             Err(_) if MemberId::new(id.get()).is_none() => return Err(MemberError::Id(id.to_string()).into()),
-            // Nobody else has what a stranger brings along.
-            Err(_) => newest_ms.into_iter().for_each(|newest_ms| self.thin_out(newest_ms, 0)),
+            // Samples that a new member already holds have no other replica.
+            Err(_) => newest_ms
+                .into_iter()
+                .for_each(|newest_ms| self.mark_under_replicated(newest_ms, 0)),
         }
         if self.present().count() >= MEMBERS_MAX {
             return Err(DocumentError::Full {
@@ -409,7 +412,7 @@ impl Document {
                     verb: "drained".into(),
                 });
             }
-            State::Active => self.check_can_spare(id, false)?,
+            State::Active => self.check_can_deactivate(id, false)?,
             State::Joining | State::Leaving => {}
         }
         self.set_state(id, State::Leaving);
@@ -419,11 +422,13 @@ impl Document {
     fn remove(&mut self, id: MemberId, force: bool, lost_ms: Option<i64>) -> Result<(), DocumentError> {
         let state = self.state_of(id)?;
         if state == State::Active {
-            self.check_can_spare(id, force)?;
+            self.check_can_deactivate(id, force)?;
         }
         if let (Some(lost_ms), State::Active | State::Leaving) = (lost_ms, state) {
-            let spare = self.thin.map_or(spare_of(self.replication_factor), |thin| thin.spare);
-            self.thin_out(lost_ms, spare.saturating_sub(1));
+            let tolerated = self
+                .thin
+                .map_or(tolerated_failures_for(self.replication_factor), |thin| thin.spare);
+            self.mark_under_replicated(lost_ms, tolerated.saturating_sub(1));
         }
         self.set_state(id, State::Gone);
         let gone = self.members.iter().filter(|member| member.state == State::Gone);
@@ -437,8 +442,8 @@ impl Document {
         Ok(())
     }
 
-    /// Whether the active member `id` can stop to own series.
-    fn check_can_spare(&self, id: MemberId, force: bool) -> Result<(), DocumentError> {
+    /// Checks that enough active members remain if the active member `id` stops owning series.
+    fn check_can_deactivate(&self, id: MemberId, force: bool) -> Result<(), DocumentError> {
         let remaining = self.active().count().saturating_sub(1);
         if remaining == 0 {
             return Err(DocumentError::LastActive(id));
@@ -474,8 +479,8 @@ impl Document {
         if factor > self.replication_factor && factor as usize > active {
             return Err(DocumentError::FactorAboveActive { factor, active });
         }
-        if spare_of(factor) > spare_of(self.replication_factor) {
-            self.thin_out(at_ms, spare_of(self.replication_factor));
+        if tolerated_failures_for(factor) > tolerated_failures_for(self.replication_factor) {
+            self.mark_under_replicated(at_ms, tolerated_failures_for(self.replication_factor));
         }
         self.replication_factor = factor;
         Ok(())
@@ -503,7 +508,7 @@ impl Document {
             .ok_or(DocumentError::Unknown(id))
     }
 
-    /// Brings a member into `state`; asking for the state that it is in changes nothing.
+    /// Moves a member to `state`. Does nothing if it is already in that state.
     fn set_state(&mut self, id: MemberId, state: State) {
         for member in self
             .members
@@ -515,7 +520,8 @@ impl Document {
         }
     }
 
-    /// What always holds: ids ascending and distinct, addresses of present members distinct, every field and every count in its bounds.
+    /// Verifies the invariants: ids are strictly ascending, present members have distinct addresses, and all fields and
+    /// counts are within bounds.
     pub fn check(&self) -> Result<(), DocumentError> {
         let malformed = |what: String| Err(DocumentError::Malformed(what));
         check_factor(self.replication_factor)?;
@@ -547,12 +553,12 @@ impl Document {
             .map_err(DocumentError::from)
     }
 
-    /// The document as JSON.
+    /// Serialises the document as JSON.
     pub fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a document has only text keys and plain values")
     }
 
-    /// Reads a document from JSON and checks it.
+    /// Parses and validates a JSON document.
     pub fn from_json(bytes: &[u8]) -> Result<Document, DocumentError> {
         if bytes.len() > DOCUMENT_BYTES_MAX {
             return Err(DocumentError::Malformed(format!(
@@ -575,6 +581,20 @@ fn check_factor(factor: u32) -> Result<(), DocumentError> {
         Err(DocumentError::ReplicationFactor(factor))
     }
 }
+
+// Released names.
+impl Document {
+    #[doc(hidden)]
+    #[inline]
+    pub fn spare_since(&self, oldest_ms: i64) -> u32 {
+        self.tolerated_failures_since(oldest_ms)
+    }
+}
+
+#[doc(hidden)]
+pub use CLOCK_MARGIN_MS as AHEAD_MS;
+#[doc(hidden)]
+pub use UnderReplication as Thin;
 
 #[cfg(test)]
 mod tests;

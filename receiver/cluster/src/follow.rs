@@ -1,16 +1,16 @@
-//! Follows the ring document from outside the group, for nodes that read the ring and are not in it: queriers and routers.
+//! Follows the ring document on nodes that are not members: queriers and routers.
 //!
-//! It asks another member each time, so that a member which is cut off from the group cannot keep a follower in the past for long,
-//! and all others if that one fails. It knows the members from the document itself; the seeds are for the start and for the day when
-//! all of them have moved.
+//! The follower polls the members round-robin, so a partitioned member cannot keep it stale for long. If the polled
+//! member fails, it polls all the others. Member addresses come from the document; the seeds serve at startup and when
+//! all members have moved.
 //!
-//! A follower stays with the ring that it knows, whatever else answers at those addresses. One that knows none hears all seeds and takes the
+//! Once a follower knows a ring, it ignores responses from other rings. Until then it polls all seeds and picks the
 //! ring with the most members.
 
 use crate::{
     document::Document,
     network::Network,
-    peers::{Answer, Destination, Peers, Request},
+    peers::{Destination, Peers, Reply, Request},
 };
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use model::env::{Clock, Spawn};
@@ -23,32 +23,32 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How often to ask.
-pub const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The polling interval.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Rounds without a response from any member after which the document counts as stale.
 const STALE_AFTER: u32 = 3;
 
-/// How long to wait for one member's answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// Timeout for one member's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Rounds in which no member answered between two lines about it in the log.
-const TELL_EVERY: u32 = 60;
+/// Number of consecutive failed rounds between log warnings.
+const WARN_EVERY_ROUNDS: u32 = 60;
 
 /// Follows the document until its last clone is dropped.
 #[derive(Clone)]
 pub struct Follower {
     document: watch::Receiver<Arc<Document>>,
     /// Consecutive rounds without a response. The task ends when this is dropped.
-    silent: Arc<AtomicU32>,
+    failed_rounds: Arc<AtomicU32>,
     peers: Arc<dyn Peers>,
 }
 
 impl Follower {
-    /// Begins to follow the ring that the members at `seeds` belong to.
+    /// Starts following the ring that the members at `seeds` belong to.
     pub fn start(seeds: Vec<String>, peers: Arc<dyn Peers>, clock: Arc<dyn Clock>, spawn: &dyn Spawn) -> Self {
         let (sender, document) = watch::channel(Arc::default());
-        let silent = Arc::default();
+        let failed_rounds = Arc::default();
         let network = Network {
             peers: Arc::clone(&peers),
             clock,
@@ -58,91 +58,94 @@ impl Follower {
         };
         spawn.task(
             "cluster-follower",
-            Box::pin(follow(network, seeds, sender, Arc::downgrade(&silent))),
+            Box::pin(follow(network, seeds, sender, Arc::downgrade(&failed_rounds))),
         );
         Self {
             document,
-            silent,
+            failed_rounds,
             peers,
         }
     }
 
-    /// Its connections to the members.
+    /// Returns the transport to the members.
     pub fn peers(&self) -> &dyn Peers {
         &*self.peers
     }
 
-    /// The newest document; the one of epoch 0 before any was learnt.
+    /// Returns the latest document, which has epoch 0 until one has been received.
     pub fn document(&self) -> Arc<Document> {
         Arc::clone(&self.document.borrow())
     }
 
-    /// Whether no member has confirmed the document lately.
+    /// Returns whether no member has confirmed the document recently.
     pub fn is_stale(&self) -> bool {
-        self.silent.load(Ordering::Relaxed) >= STALE_AFTER
+        self.failed_rounds.load(Ordering::Relaxed) >= STALE_AFTER
     }
 
-    /// The newest document and those that follow.
+    /// Subscribes to document updates.
     pub fn watch(&self) -> watch::Receiver<Arc<Document>> {
         self.document.clone()
     }
 }
 
 async fn follow(network: Network, seeds: Vec<String>, sender: watch::Sender<Arc<Document>>, shared: Weak<AtomicU32>) {
-    let mut turn = 0_usize;
-    let mut silent = 0_u32;
+    let mut round_index = 0_usize;
+    let mut failed_rounds = 0_u32;
     while let Some(shared) = shared.upgrade() {
         let known = Arc::clone(&sender.borrow());
-        let answer = match known.epoch {
+        let result = match known.epoch {
             0 => largest(&network, &seeds).await,
-            _ => newer(&network, &known, &seeds, turn).await,
+            _ => poll_newer(&network, &known, &seeds, round_index).await,
         };
-        turn = turn.wrapping_add(1);
-        silent = silent.wrapping_add(1);
+        round_index = round_index.wrapping_add(1);
+        failed_rounds = failed_rounds.wrapping_add(1);
         let mut last_error = String::new();
-        match answer {
-            Ok(news) => {
-                silent = 0;
-                if let Some((member, document)) = news {
+        match result {
+            Ok(update) => {
+                failed_rounds = 0;
+                if let Some((member, document)) = update {
                     tracing::info!(epoch = document.epoch, member, "the ring has changed");
                     sender.send_replace(Arc::new(document));
                 }
             }
             Err(error) => last_error = error,
         }
-        shared.store(silent, Ordering::Relaxed);
-        if silent % TELL_EVERY == 1 {
+        shared.store(failed_rounds, Ordering::Relaxed);
+        if failed_rounds % WARN_EVERY_ROUNDS == 1 {
             tracing::warn!(
                 error = last_error,
                 epoch = known.epoch,
                 "no ring member responds; using the last known ring"
             );
         }
-        network.clock.sleep(ASK_EVERY).await;
+        network.clock.sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What a member tells, and its address.
-type News = Option<(String, Document)>;
+/// A member's address and the newer document that it returned, if any.
+type Update = Option<(String, Document)>;
 
-/// The ring with the most members of those that the seeds belong to.
-async fn largest(network: &Network, seeds: &[String]) -> Result<News, String> {
-    let asked = whom_to_ask(&Document::default(), seeds).into_iter().map(async |seed| {
+/// Polls all seeds and returns the document of the ring with the most members.
+async fn largest(network: &Network, seeds: &[String]) -> Result<Update, String> {
+    let requests = poll_targets(&Document::default(), seeds).into_iter().map(async |seed| {
         let address = seed.address.clone();
-        let answer = ask(network, seed, &Document::default()).await;
-        answer
+        let result = fetch_document(network, seed, &Document::default()).await;
+        result
             .map(|document| Some((address.clone(), document?)))
             .map_err(|error| format!("{address}: {error}"))
     });
-    let answers = join_all(asked).await;
-    let told: Vec<&(String, Document)> = answers.iter().flatten().flatten().collect();
-    let largest = told
+    let responses = join_all(requests).await;
+    let documents: Vec<&(String, Document)> = responses.iter().flatten().flatten().collect();
+    let largest = documents
         .iter()
         .max_by_key(|(_, document)| (document.present().count(), document.epoch));
     let Some((address, document)) = largest else {
-        return answers.into_iter().find(Result::is_err).unwrap_or(Ok(None));
+        return responses.into_iter().find(Result::is_err).unwrap_or(Ok(None));
     };
-    if let Some((other, _)) = told.iter().find(|(_, other)| !other.may_be_ring_of(document.founder)) {
+    if let Some((other, _)) = documents
+        .iter()
+        .find(|(_, other)| !other.may_be_ring_of(document.founder))
+    {
         tracing::error!(
             "{address} and {other} belong to different rings; reading the larger one, of {address}. If {other} \
              lost its disk, its log explains how to rejoin"
@@ -151,10 +154,16 @@ async fn largest(network: &Network, seeds: &[String]) -> Result<News, String> {
     Ok(Some((address.clone(), document.clone())))
 }
 
-/// The ring after `known`, as the first member tells it that answers.
-async fn newer(network: &Network, known: &Document, seeds: &[String], turn: usize) -> Result<News, String> {
-    let mut members = whom_to_ask(known, seeds);
-    let first = turn % members.len().max(1);
+/// Polls for a document newer than `known`: first the member selected by `round_index`, then, if it fails, all others
+/// concurrently. The first successful response wins.
+async fn poll_newer(
+    network: &Network,
+    known: &Document,
+    seeds: &[String],
+    round_index: usize,
+) -> Result<Update, String> {
+    let mut members = poll_targets(known, seeds);
+    let first = round_index % members.len().max(1);
     members.rotate_left(first);
     let mut others = members.split_off(members.len().min(1));
     // A seed that is a member's listed address may now lead to another member.
@@ -167,10 +176,10 @@ async fn newer(network: &Network, known: &Document, seeds: &[String], turn: usiz
     }));
     let mut last_error = String::new();
     for round in [members, others] {
-        let asked = round
+        let requests = round
             .into_iter()
-            .map(async |member| (member.address.clone(), ask(network, member, known).await));
-        let mut responses: FuturesUnordered<_> = asked.collect();
+            .map(async |member| (member.address.clone(), fetch_document(network, member, known).await));
+        let mut responses: FuturesUnordered<_> = requests.collect();
         while let Some((address, response)) = responses.next().await {
             match response {
                 Ok(document) => return Ok(document.map(|document| (address, document))),
@@ -181,48 +190,52 @@ async fn newer(network: &Network, known: &Document, seeds: &[String], turn: usiz
     Err(last_error)
 }
 
-/// All present members, then the seeds that are none of them.
-fn whom_to_ask(document: &Document, seeds: &[String]) -> Vec<Destination> {
+/// Returns all present members, followed by the seeds whose address no member has.
+fn poll_targets(document: &Document, seeds: &[String]) -> Vec<Destination> {
     let members = document.present().map(|member| Destination {
         id: Some(member.id),
         address: member.address.clone(),
     });
     let mut all: Vec<Destination> = members.collect();
-    let strange = seeds
+    let unlisted = seeds
         .iter()
         .filter(|seed| document.present().all(|member| member.address != **seed));
-    all.extend(strange.map(|address| Destination {
+    all.extend(unlisted.map(|address| Destination {
         id: None,
         address: address.clone(),
     }));
     all
 }
 
-/// The document of a member, if it is newer.
-async fn ask(network: &Network, member: Destination, known: &Document) -> Result<Option<Document>, String> {
-    // A seed may belong to no ring, so it has to show its document.
+/// Fetches a member's document if it is newer than `known`.
+async fn fetch_document(network: &Network, member: Destination, known: &Document) -> Result<Option<Document>, String> {
+    // A seed may belong to no ring, so always request its full document.
     let is_seed = member.id.is_none();
     let request = Request::Document {
         newer_than: if is_seed { 0 } else { known.epoch },
     };
     match network
-        .ask(member, request, ANSWER_LIMIT)
+        .call(member, request, RESPONSE_TIMEOUT)
         .await
         .map_err(|error| error.to_string())?
     {
-        // A member of an older version does not see that it is asked by a stranger.
-        Answer::Document(Some(document)) if !document.may_be_ring_of(known.founder) => {
+        // Older versions do not reject requests from another ring, so check here.
+        Reply::Document(Some(document)) if !document.may_be_ring_of(known.founder) => {
             Err("it belongs to another ring".to_owned())
         }
-        Answer::Document(Some(document)) if document.epoch > known.epoch => {
+        Reply::Document(Some(document)) if document.epoch > known.epoch => {
             document.check().map_err(|error| error.to_string())?;
             Ok(Some(document))
         }
-        Answer::Document(None) if is_seed && known.epoch > 0 => Err("it belongs to no ring".to_owned()),
-        Answer::Document(_) => Ok(None),
+        Reply::Document(None) if is_seed && known.epoch > 0 => Err("it belongs to no ring".to_owned()),
+        Reply::Document(_) => Ok(None),
         other => Err(format!("sent an unexpected response: {other:?}")),
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use POLL_INTERVAL as ASK_EVERY;
 
 #[cfg(test)]
 mod tests {
@@ -238,11 +251,11 @@ mod tests {
     use parking_lot::Mutex;
     use std::collections::HashMap;
 
-    /// Documents by the address of the member that gives them.
+    /// Fake peers that serve a document for each address.
     #[derive(Default)]
-    struct Members(Mutex<HashMap<String, Document>>);
+    struct FakePeers(Mutex<HashMap<String, Document>>);
 
-    impl Peers for Members {
+    impl Peers for FakePeers {
         fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
             let document = self.0.lock().get(&to.address).cloned();
             Box::pin(async move {
@@ -252,12 +265,12 @@ mod tests {
                 let Request::Document { newer_than } = decode::<Envelope>(&request)?.request else {
                     return Err(PeerError::Refused("another question".into()));
                 };
-                encode(&Answer::Document((document.epoch > newer_than).then_some(document)))
+                encode(&Reply::Document((document.epoch > newer_than).then_some(document)))
             })
         }
     }
 
-    async fn reaches(follower: &Follower, epoch: u64) -> Arc<Document> {
+    async fn wait_for_epoch(follower: &Follower, epoch: u64) -> Arc<Document> {
         let mut watch = follower.watch();
         let reached = watch.wait_for(|document| document.epoch == epoch);
         let document = tokio::time::timeout(Duration::from_secs(3600), reached)
@@ -268,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_learns_from_whoever_knows_more() {
+    async fn follower_adopts_only_newer_valid_documents() {
         let newcomer = |number: u64| Newcomer {
             id: MemberId::new(number).unwrap(),
             address: format!("n{number}:1"),
@@ -290,7 +303,7 @@ mod tests {
             })
             .unwrap();
 
-        let members = Arc::new(Members::default());
+        let members = Arc::new(FakePeers::default());
         let clock = TestClock::new(0);
         let follower = Follower::start(
             vec!["seed:1".into()],
@@ -300,16 +313,16 @@ mod tests {
         );
         assert_eq!(follower.document().epoch, 0);
         members.0.lock().insert("seed:1".into(), one.clone());
-        assert_eq!(*reaches(&follower, 1).await, one);
+        assert_eq!(*wait_for_epoch(&follower, 1).await, one);
 
-        // The seed is gone; a member that the document names knows more, another one knows less.
+        // The seed disappears. The members listed in the document serve different epochs, and the newest wins.
         members.0.lock().remove("seed:1");
         members.0.lock().insert("n1:1".into(), two.clone());
-        assert_eq!(*reaches(&follower, 2).await, two);
+        assert_eq!(*wait_for_epoch(&follower, 2).await, two);
         members.0.lock().insert("n2:1".into(), three.clone());
-        assert_eq!(*reaches(&follower, 3).await, three);
+        assert_eq!(*wait_for_epoch(&follower, 3).await, three);
 
-        // An older or broken document is not taken.
+        // Older and invalid documents are ignored.
         members.0.lock().insert("n2:1".into(), one);
         members.0.lock().insert(
             "n1:1".into(),
@@ -323,7 +336,7 @@ mod tests {
         assert_eq!(*follower.document(), three);
     }
 
-    /// A ring that this member founded, and that so many others have joined.
+    /// Returns a ring bootstrapped by `founder` and joined by `others` more members.
     fn ring(founder: u64, others: u64) -> Document {
         let newcomer = |number: u64| Newcomer {
             id: MemberId::new(number).unwrap(),
@@ -344,17 +357,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_takes_the_larger_ring_and_stays_with_it() {
+    async fn follower_picks_the_larger_ring_and_never_switches() {
         let (small, large) = (ring(70, 0), ring(10, 2));
-        let members = Arc::new(Members::default());
+        let members = Arc::new(FakePeers::default());
         let seeds = ["a:1", "b:1"].map(str::to_owned);
         members.0.lock().insert(seeds[0].clone(), small);
         members.0.lock().insert(seeds[1].clone(), large.clone());
         let clock = TestClock::new(0);
         let follower = Follower::start(seeds.to_vec(), Arc::clone(&members) as _, clock, &TestSpawn::Tokio);
-        assert_eq!(*reaches(&follower, large.epoch).await, large);
+        assert_eq!(*wait_for_epoch(&follower, large.epoch).await, large);
 
-        // The other one grows past it.
+        // The other ring becomes the larger one.
         members.0.lock().insert(seeds[0].clone(), ring(70, 9));
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(*follower.document(), large);

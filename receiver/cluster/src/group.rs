@@ -1,10 +1,10 @@
-//! The members' agreement on the ring document, as the rest of the node sees it.
+//! The Raft group that replicates the ring document.
 //!
-//! A node opens its [`Group`] at start-up, founds a ring or joins one, and from then on has the current document at hand: [`Group::document`]
-//! and [`Group::watch`] answer from memory, with or without a leader. Changes are proposed by [`Group::propose`] and agreed on by up to
-//! five voters. Who votes and who learns follows the document: the leader sees to it.
+//! A node opens its [`Group`] at startup, then bootstraps or joins a ring. [`Group::document`] and [`Group::watch`]
+//! serve the current document from memory, with or without a leader. Changes are submitted with [`Group::propose`] and
+//! committed by up to five voters. The leader keeps the voters and learners in line with the document.
 //!
-//! openraft runs its own tasks and timers on tokio; everything else goes by the clock and the tasks that are handed in.
+//! openraft runs its own tasks and timers on tokio. Everything else uses the injected clock and spawner.
 
 mod consensus;
 mod caretaker;
@@ -21,7 +21,7 @@ use crate::{
     member::{MemberError, MemberId, check_address},
     metrics::Metrics,
     network::{Network, within},
-    peers::{Answer, Destination, Envelope, PeerError, Peers, Request, decode, encode},
+    peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
     store::{self, TypeConfig},
 };
 use bytes::Bytes;
@@ -42,34 +42,35 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Changes after which the log is cut and a snapshot taken.
+/// Number of log entries after which a snapshot is taken and the log purged.
 const SNAPSHOT_AFTER: u64 = 1000;
 
-/// Entries that stay in the log behind a snapshot, for members that are a little behind.
+/// Number of entries kept in the log after a snapshot, for slightly lagging members.
 const ENTRIES_KEPT: u64 = 500;
 
-/// Bytes of a snapshot in one message; as JSON they take about four times as many.
-const SNAPSHOT_PIECE_BYTES: u64 = 256 << 10;
+/// Snapshot bytes per message. The JSON encoding is about four times as large.
+const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 
-/// Pauses between attempts to get a change agreed on: from the first, doubling, to the last.
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
-const PAUSE_LAST: Duration = Duration::from_secs(1);
+/// Initial backoff between proposal attempts. It doubles up to `BACKOFF_MAX`.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How a group works.
+/// Configuration of a [`Group`].
 #[derive(Debug, Clone)]
 pub struct GroupSettings {
-    /// The folder of the group's database; it belongs to the group alone.
+    /// The database directory, used exclusively by the group.
     pub dir: PathBuf,
-    /// How often the leader gives a sign of life. A message and a disk write must fit into it.
+    /// The leader's heartbeat interval. Must be longer than a round trip plus a disk write.
     pub heartbeat: Duration,
-    /// How long members wait for one before they elect another leader: a random time from this to twice this.
+    /// The base election timeout. The effective timeout is a random multiple of it.
     pub election: Duration,
-    /// How long a change may take to be agreed on.
+    /// Timeout for committing a proposal.
     pub propose_limit: Duration,
 }
 
 impl GroupSettings {
-    /// Settings for a group in `dir`: a lost leader is replaced within some eight seconds, during which only changes of the ring wait.
+    /// Returns the default settings for a group stored in `dir`. A failed leader is replaced within about eight
+    /// seconds, during which only ring changes are blocked.
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,
@@ -80,71 +81,71 @@ impl GroupSettings {
     }
 }
 
-/// What a group takes from its surroundings.
+/// The injected dependencies of a [`Group`].
 #[derive(Clone)]
 pub struct GroupEnv {
-    /// Background work.
+    /// Spawns background tasks.
     pub spawn: Arc<dyn Spawn>,
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Chance.
+    /// The source of randomness.
     pub rng: Arc<dyn Rng>,
-    /// The way to other members.
+    /// The transport to other members.
     pub peers: Arc<dyn Peers>,
 }
 
-/// Why a group cannot work.
+/// An error that prevents a group from running.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// Its database cannot be used.
+    /// The database is unusable.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Its settings make no sense.
+    /// The settings are invalid.
     #[error("consensus settings: {0}")]
     Settings(String),
-    /// It stopped, for instance because its disk failed.
+    /// Raft stopped on this node, for example after a disk failure.
     #[error("consensus stopped on this node: {0}")]
     Stopped(String),
 }
 
-/// Why a change was not made.
+/// A failed proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It does not fit the document.
+    /// The command is invalid for the current document.
     #[error(transparent)]
     Refused(#[from] DocumentError),
-    /// It was not agreed on in time. It may still be; asking again is safe.
+    /// The command was not committed in time. It may still commit; retrying is safe.
     #[error(
         "the change was not committed within {limit:?} and may still take effect when members return: {reason}. \
          Check the ring before retrying; if the quorum is permanently lost, use `narthex tools ring recover`"
     )]
     NotAgreed {
-        /// How long was tried.
+        /// The timeout that expired.
         limit: Duration,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         reason: String,
     },
 }
 
-/// How the group stands, for people.
+/// The group's Raft status, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// This member.
+    /// This member's id.
     pub id: MemberId,
     /// The leader, if this member knows one.
     pub leader: Option<MemberId>,
-    /// Members that decide. While their circle is being changed, those that are in the old one and the new one: until the change is through,
-    /// the new ones cannot go on without the old ones.
+    /// The voting members. During a joint-consensus change, only those in both the old and the new configuration, since
+    /// the new voters cannot proceed without the old ones until the change completes.
     pub voters: BTreeSet<MemberId>,
-    /// Members that learn.
+    /// The non-voting members.
     pub learners: BTreeSet<MemberId>,
-    /// Counts the elections.
+    /// The current Raft term.
     pub term: u64,
     /// Why the group stopped on this node, if it did.
     pub stopped: Option<String>,
 }
 
-/// A member's part in the group. Clones are the same member.
+/// A handle to the local member of the Raft group. Clones share the same member.
 #[derive(Clone)]
 pub struct Group {
     inner: Arc<Inner>,
@@ -153,7 +154,7 @@ pub struct Group {
 struct Inner {
     id: MemberId,
     consensus: parking_lot::Mutex<Consensus>,
-    /// Held while consensus is started again.
+    /// Held while Raft is being restarted.
     resuming: tokio::sync::Mutex<()>,
     env: GroupEnv,
     network: Network,
@@ -161,16 +162,16 @@ struct Inner {
     document: watch::Receiver<Arc<Document>>,
     settings: GroupSettings,
     metrics: Metrics,
-    /// Ends the caretaker when it becomes true or is dropped.
+    /// Stops the caretaker task when set to true or dropped.
     stop: watch::Sender<bool>,
-    /// Whether another ring looks for a member where this one is, which is alone in its own.
+    /// True if this member is alone in its ring and another ring expects a member at its address.
     misplaced: watch::Sender<bool>,
 }
 
-// What is asynchronous here is boxed, or whoever uses it would compile all of the consensus once more.
+// The async methods return boxed futures so that calling crates do not monomorphise openraft again.
 impl Group {
-    /// Opens the group's database and takes part in the group that it belongs to, if it belongs to one. With a full disk, it has
-    /// its last document and takes part once there is space.
+    /// Opens the database and rejoins the stored group, if any. If the disk is full, serves the last stored document
+    /// and rejoins once there is space.
     pub fn open(
         settings: GroupSettings,
         env: GroupEnv,
@@ -249,30 +250,33 @@ impl Group {
         })
     }
 
-    /// After the loss of so many voters that the ring can never change again: lets this member go on alone, which must not be running.
-    /// Done on more than one member it makes as many rings. Afterwards it is started as ever, leads, and the lost members are removed by
-    /// force; members that live on follow it.
+    /// Recovers from a permanent loss of quorum by making the member in `dir` the only voter. The member must be
+    /// stopped. Run this on one member only: each recovered member forms a separate ring.
+    ///
+    /// After a normal start the member becomes leader, the surviving members follow it, and the lost ones can be
+    /// removed by force.
     pub async fn recover(dir: &Path, spawn: &dyn Spawn) -> Result<MemberId, GroupError> {
         Ok(store::make_sole_voter(dir, spawn).await?)
     }
 
-    /// This member's id; it stays as long as its database.
+    /// Returns this member's id, which is stable for the lifetime of its database.
     pub fn id(&self) -> MemberId {
         self.inner.id
     }
 
-    /// The newest document that this member knows; the one of epoch 0 before it belongs to a ring.
+    /// Returns the latest document known locally, which has epoch 0 until this member belongs to a ring.
     pub fn document(&self) -> Arc<Document> {
         Arc::clone(&self.inner.document.borrow())
     }
 
-    /// The newest document and those that follow.
+    /// Subscribes to document updates.
     pub fn watch(&self) -> watch::Receiver<Arc<Document>> {
         self.inner.document.clone()
     }
 
-    /// Founds a ring with this member as its first. `newest_ms` is the time of the newest sample that it brings along, if it has any.
-    pub fn found<'a>(
+    /// Bootstraps a ring with this member as its first. `newest_ms` is the timestamp of the newest sample already on
+    /// its disk, if any.
+    pub fn bootstrap<'a>(
         &'a self,
         address: &'a str,
         zone: &'a str,
@@ -283,14 +287,14 @@ impl Group {
         Box::pin(async move {
             check_address(address).map_err(DocumentError::from)?;
             let node = BasicNode::new(address);
-            let raft = self.inner.raft().map_err(|reason| self.inner.not_agreed(reason))?;
+            let raft = self.inner.raft().map_err(|reason| self.inner.not_committed(reason))?;
             match raft
                 .initialize(std::collections::BTreeMap::from([(self.inner.id, node)]))
                 .await
             {
-                // Not allowed when it was done before: by a start that ended between the two steps.
+                // `NotAllowed` means that an earlier start initialised Raft but stopped before the proposal below.
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-                Err(error) => return Err(self.inner.not_agreed(error.to_string())),
+                Err(error) => return Err(self.inner.not_committed(error.to_string())),
             }
             let member = self.newcomer(address, zone, weight, newest_ms);
             self.propose(Command::Found {
@@ -301,8 +305,8 @@ impl Group {
         })
     }
 
-    /// Announces this member to the ring that the members at `seeds` belong to, or to its own after a restart. It is JOINING afterwards
-    /// if it was not in the ring; its share of the series comes with [`Command::Activate`]. `newest_ms` is as for [`Group::found`].
+    /// Announces this member to the ring of the members at `seeds`, or to its own ring after a restart. A new member
+    /// becomes JOINING and owns series only after [`Command::Activate`]. `newest_ms` is as for [`Group::bootstrap`].
     pub fn join<'a>(
         &'a self,
         seeds: &'a [String],
@@ -334,13 +338,13 @@ impl Group {
         }
     }
 
-    /// Gets a change agreed on and gives the epoch of the document with it. Any member can ask; this one's own document may follow a
-    /// moment later ([`Group::wait_for`]).
+    /// Commits a command and returns the epoch of the resulting document. Any member may call this; its local document
+    /// may lag briefly (see [`Group::wait_for`]).
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ProposeError>> {
         Box::pin(async move { self.inner.propose(command, &[]).await })
     }
 
-    /// Waits until this member's document has reached an epoch; `None` when that takes longer than `limit`.
+    /// Waits until the local document reaches `epoch`. Returns `None` if that takes longer than `limit`.
     pub async fn wait_for(&self, epoch: u64, limit: Duration) -> Option<Arc<Document>> {
         let mut document = self.watch();
         let reached = document.wait_for(|document| document.epoch >= epoch);
@@ -348,37 +352,37 @@ impl Group {
         reached.ok().map(|document| Arc::clone(&document))
     }
 
-    /// Whether a member answers where the document says that it is.
-    pub fn reaches(&self, id: MemberId) -> BoxFuture<'_, bool> {
+    /// Returns whether a member responds at the address listed in the document.
+    pub fn is_reachable(&self, id: MemberId) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             id == self.inner.id || self.inner.reach(self.inner.network.destination(id, "")).await.is_ok()
         })
     }
 
-    /// Answers a request of another member that came over [`Peers`].
-    pub fn answer<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, PeerError>> {
+    /// Handles a request that another member sent through [`Peers`].
+    pub fn respond<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, PeerError>> {
         Box::pin(async move {
             let envelope: Envelope = decode(request)?;
             self.inner.check_sender(&envelope)?;
-            encode(&self.inner.answer(envelope).await?)
+            encode(&self.inner.dispatch(envelope).await?)
         })
     }
 
-    /// How the group stands.
+    /// Returns the group's Raft status.
     pub fn status(&self) -> GroupStatus {
         let metrics = self.inner.raft_metrics();
         let membership = metrics.membership_config.membership();
         GroupStatus {
             id: self.inner.id,
             leader: metrics.current_leader,
-            voters: lasting_voters(membership),
+            voters: stable_voters(membership),
             learners: membership.learner_ids().collect(),
             term: metrics.current_term,
             stopped: self.inner.stopped(),
         }
     }
 
-    /// Ends this member's part in the group and closes its database.
+    /// Stops Raft on this member and closes the database.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.inner.stop.send_replace(true);
@@ -388,11 +392,11 @@ impl Group {
     }
 }
 
-/// The members that vote before and after a change of the voters, if one is under way.
-fn lasting_voters(membership: &Membership<MemberId, BasicNode>) -> BTreeSet<MemberId> {
-    let circles = membership.get_joint_config();
-    let lasts = |id: &MemberId| circles.iter().all(|circle| circle.contains(id));
-    membership.voter_ids().filter(lasts).collect()
+/// Returns the voters. During a joint-consensus change, returns only those in both configurations.
+fn stable_voters(membership: &Membership<MemberId, BasicNode>) -> BTreeSet<MemberId> {
+    let configs = membership.get_joint_config();
+    let is_in_all = |id: &MemberId| configs.iter().all(|config| config.contains(id));
+    membership.voter_ids().filter(is_in_all).collect()
 }
 
 fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Config, GroupError> {
@@ -409,7 +413,7 @@ fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Conf
         election_timeout_max: millis(election).saturating_add(1),
         install_snapshot_timeout: 20_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
-        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         ..openraft::Config::default()
     };
@@ -419,7 +423,7 @@ fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Conf
 }
 
 impl Inner {
-    fn not_agreed(&self, reason: String) -> ProposeError {
+    fn not_committed(&self, reason: String) -> ProposeError {
         ProposeError::NotAgreed {
             limit: self.settings.propose_limit,
             reason,
@@ -429,53 +433,56 @@ impl Inner {
     async fn propose(&self, command: Command, seeds: &[String]) -> Result<u64, ProposeError> {
         self.metrics.proposals.inc();
         let mut reason = "no member of the ring is known".to_owned();
-        let trying = self.try_until_agreed(command, seeds, &mut reason);
+        let trying = self.retry_until_committed(command, seeds, &mut reason);
         let result = within(&*self.network.clock, self.settings.propose_limit, trying).await;
-        let result = result.unwrap_or_else(|| Err(self.not_agreed(reason)));
+        let result = result.unwrap_or_else(|| Err(self.not_committed(reason)));
         if result.is_err() {
             self.metrics.proposals_failed.inc();
         }
         result
     }
 
-    /// Asks one member after the other, the likely leader first, until one has got the change agreed on or refuses it.
-    async fn try_until_agreed(
+    /// Sends the command to each candidate, the likely leader first, and retries with backoff until it is committed or
+    /// rejected.
+    async fn retry_until_committed(
         &self,
         command: Command,
         seeds: &[String],
         reason: &mut String,
     ) -> Result<u64, ProposeError> {
-        let mut pause = PAUSE_FIRST;
-        let mut told = String::new();
+        let mut backoff = BACKOFF_INITIAL;
+        let mut logged_reason = String::new();
         loop {
             let mut candidates = self.candidates(seeds);
-            let mut asked = 0;
+            let mut attempts = 0;
             while let Some(candidate) = candidates.pop_front() {
-                // Hints lead from one to the next; more than this many lead in a circle.
-                asked += 1;
-                if asked > 20 {
+                // Bound the number of attempts, because leader hints may form a cycle.
+                attempts += 1;
+                if attempts > 20 {
                     break;
                 }
                 match self.propose_to(&candidate, command.clone()).await {
-                    Ok(Answer::Proposed(result)) => return result.map_err(ProposeError::from),
-                    Ok(Answer::NotLeader(Some(leader))) if leader != candidate => candidates.push_front(leader),
-                    Ok(Answer::NotLeader(_)) => *reason = format!("{} knows no leader", candidate.address),
-                    Ok(Answer::NotAgreed(why)) => *reason = format!("{}: {why}", candidate.address),
+                    Ok(Reply::Proposed(result)) => return result.map_err(ProposeError::from),
+                    Ok(Reply::NotLeader(Some(leader))) if leader != candidate => candidates.push_front(leader),
+                    Ok(Reply::NotLeader(_)) => *reason = format!("{} knows no leader", candidate.address),
+                    Ok(Reply::NotAgreed(why)) => *reason = format!("{}: {why}", candidate.address),
                     Ok(_) => *reason = format!("{} sent an unexpected response", candidate.address),
                     Err(error) => *reason = format!("{}: {error}", candidate.address),
                 }
             }
-            // Who starts a node that may not join wants to know why at once, not when all attempts are over.
-            if *reason != told {
+            // Log each new reason immediately, so that an operator need not wait for the timeout to see why a join
+            // fails.
+            if *reason != logged_reason {
                 tracing::info!(reason, "a ring change is not committed yet; retrying");
-                told.clone_from(reason);
+                logged_reason.clone_from(reason);
             }
-            self.network.clock.sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_LAST);
+            self.network.clock.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Whom to ask for a change: the leader, this member, the other voters, the seeds.
+    /// Returns the destinations to try for a proposal, in order: the leader, the voters, all present members if local
+    /// Raft has stopped, and the seeds.
     fn candidates(&self, seeds: &[String]) -> VecDeque<Destination> {
         let metrics = self.raft_metrics();
         let membership = metrics.membership_config.membership();
@@ -499,22 +506,22 @@ impl Inner {
         candidates
     }
 
-    async fn propose_to(&self, candidate: &Destination, command: Command) -> Result<Answer, PeerError> {
+    async fn propose_to(&self, candidate: &Destination, command: Command) -> Result<Reply, PeerError> {
         if candidate.id == Some(self.id) {
-            return Ok(self.propose_here(command).await);
+            return Ok(self.propose_locally(command).await);
         }
-        // Long enough to commit, short enough to ask another one when this one hangs.
+        // Long enough to commit, yet leaves time to try another member if this one hangs.
         let limit = self.settings.propose_limit / 3;
         self.network
-            .ask(candidate.clone(), Request::Propose(command), limit)
+            .call(candidate.clone(), Request::Propose(command), limit)
             .await
     }
 
-    /// Gets a change agreed on if this member leads.
-    async fn propose_here(&self, command: Command) -> Answer {
+    /// Commits a command if this member is the leader.
+    async fn propose_locally(&self, command: Command) -> Reply {
         let raft = match self.raft() {
             Ok(raft) => raft,
-            Err(reason) => return Answer::NotAgreed(reason),
+            Err(reason) => return Reply::NotAgreed(reason),
         };
         let write = within(
             &*self.network.clock,
@@ -522,36 +529,36 @@ impl Inner {
             raft.client_write(command),
         );
         match write.await {
-            Some(Ok(response)) => Answer::Proposed(response.data),
+            Some(Ok(response)) => Reply::Proposed(response.data),
             Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))) => {
                 let address = leader.leader_node.map(|node| node.addr).unwrap_or_default();
-                Answer::NotLeader(leader.leader_id.map(|id| self.network.destination(id, &address)))
+                Reply::NotLeader(leader.leader_id.map(|id| self.network.destination(id, &address)))
             }
-            Some(Err(error)) => Answer::NotAgreed(error.to_string()),
-            None => Answer::NotAgreed("too few voters respond".into()),
+            Some(Err(error)) => Reply::NotAgreed(error.to_string()),
+            None => Reply::NotAgreed("too few voters respond".into()),
         }
     }
 
-    async fn answer(&self, envelope: Envelope) -> Result<Answer, PeerError> {
-        let meant = envelope.to.is_some();
+    async fn dispatch(&self, envelope: Envelope) -> Result<Reply, PeerError> {
+        let is_addressed = envelope.to.is_some();
         let raft = || self.raft().map_err(PeerError::Unreachable);
         Ok(match envelope.request {
-            Request::Append(_) | Request::Vote(_) | Request::Snapshot(_) if !meant => {
+            Request::Append(_) | Request::Vote(_) | Request::Snapshot(_) if !is_addressed => {
                 return Err(PeerError::Refused("a consensus message names no member".into()));
             }
-            Request::Append(request) => Answer::Append(raft()?.append_entries(request).await),
-            Request::Vote(request) => Answer::Vote(raft()?.vote(request).await),
+            Request::Append(request) => Reply::Append(raft()?.append_entries(request).await),
+            Request::Vote(request) => Reply::Vote(raft()?.vote(request).await),
             Request::Snapshot(request) => {
-                check_piece(&request)?;
-                Answer::Snapshot(raft()?.install_snapshot(request).await)
+                check_snapshot_chunk(&request)?;
+                Reply::Snapshot(raft()?.install_snapshot(request).await)
             }
             Request::Propose(command) => match self.check_newcomer(&command).await {
-                Ok(()) => self.propose_here(command).await,
-                Err(error) => Answer::Proposed(Err(error.into())),
+                Ok(()) => self.propose_locally(command).await,
+                Err(error) => Reply::Proposed(Err(error.into())),
             },
             Request::Document { newer_than } => {
                 let document = Arc::clone(&self.document.borrow());
-                Answer::Document((document.epoch > newer_than).then(|| (*document).clone()))
+                Reply::Document((document.epoch > newer_than).then(|| (*document).clone()))
             }
         })
     }
@@ -561,9 +568,10 @@ impl Inner {
     }
 }
 
-/// A snapshot is put together in memory at the offsets that its pieces name.
-fn check_piece(piece: &InstallSnapshotRequest<TypeConfig>) -> Result<(), PeerError> {
-    let end = piece.offset.saturating_add(piece.data.len() as u64);
+/// Rejects a snapshot chunk that ends beyond the document size limit, since snapshots are assembled in memory at the
+/// offsets that chunks specify.
+fn check_snapshot_chunk(chunk: &InstallSnapshotRequest<TypeConfig>) -> Result<(), PeerError> {
+    let end = chunk.offset.saturating_add(chunk.data.len() as u64);
     match end <= crate::document::DOCUMENT_BYTES_MAX as u64 {
         true => Ok(()),
         false => Err(PeerError::Refused(format!(
@@ -575,6 +583,46 @@ fn check_piece(piece: &InstallSnapshotRequest<TypeConfig>) -> Result<(), PeerErr
 impl From<MemberError> for ProposeError {
     fn from(error: MemberError) -> Self {
         ProposeError::Refused(error.into())
+    }
+}
+
+// Released names.
+impl Group {
+    #[doc(hidden)]
+    #[inline]
+    pub fn found<'a>(
+        &'a self,
+        address: &'a str,
+        zone: &'a str,
+        weight: u32,
+        newest_ms: Option<i64>,
+        factor: u32,
+    ) -> BoxFuture<'a, Result<u64, ProposeError>> {
+        self.bootstrap(address, zone, weight, newest_ms, factor)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn answer<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, PeerError>> {
+        self.respond(request)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn reaches(&self, id: MemberId) -> BoxFuture<'_, bool> {
+        self.is_reachable(id)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_to_found<'a>(&'a self, seeds: &'a [String], address: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+        self.should_bootstrap(seeds, address)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn welcomes(&self, founder: Option<u64>) -> Result<(), String> {
+        self.check_same_ring(founder)
     }
 }
 

@@ -1,7 +1,7 @@
-//! Who is in the ring: the membership document and how the members agree on it.
+//! Ring membership: the ring document and the Raft group that replicates it.
 //!
-//! [`document`] is the truth that is agreed on, a value with pure transitions. Nothing here is on the path of a sample: placement reads
-//! the last document that this node has seen, whether or not the group has a leader.
+//! [`document`] is the replicated state, a value with pure transitions. Nothing here is on the write path: placement
+//! uses the last document that this node saw, whether or not the group has a leader.
 //!
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]

@@ -1,51 +1,53 @@
-//! Settings that every node must agree on: what one tenant may use.
+//! Per-tenant limits that all nodes share.
 //!
-//! The document holds one set for all tenants and overrides for some. A value that is not set leaves it to the setting of the node.
+//! The document holds default limits and per-tenant overrides. An unset value falls back to the node's own setting.
 
 use serde::{Deserialize, Serialize};
 
-/// What one tenant may use. `None` is not set; 0 is without bound. A key that this version does not know is passed over, so that a newer
-/// member can set it while older ones still run.
+/// The limits of one tenant. `None` means unset and 0 means unlimited. Unknown keys are ignored, so a newer member can
+/// set them while older members still run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
-    /// Nodes over which the tenant's series spread; 0 is all. Fewer than the replication factor count as many as it.
+    /// Number of nodes that the tenant's series are spread over; 0 means all. Raised to the replication factor if
+    /// lower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard_size: Option<u32>,
-    /// Series with a recent sample, over the whole cluster, each counted once.
+    /// Maximum active series across the cluster, not counting replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub active_series_max: Option<u64>,
-    /// Samples in a second, over the whole cluster.
+    /// Maximum samples per second across the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub samples_per_second_max: Option<u64>,
-    /// Samples at once, over the whole cluster: how much a sender that was away may catch up in one go. Ten seconds' worth when not set.
+    /// Maximum burst across the cluster, in samples, which lets a sender catch up after an outage. Defaults to ten
+    /// seconds at the maximum rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub samples_burst_max: Option<u64>,
-    /// Samples of one request.
+    /// Maximum samples per request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_samples_max: Option<u64>,
-    /// Series of one request.
+    /// Maximum series per request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_series_max: Option<u64>,
-    /// Bytes of one request before decompression.
+    /// Maximum request size before decompression, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_bytes_max: Option<u64>,
-    /// Labels of one series.
+    /// Maximum labels per series.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels_per_series_max: Option<u64>,
-    /// Bytes of a label name.
+    /// Maximum length of a label name, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub label_name_bytes_max: Option<u64>,
-    /// Bytes of a label value.
+    /// Maximum length of a label value, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub label_value_bytes_max: Option<u64>,
-    /// How far behind the newest sample of a series one may be.
+    /// How much older than its series' newest sample a sample may be, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_order_window_ms: Option<u64>,
 }
 
 impl Limits {
-    /// Every key, for readers that take unknown ones for mistakes.
+    /// The names of all fields, for parsers that reject unknown keys.
     pub const KEYS: [&str; 11] = [
         "shard_size",
         "active_series_max",
@@ -60,7 +62,7 @@ impl Limits {
         "out_of_order_window_ms",
     ];
 
-    /// These limits, and for what they leave open those of `fallback`.
+    /// Returns these limits with unset fields taken from `fallback`.
     pub fn or(self, fallback: Limits) -> Limits {
         Limits {
             shard_size: self.shard_size.or(fallback.shard_size),
@@ -77,7 +79,7 @@ impl Limits {
         }
     }
 
-    /// Whether nothing is set.
+    /// Returns whether no field is set.
     pub fn is_empty(&self) -> bool {
         *self == Limits::default()
     }
@@ -88,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_of_keys_is_complete() {
+    fn keys_lists_every_field() {
         let all = Limits::KEYS.map(|key| (key.to_owned(), serde_json::json!(1)));
         let limits: Limits = serde_json::from_value(serde_json::Value::from_iter(all)).unwrap();
         let written = serde_json::to_value(limits).unwrap();
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_set_comes_from_the_fallback() {
+    fn unset_fields_come_from_the_fallback() {
         let all = Limits {
             shard_size: Some(3),
             active_series_max: Some(10),

@@ -1,22 +1,22 @@
-//! A member of the ring: who it is, where it is reached, and how far it has come on its way in or out.
+//! A ring member: its id, address, zone, weight and lifecycle state.
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
-/// The weight of a usual node. One with 200 gets twice as many series.
+/// The default weight. A node with weight 200 owns twice as many series.
 pub const WEIGHT_NORMAL: u32 = 100;
 
-/// Heaviest node that is accepted: ten usual ones. It bounds the size of the lookup table.
+/// Maximum weight, ten times the default. Bounds the size of the placement table.
 pub const WEIGHT_MAX: u32 = 1000;
 
-/// Longest accepted address and zone name in bytes; a DNS name has at most 253.
+/// Maximum length of an address or zone name, in bytes. A DNS name has at most 253.
 pub const TEXT_BYTES_MAX: usize = 260;
 
-/// Largest id: 2^53 - 1, so that readers of JSON which know only floats see the same number.
+/// Maximum id, 2^53 - 1, so that JSON parsers that use doubles read ids exactly.
 pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
 
-/// Identifies a member for as long as its data directory lives. It is drawn at random at the first start, so that a node which lost its
-/// disk is another member: it must not vote as if it remembered.
+/// Identifies a member for the lifetime of its data directory. The id is drawn at random on first start, so a node that
+/// lost its disk becomes a new member and cannot vote under an identity whose Raft state it has forgotten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MemberId(u64);
@@ -25,17 +25,17 @@ impl MemberId {
     /// The smallest id.
     pub const FIRST: Self = Self(1);
 
-    /// Makes an id of 64 random bits.
+    /// Derives an id from 64 random bits.
     pub fn from_random(bits: u64) -> Self {
         Self((bits & MEMBER_ID_MAX).max(1))
     }
 
-    /// An id read from elsewhere; `None` outside 1 to [`MEMBER_ID_MAX`].
+    /// Validates an id. Returns `None` unless it is between 1 and [`MEMBER_ID_MAX`].
     pub fn new(id: u64) -> Option<Self> {
         (1..=MEMBER_ID_MAX).contains(&id).then_some(Self(id))
     }
 
-    /// The id as a number.
+    /// Returns the id as a number.
     pub fn get(self) -> u64 {
         self.0
     }
@@ -47,7 +47,7 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// For openraft's examination of stores, which numbers its members.
+/// Required by openraft's storage test suite, which creates node ids from integers.
 #[cfg(test)]
 impl From<u64> for MemberId {
     fn from(id: u64) -> Self {
@@ -66,17 +66,18 @@ impl FromStr for MemberId {
     }
 }
 
-/// How far a member has come.
+/// A member's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum State {
-    /// Announced itself; owns nothing yet.
+    /// Has announced itself but owns no series yet.
     Joining,
-    /// Owns series and takes writes.
+    /// Owns series and accepts writes.
     Active,
-    /// Takes no new series, is still read, cuts and ships.
+    /// Draining: owns no series and is still queried while it cuts and uploads its blocks.
     Leaving,
-    /// Its data is in the bucket or given up; kept so that it learns of it when it comes back.
+    /// Removed, with its data uploaded or abandoned. The entry is kept so that the node learns of its removal if it
+    /// returns.
     Gone,
 }
 
@@ -94,19 +95,19 @@ impl fmt::Display for State {
 /// A member of the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Who it is. Placement depends on it, so a member may change its address without moving series.
+    /// The member's id. Placement depends on the id, so an address change moves no series.
     pub id: MemberId,
-    /// Where its gRPC listener is reached: `host:port`.
+    /// The advertised gRPC address, as `host:port`.
     pub address: String,
-    /// The zone whose failure takes the member with it; empty when zones are not used.
+    /// The availability zone, or empty if zones are not used.
     #[serde(default)]
     pub zone: String,
-    /// Share of the series relative to the others; [`WEIGHT_NORMAL`] is usual.
+    /// Relative share of the series. Defaults to [`WEIGHT_NORMAL`].
     #[serde(default = "weight_normal")]
     pub weight: u32,
-    /// How far it has come.
+    /// The lifecycle state.
     pub state: State,
-    /// Epoch of the document that brought it into this state.
+    /// The epoch at which the member entered this state.
     #[serde(default)]
     pub since_epoch: u64,
 }
@@ -115,40 +116,40 @@ fn weight_normal() -> u32 {
     WEIGHT_NORMAL
 }
 
-/// What is wrong with the description of a member.
+/// An invalid member description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberError {
-    /// Not a number in range.
+    /// The id is not a number in the valid range.
     #[error("invalid member id {0:?}: expected a number from 1 to 9007199254740991")]
     Id(String),
-    /// Not `host:port`.
+    /// The address is not `host:port`.
     #[error("invalid member address {0:?}: expected host:port")]
     Address(String),
-    /// Too long, or not printable.
+    /// The zone name is too long or contains control characters.
     #[error("invalid zone name {0:?}: expected up to {TEXT_BYTES_MAX} bytes without control characters")]
     Zone(String),
-    /// Outside 1 to [`WEIGHT_MAX`].
+    /// The weight is not between 1 and [`WEIGHT_MAX`].
     #[error(
         "weight {0} is not between 1 and {WEIGHT_MAX} (default {WEIGHT_NORMAL}); to give a member no series, drain it"
     )]
     Weight(u32),
-    /// It is not reached where it says, so nobody could agree with it, write to it or read from it.
+    /// The member is unreachable at its advertised address, so it could serve neither consensus, writes nor reads.
     #[error(
         "member {id} is unreachable at its advertised address {address}: {why}. Start it with --cluster.advertise \
          HOST:PORT, an address at which the other members reach its gRPC listener (--grpc.address)"
     )]
     NotReached {
-        /// Which member.
+        /// The member's id.
         id: MemberId,
-        /// The address.
+        /// The advertised address.
         address: String,
-        /// What was met there.
+        /// The connection error.
         why: String,
     },
 }
 
 impl Member {
-    /// Whether the fields make sense by themselves.
+    /// Validates the id, address, zone and weight.
     pub fn check(&self) -> Result<(), MemberError> {
         if MemberId::new(self.id.get()).is_none() {
             return Err(MemberError::Id(self.id.to_string()));
@@ -159,7 +160,7 @@ impl Member {
     }
 }
 
-/// Whether `address` is `host:port`.
+/// Checks that `address` is a valid `host:port`.
 pub fn check_address(address: &str) -> Result<(), MemberError> {
     let good = match address.rsplit_once(':') {
         Some((host, port)) => {
@@ -181,8 +182,8 @@ pub fn check_address(address: &str) -> Result<(), MemberError> {
     }
 }
 
-/// Another spelling of `address`, with a zero before its port. The document lists no address twice, so a member is
-/// listed under this one while its address still belongs to the member that had it before.
+/// Returns an equivalent spelling of `address`, with a leading zero in the port. The document forbids duplicate
+/// addresses, so a member is listed under this spelling while its address is still listed for the previous holder.
 pub fn respelled(address: &str) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     format!("{host}:0{port}")
@@ -197,7 +198,7 @@ pub fn is_same_address(a: &str, b: &str) -> bool {
     a == b || parts(a).is_some_and(|a| Some(a) == parts(b))
 }
 
-/// Whether `zone` can be a zone name; the empty one can.
+/// Checks that `zone` is a valid zone name. The empty name is valid.
 pub fn check_zone(zone: &str) -> Result<(), MemberError> {
     let good = zone.len() <= TEXT_BYTES_MAX && !zone.chars().any(char::is_control);
     if good {
@@ -207,7 +208,7 @@ pub fn check_zone(zone: &str) -> Result<(), MemberError> {
     }
 }
 
-/// Whether `weight` is in range.
+/// Checks that `weight` is in range.
 pub fn check_weight(weight: u32) -> Result<(), MemberError> {
     if (1..=WEIGHT_MAX).contains(&weight) {
         Ok(())
@@ -216,7 +217,7 @@ pub fn check_weight(weight: u32) -> Result<(), MemberError> {
     }
 }
 
-/// The beginning of a text from outside, so that an error message stays short.
+/// Truncates untrusted text for use in an error message.
 fn short(text: &str) -> String {
     text.chars().take(80).collect()
 }
@@ -226,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_host_and_port() {
+    fn only_valid_host_port_addresses_are_accepted() {
         for good in [
             "a:1",
             "10.0.0.1:10901",
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_respelled_address_is_valid_and_the_same() {
+    fn respelled_address_is_valid_and_equivalent() {
         for address in ["a:1", "[2001:db8::1]:10901", "10.0.0.1:65535"] {
             let other = respelled(&respelled(address));
             assert!(other != address && check_address(&other).is_ok() && is_same_address(address, &other));

@@ -1,4 +1,4 @@
-//! What the group tells of itself.
+//! Prometheus metrics of the Raft group.
 
 use crate::member::State;
 use prometheus_client::{

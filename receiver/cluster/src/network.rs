@@ -1,11 +1,11 @@
-//! Carries openraft's messages over [`Peers`].
+//! openraft's network layer, implemented on [`Peers`].
 //!
-//! A peer that does not answer is always reported as unreachable: any other failure openraft repeats at once and without end.
+//! Every transport failure is reported as `Unreachable`, because openraft retries other errors immediately and forever.
 
 use crate::{
     document::Document,
     member::MemberId,
-    peers::{Answer, Destination, Envelope, PeerError, Peers, Request, decode, encode},
+    peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
     store::TypeConfig,
 };
 use futures::future::{Either, select};
@@ -31,32 +31,32 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Pauses between attempts to reach a peer: from the first, doubling, to the last.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_LAST: Duration = Duration::from_secs(2);
+/// Initial backoff between attempts to reach a peer. It doubles up to `BACKOFF_MAX`.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Asks members, given a way to reach them.
+/// A client for requests to any member.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// Where members are now; the group's own list may have old addresses.
+    /// The source of current member addresses. Those in the Raft membership may be outdated.
     pub(crate) document: watch::Receiver<Arc<Document>>,
-    /// Where members were found that have moved.
+    /// Discovered addresses of members that moved, which override the document's.
     pub(crate) detours: Arc<RwLock<BTreeMap<MemberId, String>>>,
-    /// Holds back consensus messages.
+    /// While true, no Raft messages are sent.
     pub(crate) is_muted: Arc<AtomicBool>,
 }
 
-/// Asks one member.
-pub(crate) struct Line {
+/// A Raft client for one member.
+pub(crate) struct PeerClient {
     network: Network,
     id: MemberId,
-    /// Where it was when it came into the group.
+    /// The member's address when it was added to Raft, used if the document does not list it.
     address: String,
 }
 
-/// What `future` gives, unless it takes longer than `limit`.
+/// Awaits `future`. Returns `None` if it takes longer than `limit`.
 pub(crate) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     match select(std::pin::pin!(future), clock.sleep(limit)).await {
         Either::Left((value, _)) => Some(value),
@@ -65,13 +65,13 @@ pub(crate) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl F
 }
 
 impl Network {
-    /// Sends one request and waits for the answer, no longer than `limit`.
-    pub(crate) async fn ask(
+    /// Sends one request and waits up to `limit` for the response.
+    pub(crate) async fn call(
         &self,
         mut to: Destination,
         request: Request,
         limit: Duration,
-    ) -> Result<Answer, PeerError> {
+    ) -> Result<Reply, PeerError> {
         if let Some(address) = to.id.and_then(|id| self.detours.read().get(&id).cloned()) {
             to.address = address;
         }
@@ -82,12 +82,12 @@ impl Network {
             request,
         })?;
         match within(&*self.clock, limit, self.peers.send(to, envelope)).await {
-            Some(answer) => decode(&answer?),
+            Some(reply) => decode(&reply?),
             None => Err(PeerError::Unreachable(format!("no response within {limit:?}"))),
         }
     }
 
-    /// Where a member is reached: as the document says, or as it said when it came.
+    /// Returns a member's destination, using its address in the document or else `fallback`.
     pub(crate) fn destination(&self, id: MemberId, fallback: &str) -> Destination {
         let known = self.document.borrow().member(id).map(|member| member.address.clone());
         Destination {
@@ -98,10 +98,10 @@ impl Network {
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Line;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: MemberId, node: &BasicNode) -> Line {
-        Line {
+    async fn new_client(&mut self, target: MemberId, node: &BasicNode) -> PeerClient {
+        PeerClient {
             network: self.clone(),
             id: target,
             address: node.addr.clone(),
@@ -111,15 +111,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 type Failure<E> = RPCError<MemberId, BasicNode, RaftError<MemberId, E>>;
 
-impl Line {
-    async fn ask<E: std::error::Error>(&self, request: Request, option: &RPCOption) -> Result<Answer, Failure<E>> {
+impl PeerClient {
+    async fn call<E: std::error::Error>(&self, request: Request, option: &RPCOption) -> Result<Reply, Failure<E>> {
         if self.network.is_muted.load(Ordering::Acquire) {
             let reason = "this node has not ruled out yet that it runs on a copy of a member's data directory";
             return Err(unreachable(&PeerError::Unreachable(reason.to_owned())));
         }
         let to = self.network.destination(self.id, &self.address);
-        let answer = self.network.ask(to, request, option.soft_ttl()).await;
-        answer.map_err(|error| unreachable(&error))
+        let reply = self.network.call(to, request, option.soft_ttl()).await;
+        reply.map_err(|error| unreachable(&error))
     }
 
     #[expect(clippy::result_large_err, reason = "openraft's type")]
@@ -132,19 +132,19 @@ fn unreachable<E: std::error::Error>(error: &PeerError) -> Failure<E> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-fn unexpected<E: std::error::Error>(answer: &Answer) -> Failure<E> {
-    let error = AnyError::error(format!("unexpected response: {answer:?}"));
+fn unexpected<E: std::error::Error>(reply: &Reply) -> Failure<E> {
+    let error = AnyError::error(format!("unexpected response: {reply:?}"));
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<TypeConfig> for Line {
+impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, Failure<openraft::error::Infallible>> {
-        match self.ask(Request::Append(request), &option).await? {
-            Answer::Append(result) => self.remote(result),
+        match self.call(Request::Append(request), &option).await? {
+            Reply::Append(result) => self.remote(result),
             other => Err(unexpected(&other)),
         }
     }
@@ -154,8 +154,8 @@ impl RaftNetwork<TypeConfig> for Line {
         request: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<MemberId>, Failure<InstallSnapshotError>> {
-        match self.ask(Request::Snapshot(request), &option).await? {
-            Answer::Snapshot(result) => self.remote(result),
+        match self.call(Request::Snapshot(request), &option).await? {
+            Reply::Snapshot(result) => self.remote(result),
             other => Err(unexpected(&other)),
         }
     }
@@ -165,14 +165,14 @@ impl RaftNetwork<TypeConfig> for Line {
         request: VoteRequest<MemberId>,
         option: RPCOption,
     ) -> Result<VoteResponse<MemberId>, Failure<openraft::error::Infallible>> {
-        match self.ask(Request::Vote(request), &option).await? {
-            Answer::Vote(result) => self.remote(result),
+        match self.call(Request::Vote(request), &option).await? {
+            Reply::Vote(result) => self.remote(result),
             other => Err(unexpected(&other)),
         }
     }
 
     fn backoff(&self) -> Backoff {
-        let doubled = std::iter::successors(Some(PAUSE_FIRST), |pause| Some((*pause * 2).min(PAUSE_LAST)));
+        let doubled = std::iter::successors(Some(BACKOFF_INITIAL), |pause| Some((*pause * 2).min(BACKOFF_MAX)));
         Backoff::new(doubled)
     }
 }

@@ -1,8 +1,9 @@
-//! How members talk: bytes there, bytes back. What carries them (gRPC) implements [`Peers`]; what they say is [`Request`] and [`Answer`].
+//! The protocol between members. A transport (gRPC) implements [`Peers`] and carries an encoded `Request` and its
+//! `Reply` as opaque bytes.
 //!
-//! A request names the member that it is meant for, and another one refuses it: an address that was given to a node of another ring must
-//! not lead that node to obey a strange leader. It names the asker's ring as well, and members of another one refuse it. Messages are JSON;
-//! the group says little, and what it says can be read in a trace.
+//! A request names its target member and the sender's ring, and any other member or ring rejects it. Otherwise a node
+//! that inherited an address could follow another ring's leader. Messages are JSON, since traffic is low and JSON is
+//! readable in traces.
 
 use crate::{
     document::{Command, Document, DocumentError},
@@ -20,42 +21,42 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Largest message in either direction: the largest document and some.
+/// Maximum message size in either direction: the largest document plus 1 MiB.
 pub const MESSAGE_BYTES_MAX: usize = crate::document::DOCUMENT_BYTES_MAX + (1 << 20);
 
-/// Whom a message is for.
+/// The recipient of a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
-    /// Which member; not known of a node that was only given by its address.
+    /// The member's id, or `None` for a node known only by its address.
     pub id: Option<MemberId>,
-    /// Where it is reached: `host:port`.
+    /// The gRPC address, as `host:port`.
     pub address: String,
 }
 
-/// Why a message got no answer.
+/// A failed request to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// The other side was not reached, or did not answer in time.
+    /// The peer was unreachable or timed out.
     #[error("{0}")]
     Unreachable(String),
-    /// The other side does not understand the message, or is not who it is for.
+    /// The message is malformed or reached the wrong recipient.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Carries messages to other members. Messages to one member may overtake each other and may be carried at the same time. The caller
-/// gives up by dropping the future.
+/// A transport to other members. Requests to one member may run concurrently and be reordered. Dropping the future
+/// cancels the request.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a request and waits for the answer.
+    /// Sends a request and returns the response.
     fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 }
 
-/// A request and whom it is for.
+/// A request with its addressing information.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope {
-    /// The member that is to answer; anyone when it was not known.
+    /// The target member. `None` lets any node respond.
     pub(crate) to: Option<MemberId>,
-    /// Who founded the asker's ring, when it has one.
+    /// The founder of the sender's ring, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ring: Option<MemberId>,
     pub(crate) request: Request,
@@ -64,36 +65,36 @@ pub(crate) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Entries of the log, or a sign of life, from the leader.
+    /// Log entries or a heartbeat from the leader.
     Append(AppendEntriesRequest<TypeConfig>),
-    /// A vote is asked for.
+    /// A candidate's vote request.
     Vote(VoteRequest<MemberId>),
-    /// A piece of a snapshot from the leader.
+    /// A snapshot chunk from the leader.
     Snapshot(InstallSnapshotRequest<TypeConfig>),
-    /// A change of the document; only the leader takes it.
+    /// A proposed change to the document. Only the leader accepts it.
     Propose(Command),
-    /// The document, if it is newer than the asker's.
+    /// Requests the document if its epoch is greater than `newer_than`.
     Document { newer_than: u64 },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum Reply {
     Append(Result<AppendEntriesResponse<MemberId>, RaftError<MemberId>>),
     Vote(Result<VoteResponse<MemberId>, RaftError<MemberId>>),
     Snapshot(Result<InstallSnapshotResponse<MemberId>, RaftError<MemberId, InstallSnapshotError>>),
-    /// The epoch that the change led to, or why it does not fit.
+    /// The resulting epoch, or the reason why the command was rejected.
     Proposed(Result<u64, DocumentError>),
-    /// Not the leader, but perhaps that one is.
+    /// This member is not the leader. Holds the leader's destination, if known.
     NotLeader(Option<Destination>),
-    /// No leader that could take the change, or it could not get it agreed on in time.
+    /// The proposal was not committed, because Raft has stopped, failed or timed out.
     NotAgreed(String),
-    /// The document; none when the asker's is as new.
+    /// The document, or `None` if it is not newer than the requester's.
     Document(Option<Document>),
 }
 
-/// A request without effect that only `member` of the ring of `founder` accepts, in every version. Without `member`, any
-/// node of that ring does.
+/// Encodes a no-op request that, in every version, only `member` of the ring of `founder` accepts. If `member` is
+/// `None`, any node of that ring accepts it.
 pub fn identity_request(member: Option<MemberId>, founder: Option<MemberId>) -> Bytes {
     let envelope = Envelope {
         to: member,
@@ -103,7 +104,7 @@ pub fn identity_request(member: Option<MemberId>, founder: Option<MemberId>) -> 
     encode(&envelope).expect("the request is short and holds only numbers")
 }
 
-/// Writes a message.
+/// Encodes a message as JSON, enforcing the size limit.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, PeerError> {
     let bytes = serde_json::to_vec(message).map_err(|error| PeerError::Refused(format!("write a message: {error}")))?;
     match bytes.len() {
@@ -114,7 +115,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, PeerError> {
     }
 }
 
-/// Reads a message.
+/// Decodes a JSON message, enforcing the size limit.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         let length = bytes.len();

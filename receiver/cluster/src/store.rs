@@ -1,8 +1,8 @@
-//! What a member of the group remembers: log, vote, and the document that the log leads to.
+//! openraft's storage: the log, the vote, and the state machine that holds the ring document.
 //!
-//! openraft calls it and promises to write one thing at a time. Everything that it must not forget is on the disk before a call returns
-//! or its callback is called. The work blocks and therefore runs where `Spawn::blocking` puts it; reads are small and done in place.
-//! The document is stored with each change of it and needs no replay at start-up; a snapshot is a document with its place in the log.
+//! openraft serialises its writes. Each write is durable before the call returns or its callback runs. Writes block, so
+//! they run through `Spawn::blocking`; reads are small and run inline. The document is stored on every change, so
+//! startup needs no replay. A snapshot is a document plus its log position.
 
 use crate::{
     disk::{self, Disk, DiskError},
@@ -27,7 +27,8 @@ use std::{
 use tokio::sync::{oneshot, watch};
 
 openraft::declare_raft_types!(
-    /// The types of the group: its log carries commands, and a command gives the epoch that it led to or why it did not fit.
+    /// openraft's type configuration. Log entries are commands, and applying one yields the resulting epoch or an
+    /// error.
     pub TypeConfig:
         D = Command,
         R = Result<u64, DocumentError>,
@@ -37,52 +38,52 @@ openraft::declare_raft_types!(
 
 type Membership = StoredMembership<MemberId, BasicNode>;
 
-/// Bytes of one value in the database, which keeps larger ones as files of their own.
+/// Maximum size of one database value, in bytes. sled would store larger values in separate files.
 const VALUE_BYTES_MAX: usize = 128 << 10;
 
-/// How far the document has come in the log.
+/// The last log entry and membership applied to the document.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Applied {
     log_id: Option<LogId<MemberId>>,
     membership: Membership,
 }
 
-/// The database and where work on it runs.
+/// The database and the spawner for its blocking operations.
 #[derive(Clone)]
 struct Handle {
     disk: Arc<Disk>,
     spawn: Arc<dyn Spawn>,
 }
 
-/// The log and the vote.
+/// Storage for the Raft log and vote.
 #[derive(Clone)]
 pub(crate) struct LogStore(Handle);
 
-/// The document as far as the log is agreed on.
+/// The Raft state machine: the document after all applied entries.
 pub(crate) struct DocumentStore {
     handle: Handle,
     applied: Applied,
     published: watch::Sender<Arc<Document>>,
 }
 
-/// Makes a snapshot of the document as it was when it was asked for.
+/// Builds a snapshot of the document as of the builder's creation.
 pub(crate) struct SnapshotBuilder {
     handle: Handle,
     applied: Applied,
     document: Arc<Document>,
 }
 
-/// What [`open`] finds.
+/// The result of [`open`].
 pub(crate) struct Opened {
-    /// Who this member is.
+    /// This member's id.
     pub(crate) id: MemberId,
     pub(crate) log: LogStore,
     pub(crate) documents: DocumentStore,
-    /// The document, and those that follow.
+    /// A subscription to the applied document.
     pub(crate) published: watch::Receiver<Arc<Document>>,
 }
 
-/// Opens the memory of a member; the first time it gets an id at random.
+/// Opens a member's store. Assigns a random id on first use.
 pub(crate) async fn open(path: &Path, spawn: Arc<dyn Spawn>, rng: &dyn Rng) -> Result<Opened, DiskError> {
     let fresh = MemberId::from_random(rng.next_u64());
     let path = path.to_owned();
@@ -113,7 +114,7 @@ pub(crate) async fn open(path: &Path, spawn: Arc<dyn Spawn>, rng: &dyn Rng) -> R
 }
 
 impl DocumentStore {
-    /// Publishes its document, and those that follow, on a channel that outlives it.
+    /// Publishes the current and all later documents on `channel`, which outlives this store.
     pub(crate) fn publish_on(&mut self, channel: watch::Sender<Arc<Document>>) {
         let document = Arc::clone(&self.published.borrow());
         channel
@@ -140,8 +141,8 @@ pub(crate) async fn peek(path: &Path, spawn: &dyn Spawn, rng: &dyn Rng) -> Resul
     blocking(spawn, move || disk::read_copy(&path, &name, read)).await
 }
 
-/// Makes this member the only voter, in its closed database, so that it can lead without the others: they are lost. What it knew and was
-/// not agreed on yet will be. Members that live on learn from it, and what they knew beyond it is dropped.
+/// Makes this member the only voter by editing its closed database, so that it can lead after the other voters are
+/// lost. Its uncommitted entries become committed. Surviving members follow it and discard entries that it lacks.
 pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<MemberId, DiskError> {
     let path = path.to_owned();
     blocking(spawn, move || {
@@ -155,7 +156,7 @@ pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<Me
             return Err(disk.malformed("no log", "this node never belonged to a ring"));
         };
         let vote: Vote<MemberId> = disk.get("vote")?.unwrap_or_default();
-        // A term that nobody has used: what others have agreed on without this member is older than it.
+        // Use a fresh term, higher than that of any entry committed without this member.
         let term = vote.leader_id().get_term().max(last.leader_id.get_term()) + TERMS_AHEAD;
         let nodes: BTreeMap<MemberId, BasicNode> = applied
             .membership
@@ -182,10 +183,10 @@ pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<Me
     .await
 }
 
-/// How far the term of a member that is made the only voter jumps ahead, past elections that it has not heard of.
+/// How far [`make_sole_voter`] advances the term, to pass any elections that the member missed.
 const TERMS_AHEAD: u64 = 1_000_000;
 
-/// Runs work that blocks and waits for what it gives.
+/// Runs `work` on the blocking pool and returns its result.
 async fn blocking<T: Send + 'static>(
     spawn: &dyn Spawn,
     work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
@@ -205,7 +206,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Handle {
-    /// Runs work on the database and makes it durable.
+    /// Runs `work` on the blocking pool, then fsyncs the database.
     async fn write<T: Send + 'static>(
         &self,
         subject: ErrorSubject<MemberId>,
@@ -227,7 +228,7 @@ fn failed(subject: ErrorSubject<MemberId>, verb: ErrorVerb, error: &DiskError) -
     StorageIOError::new(subject, verb, openraft::AnyError::new(error)).into()
 }
 
-fn unread(subject: ErrorSubject<MemberId>) -> impl Fn(DiskError) -> StorageError<MemberId> {
+fn read_error(subject: ErrorSubject<MemberId>) -> impl Fn(DiskError) -> StorageError<MemberId> {
     move |error| failed(subject.clone(), ErrorVerb::Read, &error)
 }
 
@@ -256,11 +257,11 @@ impl Disk {
         Ok(fresh)
     }
 
-    /// The document stored in pieces under a name.
+    /// Reads the document stored in chunks under `name`.
     fn get_document(&self, name: &str) -> Result<Option<Document>, DiskError> {
         let mut bytes = Vec::new();
-        for piece in self.state.scan_prefix(format!("{name}/")) {
-            let (_, value) = piece.map_err(|error| self.error("read", error))?;
+        for chunk in self.state.scan_prefix(format!("{name}/")) {
+            let (_, value) = chunk.map_err(|error| self.error("read", error))?;
             if bytes.len() + value.len() > DOCUMENT_BYTES_MAX {
                 return Err(self.malformed(name, format!("more than {DOCUMENT_BYTES_MAX} bytes")));
             }
@@ -274,18 +275,18 @@ impl Disk {
             .map_err(|error| self.malformed(name, error))
     }
 
-    /// Adds to `batch` what replaces the document stored under a name.
+    /// Adds to `batch` the operations that replace the document stored under `name`.
     fn replace_document(&self, batch: &mut sled::Batch, name: &str, json: &[u8]) -> Result<(), DiskError> {
         for key in self.state.scan_prefix(format!("{name}/")).keys() {
             batch.remove(key.map_err(|error| self.error("read", error))?);
         }
-        for (number, piece) in json.chunks(VALUE_BYTES_MAX).enumerate() {
-            batch.insert(format!("{name}/{number:06}").as_bytes(), piece);
+        for (number, chunk) in json.chunks(VALUE_BYTES_MAX).enumerate() {
+            batch.insert(format!("{name}/{number:06}").as_bytes(), chunk);
         }
         Ok(())
     }
 
-    /// Writes several values of the state in one step.
+    /// Writes several state values and documents in one atomic batch.
     fn write_state<T: Serialize>(&self, values: &[(&str, &T)], documents: &[(&str, &[u8])]) -> Result<(), DiskError> {
         let mut batch = sled::Batch::default();
         for (key, value) in values {
@@ -309,7 +310,7 @@ impl Disk {
         })
     }
 
-    /// The last entry of the log, or where it was cut when nothing is left of it.
+    /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
     fn last_log_id(&self) -> Result<Option<LogId<MemberId>>, DiskError> {
         match self.log.last().map_err(|error| self.error("read", error))? {
             Some((_, value)) => Ok(Some(self.entry(&value)?.log_id)),
@@ -342,7 +343,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let entry = item
                 .map_err(|error| disk.error("read", error))
                 .and_then(|(_, value)| disk.entry(&value));
-            entries.push(entry.map_err(unread(ErrorSubject::Logs))?);
+            entries.push(entry.map_err(read_error(ErrorSubject::Logs))?);
         }
         Ok(entries)
     }
@@ -359,7 +360,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 last_log_id: disk.last_log_id()?,
             })
         };
-        read().map_err(unread(ErrorSubject::Logs))
+        read().map_err(read_error(ErrorSubject::Logs))
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -374,7 +375,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote<MemberId>>, StorageError<MemberId>> {
-        self.0.disk.get("vote").map_err(unread(ErrorSubject::Vote))
+        self.0.disk.get("vote").map_err(read_error(ErrorSubject::Vote))
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError<MemberId>>
@@ -405,7 +406,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId<MemberId>) -> Result<(), StorageError<MemberId>> {
-        // A log whose beginning is missing must say so, hence this first and durable before the entries go.
+        // Persist the purge marker before deleting entries, so that a crash never leaves an unexplained gap at the
+        // start of the log.
         self.0
             .write(ErrorSubject::Log(log_id), move |disk| disk.put("purged", &log_id))
             .await?;
@@ -431,10 +433,10 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
         let before = Arc::clone(&self.published.borrow());
         let mut document = Arc::clone(&before);
         let mut applied = self.applied.clone();
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for entry in entries {
             applied.log_id = Some(entry.log_id);
-            answers.push(match entry.payload {
+            results.push(match entry.payload {
                 EntryPayload::Blank => Ok(document.epoch),
                 EntryPayload::Membership(membership) => {
                     applied.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -454,13 +456,13 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
         });
         write.await?;
         self.applied = applied;
-        // Published only now: whoever acts on a document must find it again after a crash.
+        // Publish only after the write is durable, so that a document that was acted on survives a crash.
         self.published.send_if_modified(|published| {
             let changed = published.epoch != document.epoch;
             *published = document;
             changed
         });
-        Ok(answers)
+        Ok(results)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -515,20 +517,20 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
                 snapshot: Box::new(Cursor::new(document.to_json())),
             }))
         };
-        read().map_err(unread(ErrorSubject::Snapshot(None)))
+        read().map_err(read_error(ErrorSubject::Snapshot(None)))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<MemberId>> {
-        let place = self
+        let position = self
             .applied
             .log_id
             .map_or_else(|| "start".into(), |log_id| log_id.to_string());
         let meta = SnapshotMeta {
             last_log_id: self.applied.log_id,
             last_membership: self.applied.membership.clone(),
-            snapshot_id: format!("{}-{place}", self.document.epoch),
+            snapshot_id: format!("{}-{position}", self.document.epoch),
         };
         let json = self.document.to_json();
         let (stored, bytes) = (meta.clone(), json.clone());

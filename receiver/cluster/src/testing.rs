@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-/// Numbers that look random and are the same in each run.
+/// A deterministic random number generator (SplitMix64).
 pub(crate) struct TestRng(AtomicU64);
 
 impl TestRng {
@@ -25,7 +25,7 @@ impl Rng for TestRng {
     }
 }
 
-/// The real time, for deadlines of tests.
+/// Returns the real time, for test deadlines.
 #[expect(clippy::disallowed_methods, reason = "the tests' own deadlines")]
 pub(crate) fn now() -> Instant {
     Instant::now()

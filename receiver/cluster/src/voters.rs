@@ -1,4 +1,4 @@
-//! Who of the members decides: up to five of them vote, the rest learn.
+//! Chooses up to five members as Raft voters. The rest are learners.
 
 use crate::{
     document::Document,
@@ -6,36 +6,36 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most voters. More would make each decision slower and outlive no more likely loss.
+/// Maximum number of voters. More would slow every commit and protect only against unlikely failures.
 pub(crate) const VOTERS_MAX: usize = 5;
 
-/// What the leader has to change in the group so that it fits the document; one thing at a time.
+/// One Raft membership change that brings the group closer to the document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A member is to learn.
+    /// Adds a learner with this id and address.
     Add(MemberId, String),
-    /// These are to decide from now on; who decided before and is not among them still learns.
+    /// Replaces the set of voters. Former voters become learners.
     Vote(BTreeSet<MemberId>),
-    /// Members that are gone are to be forgotten.
+    /// Removes these learners, which are no longer members of the ring.
     Forget(BTreeSet<MemberId>),
 }
 
-/// The group as the leader sees it.
+/// The leader's view of the Raft membership.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Group {
     pub(crate) leader: MemberId,
     pub(crate) voters: BTreeSet<MemberId>,
-    /// Whether a change of the voters was begun and not finished, so that the old and the new ones must both agree.
-    pub(crate) between: bool,
-    /// Members of the group that do not vote.
+    /// Whether a joint-consensus change is in progress, so that both the old and the new voters must agree.
+    pub(crate) is_joint: bool,
+    /// The non-voting members.
     pub(crate) learners: BTreeSet<MemberId>,
-    /// Those of all that are close to the end of the log.
+    /// The members whose log is close to the leader's.
     pub(crate) caught_up: BTreeSet<MemberId>,
 }
 
-/// The next step, if the group does not fit the document.
+/// Returns the next membership change, or `None` if the group matches the document.
 pub(crate) fn next_step(document: &Document, group: &Group) -> Option<Step> {
-    if group.between {
+    if group.is_joint {
         return Some(Step::Vote(choose_voters(document, group))).filter(|step| *step != Step::Vote(BTreeSet::new()));
     }
     let in_group = |id: &MemberId| group.voters.contains(id) || group.learners.contains(id);
@@ -51,15 +51,17 @@ pub(crate) fn next_step(document: &Document, group: &Group) -> Option<Step> {
     (!gone.is_empty()).then_some(Step::Forget(gone))
 }
 
-/// An odd number of voters: an even one survives no more losses than one fewer. Votes are spread evenly over zones, so that
-/// the loss of one leaves a majority; within that, a voter keeps its vote. A member that leaves votes only as long as no other can.
+/// Chooses an odd number of voters, since an even number tolerates no more failures than one fewer. Voters are spread
+/// evenly over zones, so that losing one zone leaves a majority. Subject to that, existing voters are preferred. A
+/// LEAVING member votes only if no other member can.
 fn choose_voters(document: &Document, group: &Group) -> BTreeSet<MemberId> {
-    let able = |member: &&Member| {
+    let is_eligible = |member: &&Member| {
         let votes = group.voters.contains(&member.id);
-        let knows = group.caught_up.contains(&member.id);
-        matches!(member.state, State::Active | State::Leaving) && (votes || (knows && member.state == State::Active))
+        let is_caught_up = group.caught_up.contains(&member.id);
+        matches!(member.state, State::Active | State::Leaving)
+            && (votes || (is_caught_up && member.state == State::Active))
     };
-    let mut candidates: Vec<&Member> = document.present().filter(able).collect();
+    let mut candidates: Vec<&Member> = document.present().filter(is_eligible).collect();
     let seats = match candidates.len().min(VOTERS_MAX) {
         even if even % 2 == 0 => even.saturating_sub(1),
         odd => odd,
@@ -96,7 +98,7 @@ mod tests {
         numbers.iter().map(|&number| id(number)).collect()
     }
 
-    /// Active members with the given zones, numbered from 1.
+    /// Returns a document with one active member per entry of `zones`, numbered from 1.
     fn document(zones: &[&str]) -> Document {
         let mut document = Document::default();
         for (index, zone) in zones.iter().enumerate() {
@@ -124,13 +126,13 @@ mod tests {
         document
     }
 
-    /// A group led by `voters[0]` in which everyone has caught up.
+    /// Returns a group led by `voters[0]` in which all members have caught up.
     fn group(voters: &[u64], learners: &[u64]) -> Group {
         let (voters, learners, leader) = (ids(voters), ids(learners), id(voters[0]));
         Group {
             leader,
             caught_up: &voters | &learners,
-            between: false,
+            is_joint: false,
             voters,
             learners,
         }
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_learns_first_and_votes_when_it_knows_enough() {
+    fn new_member_is_a_learner_until_it_has_caught_up() {
         let document = document(&["", "", ""]);
         assert_eq!(
             next_step(&document, &group(&[1], &[2])),
@@ -169,10 +171,10 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_a_lost_leader_began_is_finished() {
+    fn unfinished_joint_change_is_completed_first() {
         let document = document(&["", "", "", ""]);
         let group = Group {
-            between: true,
+            is_joint: true,
             ..group(&[2, 1, 3], &[])
         };
         assert_eq!(
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_gives_up_its_majority_and_an_even_spread_stays() {
+    fn voters_are_rebalanced_across_zones_only_when_uneven() {
         let document = document(&["a", "a", "a", "b", "b", "c"]);
         let step = next_step(&document, &group(&[1, 2, 3, 4, 5], &[6]));
         assert_eq!(step, Some(Step::Vote(ids(&[1, 2, 4, 5, 6]))));
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_leaves_is_replaced_and_then_forgotten() {
+    fn leaving_voter_is_replaced_then_removed_when_gone() {
         let mut document = document(&["", "", "", ""]);
         document = document.apply(&Command::Drain { id: id(2) }).unwrap();
         assert_eq!(
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_leaves_votes_while_nobody_else_can() {
+    fn leaving_member_keeps_its_vote_without_a_replacement() {
         let document = document(&["", "", ""]).apply(&Command::Drain { id: id(1) }).unwrap();
         assert_eq!(next_step(&document, &group(&[1, 2, 3], &[])), None);
         let document = document
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_gone_hands_over() {
+    fn removed_leader_is_dropped_from_the_voters() {
         let document = document(&["", "", "", ""])
             .apply(&Command::Remove {
                 id: id(1),

@@ -1,4 +1,4 @@
-//! A member whose process is killed again and again remembers every change that it said was agreed on.
+//! Tests that a member that is repeatedly killed keeps every change that it reported as committed.
 
 #[path = "../src/testing.rs"]
 mod testing;
@@ -19,17 +19,17 @@ use std::{
 };
 use testing::{TestClock, TestRng, TestSpawn, now};
 
-/// Tells the writer where to write.
+/// The environment variable that passes the database directory to the child process.
 const WRITER_DIR: &str = "NARTHEX_TEST_WRITER_DIR";
 
 const ROUNDS: u64 = 3;
 
-/// Changes that each round waits for.
+/// Number of commits to wait for in each round.
 const CHANGES: u64 = 100;
 
-struct Nobody;
+struct NoPeers;
 
-impl Peers for Nobody {
+impl Peers for NoPeers {
     fn send(&self, to: Destination, _request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         Box::pin(async move { Err(PeerError::Unreachable(to.address)) })
     }
@@ -40,7 +40,7 @@ async fn open(dir: &Path) -> Group {
         spawn: Arc::new(TestSpawn::Tokio),
         clock: TestClock::new(0),
         rng: Arc::new(TestRng::new(1)),
-        peers: Arc::new(Nobody),
+        peers: Arc::new(NoPeers),
     };
     let settings = GroupSettings {
         heartbeat: Duration::from_millis(50),
@@ -51,7 +51,7 @@ async fn open(dir: &Path) -> Group {
     loop {
         match Group::open(settings.clone(), env.clone(), &mut Default::default()).await {
             Ok(group) => return group,
-            // The other process still holds it.
+            // The other process still holds the database lock.
             Err(GroupError::Disk(_)) if now() < deadline => tokio::time::sleep(Duration::from_millis(50)).await,
             Err(error) => panic!("{error}"),
         }
@@ -66,7 +66,7 @@ async fn writer() {
     };
     let group = open(Path::new(&dir)).await;
     if group.document().epoch == 0 {
-        group.found("a:1", "", 100, None, 1).await.unwrap();
+        group.bootstrap("a:1", "", 100, None, 1).await.unwrap();
     }
     for number in 0..1_000_000 {
         let weight = 1 + (number + group.document().epoch as u32) % 999;
@@ -78,12 +78,12 @@ async fn writer() {
     }
 }
 
-// The test waits for lines of the other process with its thread; what is left of a group must be able to end meanwhile, and let go of the
-// folder.
+// The test blocks its thread while reading the child's output. Other threads must be free to finish the previous
+// group's tasks, which releases the database lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_agreed_on_survives_a_killed_process() {
+async fn committed_changes_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
-    let mut agreed = (0, 0);
+    let mut committed = (0, 0);
     for round in 1..=ROUNDS {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "writer", "--ignored", "--nocapture"])
@@ -100,28 +100,28 @@ async fn what_was_agreed_on_survives_a_killed_process() {
             else {
                 continue;
             };
-            agreed = (epoch.parse::<u64>().unwrap(), weight.parse::<u32>().unwrap());
-            if agreed.0 >= round * CHANGES {
+            committed = (epoch.parse::<u64>().unwrap(), weight.parse::<u32>().unwrap());
+            if committed.0 >= round * CHANGES {
                 break;
             }
         }
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(
-            agreed.0 >= round * CHANGES,
+            committed.0 >= round * CHANGES,
             "the writer ended by itself at epoch {}",
-            agreed.0
+            committed.0
         );
         let group = open(dir.path()).await;
         let document = group.document();
         assert!(
-            document.epoch >= agreed.0,
+            document.epoch >= committed.0,
             "epoch {} was agreed on, {} is remembered",
-            agreed.0,
+            committed.0,
             document.epoch
         );
-        if document.epoch == agreed.0 {
-            assert_eq!(document.member(group.id()).unwrap().weight, agreed.1);
+        if document.epoch == committed.0 {
+            assert_eq!(document.member(group.id()).unwrap().weight, committed.1);
         }
         group.shutdown().await;
     }

@@ -1,6 +1,6 @@
 //! The admin API of a ring member.
 
-use crate::{deletion::Everywhere, member::Membership, readers::Ring};
+use crate::{deletion::ForwardingAdmin, member::Membership, readers::Ring};
 use cluster::peers::MESSAGE_BYTES_MAX;
 use futures::future::BoxFuture;
 use model::{
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Forwards deletions to every node that may hold samples, and refuses them while it cannot tell which those are.
 pub struct RingAdmin {
     membership: Arc<Membership>,
-    inner: Everywhere,
+    inner: ForwardingAdmin,
 }
 
 impl RingAdmin {
@@ -28,7 +28,7 @@ impl RingAdmin {
             addresses.extend(member.undrained_addresses());
             addresses
         };
-        let inner = Everywhere {
+        let inner = ForwardingAdmin {
             own,
             others: Arc::new(others),
             asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier())),
@@ -46,7 +46,7 @@ impl Administer for RingAdmin {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
         Box::pin(async move {
-            if let Some(reason) = self.membership.hindrance() {
+            if let Some(reason) = self.membership.unavailable_reason() {
                 return Err(AdminError::Unavailable(reason.to_owned()));
             }
             let separate = self.membership.with_other_bucket((self.inner.others)()).await;

@@ -11,7 +11,7 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::grpc::ask::{Answerer, Topic, UnaryClient};
+use proto::grpc::unary::{Answerer, Topic, UnaryClient};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -20,14 +20,14 @@ use std::{
     time::Duration,
 };
 
-/// How long another member may take.
+/// Timeout for another member's response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one member asks of another, as JSON.
+/// A deletion request forwarded to another member as JSON.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct ForwardedDeletion {
     tenant: String,
-    /// Operator, name and value of each matcher of each selector.
+    /// The selectors, each a list of `(operator, name, value)` matchers.
     selectors: Vec<Vec<(String, String, String)>>,
     min: i64,
     max: i64,
@@ -36,23 +36,23 @@ pub(crate) struct Order {
     bucket: bool,
 }
 
-/// The key that only the messages of [`crate::deletions`] have.
+/// Detects the messages of [`crate::deletions`], which alone have an `action` key.
 #[derive(Deserialize)]
 struct Tagged {
     action: Option<String>,
 }
 
-/// What became of it.
+/// A member's response to a forwarded deletion.
 #[derive(Debug, Serialize, Deserialize)]
-struct Done {
+struct DeletionResult {
     series: u64,
     unreached: Vec<String>,
-    /// Whether it included the member's bucket. Older versions never do.
+    /// Whether the deletion included the member's bucket. Always false from older versions.
     #[serde(default)]
     bucket: bool,
 }
 
-impl Order {
+impl ForwardedDeletion {
     pub(crate) fn new(tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
         let written = |matcher: &Matcher| {
             let operator = matcher.op.as_str().to_owned();
@@ -85,9 +85,10 @@ impl Order {
     }
 }
 
-/// Answers orders of other members with the deletion of what `own` has, where the operator has `allowed` it.
-/// `with_bucket` extends it to this node's bucket. Deletions with an id, and their cancellations, go to `with_id`.
-pub(crate) fn answerer(
+/// Returns the handler for deletions forwarded by other members. It deletes from `own`, or through `with_bucket` if the
+/// request includes the bucket, and rejects the request unless `allowed`. Deletions with an id, and their
+/// cancellations, go to `with_id`.
+pub(crate) fn handler(
     own: Arc<dyn Administer>,
     with_bucket: Arc<OnceLock<Arc<dyn Administer>>>,
     with_id: Arc<OnceLock<Answerer>>,
@@ -104,49 +105,49 @@ pub(crate) fn answerer(
             if !allowed {
                 return Err("it runs without --web.enable-admin-api".to_owned());
             }
-            let order: Order = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
-            let with_bucket = with_bucket.filter(|_| order.bucket);
+            let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
+            let with_bucket = with_bucket.filter(|_| deletion.bucket);
             let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(own));
-            let (tenant, selectors, range) = order.read()?;
+            let (tenant, selectors, range) = deletion.read()?;
             tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
             let deleted = own.delete_series(&tenant, selectors, range).await;
             let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
-            let done = serde_json::to_vec(&Done {
+            let result = serde_json::to_vec(&DeletionResult {
                 series,
                 unreached,
                 bucket,
             });
-            done.map(Into::into).map_err(|error| error.to_string())
+            result.map(Into::into).map_err(|error| error.to_string())
         })
     })
 }
 
-/// Who else has copies, by address.
+/// A callback that returns the addresses of the other nodes that may hold replicas.
 pub type Others = Arc<dyn Fn() -> BTreeSet<String> + Send + Sync>;
 
-/// Administers this node, and deletes at the other members as well.
-pub struct Everywhere {
-    /// This node.
+/// An [`Administer`] that acts on the local node and forwards deletions to the other members.
+pub struct ForwardingAdmin {
+    /// The local node.
     pub own: Arc<dyn Administer>,
-    /// The others.
+    /// The source of the other members' addresses.
     pub others: Others,
-    /// Reaches them.
+    /// The client for requests to the other members.
     pub asker: Arc<UnaryClient>,
-    /// For the time that they may take.
+    /// Provides the clock for timeouts.
     pub env: Env,
 }
 
-impl Everywhere {
-    /// Has the member at `address` delete; says why it did not.
-    async fn pass_on(&self, address: &str, order: Vec<u8>) -> Result<Done, String> {
-        let asked = self.asker.ask(address, Topic::Deletion, order.into());
-        let Either::Left((answer, _)) = select(pin!(asked), self.env.clock.sleep(RESPONSE_TIMEOUT)).await else {
+impl ForwardingAdmin {
+    /// Sends an encoded deletion to the member at `address` and returns its response.
+    async fn forward(&self, address: &str, deletion: Vec<u8>) -> Result<DeletionResult, String> {
+        let pending = self.asker.ask(address, Topic::Deletion, deletion.into());
+        let Either::Left((response, _)) = select(pin!(pending), self.env.clock.sleep(RESPONSE_TIMEOUT)).await else {
             return Err(format!("no response within {RESPONSE_TIMEOUT:?}"));
         };
-        serde_json::from_slice(&answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+        serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
 
-    /// Deletes here and at the others. The `separate` ones may have another bucket, and delete from it too.
+    /// Deletes locally and on all other members. Members in `separate` may have another bucket, and delete from it too.
     pub(crate) async fn delete(
         &self,
         tenant: &Tenant,
@@ -154,25 +155,25 @@ impl Everywhere {
         range: TimeRange,
         separate: &BTreeSet<String>,
     ) -> Result<Deleted, AdminError> {
-        let order = |bucket| {
-            let order = Order {
+        let deletion = |bucket| {
+            let deletion = ForwardedDeletion {
                 bucket,
-                ..Order::new(tenant, &selectors, range)
+                ..ForwardedDeletion::new(tenant, &selectors, range)
             };
-            serde_json::to_vec(&order).map_err(|error| AdminError::Unavailable(error.to_string()))
+            serde_json::to_vec(&deletion).map_err(|error| AdminError::Unavailable(error.to_string()))
         };
-        let orders = [order(false)?, order(true)?];
+        let encoded = [deletion(false)?, deletion(true)?];
         let mut deleted = self.own.delete_series(tenant, selectors, range).await?;
         let others = (self.others)();
-        let order_for = |address| orders[usize::from(separate.contains(address))].clone();
-        let answers = join_all(others.iter().map(|address| self.pass_on(address, order_for(address)))).await;
-        for (address, answer) in others.iter().zip(answers) {
-            match answer {
-                // Copies of one series: the most that any member had.
-                Ok(done) => {
-                    deleted.series = deleted.series.max(done.series);
-                    deleted.unreached.extend(done.unreached);
-                    if separate.contains(address) && !done.bucket {
+        let body_for = |address| encoded[usize::from(separate.contains(address))].clone();
+        let responses = join_all(others.iter().map(|address| self.forward(address, body_for(address)))).await;
+        for (address, response) in others.iter().zip(responses) {
+            match response {
+                // Members hold replicas of the same series, so report the maximum count rather than the sum.
+                Ok(result) => {
+                    deleted.series = deleted.series.max(result.series);
+                    deleted.unreached.extend(result.unreached);
+                    if separate.contains(address) && !result.bucket {
                         deleted.unreached.push(format!(
                             "member {address} may have another bucket, from which it did not delete; send the request \
                              to that member too"
@@ -190,7 +191,7 @@ impl Everywhere {
     }
 }
 
-impl Administer for Everywhere {
+impl Administer for ForwardingAdmin {
     fn delete_series<'a>(
         &'a self,
         tenant: &'a Tenant,
@@ -209,24 +210,33 @@ impl Administer for Everywhere {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use ForwardingAdmin as Everywhere;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn an_order_arrives_as_it_was_given() {
+    fn forwarded_deletion_round_trips_through_json() {
         let selectors = vec![
             vec![Matcher::equal("__name__", "up"), Matcher::not_equal("job", "a\"b")],
             vec![Matcher::new(MatchOp::NotRegex, "job", "a|b.*").unwrap()],
         ];
         let tenant = Tenant::new("team-a").unwrap();
-        let sent = serde_json::to_vec(&Order::new(&tenant, &selectors, TimeRange::new(-5, i64::MAX))).unwrap();
-        let order: Order = serde_json::from_slice(&sent).unwrap();
-        let (came_for, came, range) = order.read().unwrap();
-        assert_eq!((came_for, range), (tenant, TimeRange::new(-5, i64::MAX)));
-        assert_eq!(format!("{came:?}"), format!("{selectors:?}"));
-        let odd = r#"{"tenant": "a", "selectors": [[["~", "a", "b"]]], "min": 0, "max": 1}"#;
-        let odd: Order = serde_json::from_str(odd).unwrap();
-        assert_eq!(odd.read().unwrap_err(), "unknown operator \"~\"");
+        let sent = serde_json::to_vec(&ForwardedDeletion::new(
+            &tenant,
+            &selectors,
+            TimeRange::new(-5, i64::MAX),
+        ))
+        .unwrap();
+        let deletion: ForwardedDeletion = serde_json::from_slice(&sent).unwrap();
+        let (decoded_tenant, decoded, range) = deletion.read().unwrap();
+        assert_eq!((decoded_tenant, range), (tenant, TimeRange::new(-5, i64::MAX)));
+        assert_eq!(format!("{decoded:?}"), format!("{selectors:?}"));
+        let invalid = r#"{"tenant": "a", "selectors": [[["~", "a", "b"]]], "min": 0, "max": 1}"#;
+        let invalid: ForwardedDeletion = serde_json::from_str(invalid).unwrap();
+        assert_eq!(invalid.read().unwrap_err(), "unknown operator \"~\"");
     }
 }

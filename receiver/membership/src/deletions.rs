@@ -126,7 +126,7 @@ impl Deletions {
         T: Send + 'static,
     {
         let interrupted = || AdminError::Unavailable("the node is shutting down".to_owned());
-        if let Some(reason) = self.membership.hindrance() {
+        if let Some(reason) = self.membership.unavailable_reason() {
             return Err(AdminError::Unavailable(reason.to_owned()));
         }
         let (work, (sender, receiver)) = (work(self.this.upgrade().ok_or_else(interrupted)?), oneshot::channel());
@@ -135,7 +135,8 @@ impl Deletions {
         receiver.await.map_err(|_| interrupted())?
     }
 
-    /// Sends a message to all others; its argument says whether the receiver may have another bucket.
+    /// Sends a message to all other members. The argument of `message` is whether the recipient may have another
+    /// bucket.
     async fn forward(&self, message: impl Fn(bool) -> Message) -> Vec<(String, bool, Result<Outcome, String>)> {
         let others = self.others();
         let separate = self.membership.with_other_bucket(others.clone()).await;
@@ -173,8 +174,8 @@ impl Deletions {
         }
     }
 
-    /// An earlier attempt at the same deletion that did not reach the bucket. Its id is kept, because its undo copy has
-    /// the samples.
+    /// Returns an earlier attempt at the same deletion that did not reach the bucket. Its id is reused, because its
+    /// undo copy holds the samples.
     async fn earlier_attempt(&self, request: &DeletionRequest) -> Option<DeletionRequest> {
         request.cancellable_until()?;
         let records = self.ingester.deletion_records();
@@ -213,7 +214,7 @@ impl Deletions {
             let warnings = &mut deleted.unreached;
             match outcome {
                 Ok(outcome) => {
-                    // Copies of one series: the most that any member had.
+                    // Members hold replicas of the same series, so report the maximum count rather than the sum.
                     deleted.series = deleted.series.max(outcome.series);
                     warnings.extend(outcome.unreached);
                     if is_separate && !outcome.bucket {
@@ -289,7 +290,7 @@ impl Deletions {
             }
         };
         let decision = Decision::cancel(self.env.clock.now(), corrections);
-        // In a ring, the members that the request names tell the same.
+        // In a ring, fall back to whether the request lists any members.
         let lacks_undo = record.is_none() && state == DeletionState::Undecided;
         let lacks_undo = lacks_undo && !self.is_undo_restored(id).await.unwrap_or(request.has_members());
         let tenant = tenant.clone();
@@ -319,7 +320,7 @@ impl Deletions {
         let id = request.id();
         let mut warnings = match self.gateway.cancel_deletion(tenant, id, &decision).await {
             Ok(Cancellation::Done(warnings)) => warnings,
-            // Only heads have it.
+            // The deletion never reached the bucket; it was applied only to heads.
             Ok(Cancellation::Unknown) => Vec::new(),
             refused => return refused.map_err(cannot_cancel),
         };

@@ -102,10 +102,10 @@ impl Sent for Whole<'_> {
         self.0.series.len()
     }
 
-    fn series(&self, place: usize) -> (usize, Option<Name>) {
-        match self.0.series[place].id {
-            SeriesId::New(_) => (place, Some(Name::Labels)),
-            SeriesId::Known(SeriesRef(number)) => (place, Some(Name::Number(number as u32))),
+    fn series(&self, position: usize) -> (usize, Option<Name>) {
+        match self.0.series[position].id {
+            SeriesId::New(_) => (position, Some(Name::Labels)),
+            SeriesId::Known(SeriesRef(number)) => (position, Some(Name::Number(number as u32))),
         }
     }
 }

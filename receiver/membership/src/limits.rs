@@ -44,27 +44,27 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Tenants that the metrics show: those that come closest to their limits.
+/// Maximum number of tenants in the metrics. Those closest to their limits are exported.
 const SHOWN_MAX: usize = 500;
 
-/// Keys that mean something for a process as a whole.
+/// The keys allowed in the `process` section.
 const PROCESS_KEYS: [&str; 3] = ["samples_per_second_max", "samples_burst_max", "active_series_max"];
 
-/// What the file says.
+/// The parsed limits file.
 #[derive(Debug, Default, PartialEq)]
 struct LimitsFile {
     process: Limits,
     default: Limits,
     tenants: HashMap<Tenant, Limits>,
-    /// By tenant id, and under [`DEFAULT`].
+    /// Extended limits by tenant id, with the defaults under [`DEFAULT`].
     extended: HashMap<String, Arc<ExtendedLimits>>,
 }
 
-/// All limits.
+/// Resolves the effective limits from the limits file and the ring document.
 #[derive(Default)]
 pub struct LimitBook {
     file: RwLock<Arc<LimitsFile>>,
-    /// Known a little later than the book, which the ingester needs first.
+    /// Set after construction, because the ingester needs the limits before the membership exists.
     ring: OnceLock<Arc<Membership>>,
     /// The extended limits of the ring that this process belongs to or follows.
     shared: OnceLock<Arc<SharedLimits>>,
@@ -73,7 +73,7 @@ pub struct LimitBook {
 }
 
 impl LimitBook {
-    /// Follows the file of limits.
+    /// Loads the limits file and reloads it when it changes.
     pub fn follow_file(self: &Arc<Self>, path: PathBuf, files: &SettingsFiles) -> anyhow::Result<()> {
         let (book, shown) = (Arc::clone(self), path.display().to_string());
         let apply = move |text: &str| {
@@ -83,9 +83,10 @@ impl LimitBook {
         files.follow("limits", move |env| reload::read(env, &path), apply)
     }
 
-    /// Asks the ring for what the file does not set. What is known of its nodes is kept in `data_dir`, until `stop` is cancelled.
+    /// Uses the ring's limits as the fallback for those not set in the file. Persists the ring's recent node counts in
+    /// `data_dir` until `stop` is cancelled.
     pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, data_dir: &Path, env: &Env, stop: CancellationToken) {
-        // Called once, while the process is put together.
+        // Called once at startup, so the cells are still empty.
         let _ = ring.shared_limits().map(|shared| self.shared.set(shared));
         let _ = self.ring.set(ring);
         persist::follow(self, data_dir, env, stop);
@@ -129,16 +130,17 @@ impl LimitBook {
         self.layers(tenant).exemplars_max()
     }
 
-    /// The fewest nodes that were there of late; none before the ring is known.
+    /// Returns the recent minimum number of reachable nodes, or `None` before the ring is known.
     fn fewest_nodes(&self) -> Option<usize> {
         let ring = self.ring.get().filter(|ring| ring.is_placed())?;
         let nodes = ring.copies_and_nodes().1;
-        // The others have the series of those that are away, or were of late: a limit must not refuse what was taken before.
-        let nodes = nodes.saturating_sub(ring.away());
-        Some(self.fewest_nodes.lock().of_late(nodes, ring.monotonic()))
+        // The remaining nodes hold the series of nodes that are, or recently were, unreachable. The limit must not
+        // reject series that were already accepted.
+        let nodes = nodes.saturating_sub(ring.unreachable_count());
+        Some(self.fewest_nodes.lock().observe(nodes, ring.monotonic()))
     }
 
-    /// Series that a tenant may have in this node's head: of what it may have in the ring, the node's share.
+    /// Returns this node's share of the tenant's cluster-wide active series limit.
     pub fn series_of(&self, tenant: &Tenant) -> Option<u64> {
         Some(self.share_of(tenant, self.limits(tenant).active_series_max?))
     }
@@ -151,7 +153,7 @@ impl LimitBook {
         let mut fraction = ring.replicator.share_of(tenant);
         fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
         // Peaks are lost in a restart, but the number of nodes is not.
-        let reachable = nodes.saturating_sub(ring.away());
+        let reachable = nodes.saturating_sub(ring.unreachable_count());
         if fewest < reachable && fraction > 0.0 {
             let scaled = ring.replicator.share_of(tenant) * reachable as f64;
             fraction = fraction.max(scaled.max(copies as f64) / fewest.max(1) as f64);
@@ -159,12 +161,12 @@ impl LimitBook {
         share::part_of(limit, fraction)
     }
 
-    /// Series that all tenants together may have in this node's head.
+    /// Returns the limit on active series in this node's head, across all tenants.
     pub fn series_of_process(&self) -> Option<u64> {
         self.file.read().process.active_series_max
     }
 
-    /// How far behind the newest sample of its series a sample of a tenant may be.
+    /// Returns the tenant's out-of-order window.
     pub fn window_of(&self, tenant: &Tenant) -> Option<Duration> {
         self.limits(tenant).out_of_order_window_ms.map(Duration::from_millis)
     }
@@ -257,11 +259,11 @@ fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<AllLimits> {
     Ok(node.decode()?)
 }
 
-/// Shows how near tenants are to their limit of active series.
+/// A collector that exports tenants' active series and their limits.
 pub struct SeriesMetrics {
-    /// Who knows the limits.
+    /// The source of the limits.
     pub book: Arc<LimitBook>,
-    /// Who counts the series.
+    /// The source of the series counts.
     pub ingester: Arc<Ingester>,
 }
 
@@ -311,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_three_sections() {
+    fn parses_process_default_and_tenant_sections() {
         let file = parse(
             "process: {samples_per_second_max: 1000000}\ndefault: {active_series_max: 7, request_samples_max: 5}\ntenants:\n  acme: {active_series_max: 0}\n",
         )
@@ -332,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn each_extended_key_falls_back_by_itself() {
+    fn extended_limits_fall_back_to_the_default_per_key() {
         let text = r#"
 default:
   query_range_max_ms: 1000
@@ -366,7 +368,7 @@ tenants:
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn parse_errors_describe_the_problem() {
         for (text, phrase) in [
             ("tenant: {}", "did you mean \"tenants\""),
             ("default: {series: 1}", "unknown key \"series\""),

@@ -67,13 +67,13 @@ use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use proto::grpc::{
     Routes,
-    ask::{Answerer, AskService, Topic},
     push_server::PushService,
     security::Security,
+    unary::{Answerer, AskService, Topic},
 };
 use receiver::{
-    reach::{GrpcConnect, GrpcPeers},
     replicate::Replicator,
+    replicate::transport::{GrpcConnect, GrpcPeers},
     ring::{NodeIndex, Placement, placement::Ring},
 };
 use std::{
@@ -88,11 +88,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use usage::Usage;
 
-/// The folder of the group's database, in the data folder.
+/// The Raft database's directory, within the data directory.
 const RING_DIR: &str = "ring";
 
-/// The member that is alone.
-const ALONE: MemberId = MemberId::FIRST;
+/// The member id of a standalone process.
+const STANDALONE_ID: MemberId = MemberId::FIRST;
 
 /// Peers contacted in one periodic round of polling or gossip.
 const PEERS_PER_ROUND: usize = 4;
@@ -106,25 +106,25 @@ pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list
 /// The warning of a node that is not [admitted](admission) yet.
 const UNCHECKED: &str = "this process is checking with its ring that its data directory is not a copy";
 
-/// Begins the requests about Pushgateway groups.
+/// The prefix of requests about Pushgateway groups.
 pub(crate) const GROUPS_PREFIX: &[u8] = b"pushgateway/1:";
 
 type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
 
-/// What the process knows of its ring.
+/// This process's view of its ring and its role in it.
 pub struct Membership {
-    /// Takes writes for the ring.
+    /// Replicates writes to the ring.
     pub replicator: Arc<Replicator>,
-    /// The group that agrees on the ring; none with a ring file, and none when alone.
+    /// The Raft group. `None` with a ring file or when standalone.
     pub group: Option<Group>,
-    /// Where others reach this node.
+    /// This node's advertised gRPC address.
     pub address: String,
-    /// Whether a file says who is in the ring.
+    /// Whether the ring is defined by a ring file.
     pub from_file: bool,
     /// For the listener that takes copies from Thanos receivers.
     pub capnproto_metrics: receiver::api::capnproto::Metrics,
     ingester: Arc<Ingester>,
-    /// Where this node's blocks go, as far as others are concerned.
+    /// This node's bucket, as presented to other members.
     bucket: OwnBucket,
     /// The group's newest document.
     current: Option<Arc<Current>>,
@@ -134,12 +134,12 @@ pub struct Membership {
     cleared: watch::Sender<Option<Option<String>>>,
     /// 1 once this process is refused as a duplicate.
     duplicate: Gauge,
-    /// Whether it was refused and holds samples that the ring lacks.
+    /// Whether this process was refused as a duplicate and holds samples that the ring lacks.
     is_displaced: AtomicBool,
     verifier: Arc<MemberVerifier>,
     readiness: readiness::Readiness,
     sharing: sharing::Sharing,
-    /// Reaches whatever runs at an address.
+    /// A transport that does not verify the responder's identity.
     peers: Arc<dyn Peers>,
     security: Security,
     repair: repair::Repair,
@@ -151,20 +151,20 @@ pub struct Membership {
     alias: Mutex<Option<String>>,
     /// Notified with every change of the ring.
     changed: watch::Sender<()>,
-    /// Which ring file is in use, as Thanos counts files.
+    /// The hash of the ring file in use, computed as Thanos does.
     file_hash: Gauge,
-    /// Samples of earlier times may have fewer copies than the ring file asks for.
-    file_thin_until: AtomicI64,
-    /// Lets in what other nodes push.
+    /// Samples before this time may have fewer replicas than the ring file specifies.
+    file_under_replicated_until: AtomicI64,
+    /// Admits or rejects writes to the local ingester.
     gate: Arc<Gate>,
-    /// Why this process has lost its place in the ring for good, if it has.
+    /// The reason why this process is permanently excluded from the ring, if it is.
     shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
     /// Requests of other components that share the ring's gRPC method, and their responses.
     served: Arc<Mutex<Vec<Served>>>,
     /// Handles requests about Pushgateway groups.
     groups: Arc<OnceLock<Answerer>>,
-    /// Deletes series for another member.
+    /// Handles deletions forwarded by other members.
     deleter: Answerer,
     /// Deletes from this node and then from its bucket.
     bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
@@ -175,7 +175,8 @@ pub struct Membership {
     env: Env,
 }
 
-/// Stands before the ingester for what other nodes push; shut when this node leaves, so that nothing comes behind its last cut.
+/// Guards the ingester against replicated writes. Closed when this node drains, so that no write arrives after its last
+/// block cut.
 struct Gate {
     ingester: Arc<Ingester>,
     shut: AtomicBool,
@@ -225,14 +226,14 @@ impl Push for Gate {
     }
 }
 
-/// The gate for others: counts what comes.
-struct Counting {
+/// The sink for writes from other nodes: counts their samples per tenant and forwards them to the gate.
+struct CountingSink {
     gate: Arc<Gate>,
     usage: Arc<Usage>,
     clock: Arc<dyn Clock>,
 }
 
-impl Push for Counting {
+impl Push for CountingSink {
     fn push<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -250,7 +251,7 @@ impl Push for Counting {
 }
 
 impl Membership {
-    /// Opens the ring that the settings and the data directory speak of. `listening` is where gRPC is served.
+    /// Opens the ring defined by the settings and the data directory. `listening` is the gRPC listen address.
     pub async fn open(
         role: Role,
         settings: &impl ToRingSettings,
@@ -278,13 +279,13 @@ impl Membership {
             let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
             registry.register("narthex_ring_file_hash", help, file_hash.clone());
         }
-        let group = match settings.ring_file.is_some() || is_alone(role, settings, env) {
+        let group = match settings.ring_file.is_some() || is_standalone(role, settings, env) {
             true => None,
             false => Some(open_group(settings, security, env, registry).await?),
         };
         let (own, bucket_deleter) = (Arc::new(Labelled(ingester.clone())), Arc::default());
         let deletion_handler = Arc::default();
-        let deleter = deletion::answerer(
+        let deleter = deletion::handler(
             own,
             Arc::clone(&bucket_deleter),
             Arc::clone(&deletion_handler),
@@ -334,7 +335,7 @@ impl Membership {
             has_gossiped: AtomicBool::new(false),
             is_new: match &group {
                 Some(group) => group.document().epoch == 0,
-                None => env.fs.size(&dir.join(file::NOTE)).is_err(),
+                None => env.fs.size(&dir.join(file::CHANGE_TIME_FILE)).is_err(),
             },
             alias: Mutex::default(),
             group,
@@ -343,7 +344,7 @@ impl Membership {
             ingester,
             changed: watch::Sender::new(()),
             file_hash,
-            file_thin_until: AtomicI64::new(Timestamp::MIN),
+            file_under_replicated_until: AtomicI64::new(Timestamp::MIN),
             gate,
             shut_out: OnceLock::new(),
             usage: Arc::default(),
@@ -366,63 +367,63 @@ impl Membership {
     /// Places series if this node has no peers. Otherwise [`lifecycle`] first asks them whether it is still a member.
     async fn begin(&self, settings: &RingSettings) {
         let Some(group) = &self.group else {
-            let alone = ring_of_one(&self.address, settings);
-            return self.place(Arc::new(alone), Some(ALONE)).await;
+            let standalone = ring_of_one(&self.address, settings);
+            return self.apply_placement(Arc::new(standalone), Some(STANDALONE_ID)).await;
         };
-        if let Some(remark) = unused_factor(settings.cluster_replication_factor, &group.document()) {
-            tracing::warn!("{remark}");
+        if let Some(warning) = unused_factor(settings.cluster_replication_factor, &group.document()) {
+            tracing::warn!("{warning}");
         }
         if let Some(document) = self.document()
             && document.present().all(|member| member.id == group.id())
         {
-            self.place(document, self.id()).await;
+            self.apply_placement(document, self.id()).await;
         }
     }
 
-    /// What this node answers over gRPC.
+    /// Returns this node's gRPC services for replication, ring requests and deletions.
     pub fn services(&self) -> Routes {
-        let (ring, alone) = (self.group.clone(), self.no_group());
-        let push = PushService::new(self.near(), self.replicator.process()).with_memory(self.env.memory());
+        let (ring, standalone) = (self.group.clone(), self.no_group_reason());
+        let push = PushService::new(self.replica_sink(), self.replicator.process()).with_memory(self.env.memory());
         let push = push.for_rings(move |founder| match (&ring, founder) {
-            (Some(ring), founder) => ring.welcomes(founder),
-            (None, Some(_)) => Err(alone.to_owned()),
+            (Some(ring), founder) => ring.check_same_ring(founder),
+            (None, Some(_)) => Err(standalone.to_owned()),
             (None, None) => Ok(()),
         });
         let routes = Routes::default().add_service(push);
         let has_ring = self.has_ring();
-        let asked = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
+        let responders = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
         let served = self.served.clone();
         let (gate, process) = (self.gate.clone(), self.replicator.process());
         let groups = self.groups.clone();
-        let answerer: Answerer = Arc::new(move |question| {
-            if let Some(respond) = groups.get().filter(|_| question.starts_with(GROUPS_PREFIX)) {
-                return respond(question.slice(GROUPS_PREFIX.len()..));
+        let handler: Answerer = Arc::new(move |request| {
+            if let Some(respond) = groups.get().filter(|_| request.starts_with(GROUPS_PREFIX)) {
+                return respond(request.slice(GROUPS_PREFIX.len()..));
             }
-            if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| question.starts_with(prefix)) {
-                return Box::pin(std::future::ready(Ok(respond(&question[prefix.len()..]))));
+            if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| request.starts_with(prefix)) {
+                return Box::pin(std::future::ready(Ok(respond(&request[prefix.len()..]))));
             }
-            if has_ring && question.starts_with(holes::PREFIX) {
-                return Box::pin(holes::respond(gate.clone(), process, question));
+            if has_ring && request.starts_with(holes::PREFIX) {
+                return Box::pin(holes::respond(gate.clone(), process, request));
             }
-            let asked = has_ring.then(|| asked.clone());
+            let responders = has_ring.then(|| responders.clone());
             Box::pin(async move {
-                let (group, bucket, gossip) = asked.ok_or(alone)?;
-                if let Some(answer) = bucket.answer(&question).await {
-                    return answer;
+                let (group, bucket, gossip) = responders.ok_or(standalone)?;
+                if let Some(result) = bucket.respond(&request).await {
+                    return result;
                 }
                 let founder = group.as_ref().and_then(|group| group.document().founder);
-                if let Some(response) = gossip.respond(&question, founder) {
+                if let Some(response) = gossip.respond(&request, founder) {
                     return Ok(response);
                 }
-                let group = group.ok_or(alone)?;
-                group.answer(&question).await.map_err(|error| error.to_string())
+                let group = group.ok_or(standalone)?;
+                group.respond(&request).await.map_err(|error| error.to_string())
             })
         });
-        let answerers = [(Topic::Ring, answerer), (Topic::Deletion, self.deleter.clone())];
-        routes.add_service(AskService::new(answerers, MESSAGE_BYTES_MAX))
+        let handlers = [(Topic::Ring, handler), (Topic::Deletion, self.deleter.clone())];
+        routes.add_service(AskService::new(handlers, MESSAGE_BYTES_MAX))
     }
 
-    /// Follows the group's ring in the background until `stop` is cancelled, and does what becomes of this node in it.
+    /// Starts the background tasks that follow the ring and drive this node's lifecycle, until `stop` is cancelled.
     pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
             let settings = &settings.to_ring_settings();
@@ -493,13 +494,13 @@ impl Membership {
         self.has_ring().then(|| self.gossip.disks.read().gap(range))?
     }
 
-    /// Whether it is known where series belong.
+    /// Returns whether a series placement is available.
     pub fn is_placed(&self) -> bool {
         self.replicator.placement().is_some()
     }
 
-    /// Why this process cannot speak for its ring, if so.
-    pub fn hindrance(&self) -> Option<&'static str> {
+    /// Returns the reason why this process cannot serve on behalf of its ring, if any.
+    pub fn unavailable_reason(&self) -> Option<&'static str> {
         let is_starting = !self.is_placed() || (self.from_file && !self.has_gossiped.load(Ordering::Acquire));
         let current = self.current.as_ref();
         let is_stale = current.is_some_and(|current| !current.is_confirmed() && current.is_removed());
@@ -510,16 +511,16 @@ impl Membership {
             .or((self.gate.held.load(Ordering::Acquire) && self.ingester.is_ready()).then_some(UNCHECKED))
     }
 
-    /// Takes nothing any more and is not ready again until the process is started anew.
+    /// Rejects all writes and reports not ready until the process restarts.
     fn shut_out(&self, reason: &'static str) {
         self.gate.shut.store(true, Ordering::Release);
-        // The first reason stays.
+        // Keep the first reason.
         let _ = self.shut_out.set(reason);
-        self.tell_change();
+        self.notify_change();
     }
 
-    /// Why nobody agrees here on the ring, and what to do; said where there is no group.
-    pub fn no_group(&self) -> &'static str {
+    /// Returns the error message for operations that need a Raft group, on a node that has none.
+    pub fn no_group_reason(&self) -> &'static str {
         match self.from_file {
             true => "the ring is defined by a file: edit that file (--ring.file)",
             false => {
@@ -529,31 +530,31 @@ impl Membership {
         }
     }
 
-    /// Limits of a tenant as the members agree on them; none with a ring file.
+    /// Returns a tenant's limits from the ring document. Empty with a ring file.
     pub fn limits(&self, tenant: &Tenant) -> Limits {
         self.document()
             .map(|document| document.limits_of(tenant))
             .unwrap_or_default()
     }
 
-    /// Takes what other nodes replicated, for this node alone.
-    pub fn near(&self) -> Arc<dyn Push> {
-        Arc::new(Counting {
+    /// Returns the sink for writes replicated by other nodes. It stores them locally and never forwards them.
+    pub fn replica_sink(&self) -> Arc<dyn Push> {
+        Arc::new(CountingSink {
             gate: self.gate.clone(),
             usage: self.usage.clone(),
             clock: self.env.clock.clone(),
         })
     }
 
-    /// Samples per second of a tenant that other nodes take, by what they hand on to this one.
+    /// Estimates the tenant's samples per second accepted by other nodes, from what they replicate to this one.
     pub fn taken_elsewhere(&self, tenant: &Tenant) -> f64 {
         let (copies, nodes) = self.copies_and_nodes();
         self.usage.per_second(tenant, self.monotonic()) * (nodes as f64 / copies.min(nodes).max(1) as f64)
     }
 
-    /// Samples of earlier times than this may have fewer copies than a ring file asks for.
-    pub fn file_thin_until(&self) -> Timestamp {
-        let changed = self.file_thin_until.load(Ordering::Relaxed);
+    /// Returns the time before which samples may have fewer replicas than the ring file specifies.
+    pub fn file_under_replicated_until(&self) -> Timestamp {
+        let changed = self.file_under_replicated_until.load(Ordering::Relaxed);
         let disks = self.gossip.disks.read();
         let brought = disks.records.values().filter(|disk| !disk.drained && !disk.repaired);
         let times = disks
@@ -563,7 +564,7 @@ impl Membership {
         times.fold(changed, Timestamp::max)
     }
 
-    /// Copies of a series, and nodes that take series.
+    /// Returns the replication factor and the number of nodes that own series.
     pub fn copies_and_nodes(&self) -> (usize, usize) {
         let placement = self.replicator.placement();
         placement.map_or((1, 1), |placement| {
@@ -571,33 +572,33 @@ impl Membership {
         })
     }
 
-    /// Time by the clock that never goes back.
+    /// Returns the monotonic time.
     pub fn monotonic(&self) -> Duration {
         self.env.clock.monotonic()
     }
 
-    /// How many of the nodes cannot be reached from here.
-    pub fn away(&self) -> usize {
-        self.replicator.away()
+    /// Returns the number of nodes that are unreachable from this one.
+    pub fn unreachable_count(&self) -> usize {
+        self.replicator.unreachable_count()
     }
 
-    /// Tells of every change of the ring, after series are placed by it or shortly before.
+    /// Subscribes to ring changes. A notification comes after the new placement takes effect, or shortly before.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Tells that the ring has changed.
-    fn tell_change(&self) {
+    /// Notifies the subscribers of [`Self::changes`].
+    fn notify_change(&self) {
         self.changed.send_replace(());
     }
 
-    /// The member that this node is.
+    /// Returns this node's member id, if it has a Raft group.
     pub fn id(&self) -> Option<MemberId> {
         self.group.as_ref().map(Group::id)
     }
 
-    /// Places series by `document` from now on; before the ring is founded there is nothing to place by.
-    async fn place(&self, document: Arc<Document>, id: Option<MemberId>) {
+    /// Builds the placement for `document` and installs it. Does nothing before the ring is bootstrapped.
+    async fn apply_placement(&self, document: Arc<Document>, id: Option<MemberId>) {
         if document.epoch == 0 {
             return;
         }
@@ -605,7 +606,7 @@ impl Membership {
             let members = document.present().map(|member| member.id.to_string()).collect();
             self.gossip.disks.write().set_members(members, self.env.clock.now());
         }
-        // Building takes up to a second for the largest rings.
+        // Build on the blocking pool: the largest rings take up to a second.
         let built = Arc::new(Mutex::new(None));
         let result = built.clone();
         let build = move || *result.lock() = Some(Ring::new(document));
@@ -619,17 +620,17 @@ impl Membership {
         );
         let placement = Arc::new(Placement::Document(ring));
         self.replicator.follow(placement, own.map(|own| own as NodeIndex));
-        self.tell_change();
+        self.notify_change();
     }
 
     /// Waits until series are placed by `epoch` or a later one, for at most `timeout`.
-    async fn wait_placed(&self, epoch: u64, timeout: Duration) {
+    async fn wait_for_placement(&self, epoch: u64, timeout: Duration) {
         let mut changes = self.changes();
         let is_reached = |(): &()| self.replicator.placement().map_or(0, |placement| placement.epoch()) >= epoch;
         tokio::select! { _ = changes.wait_for(is_reached) => {}, () = self.env.clock.sleep(timeout) => {} }
     }
 
-    /// Ends this node's part in the agreement. Writes and reads are not affected.
+    /// Reports this data directory's lineage and stops Raft. Writes and reads are not affected.
     pub async fn shutdown(&self) {
         self.report_lineage().await;
         if let Some(group) = &self.group {
@@ -645,32 +646,34 @@ fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
     peers
 }
 
-/// Whether this process has no ring: it holds all roles, and nothing says that it is or was one of several.
-fn is_alone(role: Role, settings: &RingSettings, env: &Env) -> bool {
-    let asked = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
+/// Returns whether this process is standalone: it runs all roles, has no cluster settings and has no ring state on
+/// disk.
+fn is_standalone(role: Role, settings: &RingSettings, env: &Env) -> bool {
+    let has_cluster_flags = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
     role == Role::All
-        && !asked
+        && !has_cluster_flags
         && !env
             .fs
             .list(&settings.data_dir.join(RING_DIR))
             .is_ok_and(|held| !held.is_empty())
 }
 
-/// What to tell whoever asks for another number of copies than the ring has, which is nothing that a start changes.
-fn unused_factor(asked: u32, ring: &Document) -> Option<String> {
+/// Returns a warning if the configured replication factor differs from the ring's, since the flag applies only at
+/// bootstrap.
+fn unused_factor(configured: u32, ring: &Document) -> Option<String> {
     let has = ring.replication_factor;
-    (ring.epoch > 0 && asked != 1 && asked != has).then(|| {
+    (ring.epoch > 0 && configured != 1 && configured != has).then(|| {
         format!(
-            "--cluster.replication-factor {asked} applies only when bootstrapping a ring, and this ring has \
-             replication factor {has}: to change it run `narthex tools ring replication-factor {asked}`"
+            "--cluster.replication-factor {configured} applies only when bootstrapping a ring, and this ring has \
+             replication factor {has}: to change it run `narthex tools ring replication-factor {configured}`"
         )
     })
 }
 
-/// The ring of a process that is alone.
+/// Returns the ring document of a standalone process.
 fn ring_of_one(address: &str, settings: &RingSettings) -> Document {
     let member = Member {
-        id: ALONE,
+        id: STANDALONE_ID,
         address: address.to_owned(),
         zone: settings.cluster_zone.clone(),
         weight: settings.cluster_weight,
@@ -712,7 +715,7 @@ pub fn check(settings: &RingSettings, listening: SocketAddr, env: &Env) -> anyho
     file::check(settings, env).context("ring file")
 }
 
-/// Where others reach this node: as the settings say, or else where it listens.
+/// Returns the advertised gRPC address: `--cluster.advertise` if set, otherwise the listen address.
 fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<String> {
     if let Some(address) = &settings.cluster_advertise {
         check_address(address).context("--cluster.advertise")?;
@@ -727,12 +730,45 @@ fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<
     Ok(format!("127.0.0.1:{}", listening.port()))
 }
 
+// Released names.
+impl Membership {
+    #[doc(hidden)]
+    #[inline]
+    pub fn hindrance(&self) -> Option<&'static str> {
+        self.unavailable_reason()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn no_group(&self) -> &'static str {
+        self.no_group_reason()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn near(&self) -> Arc<dyn Push> {
+        self.replica_sink()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn file_thin_until(&self) -> Timestamp {
+        self.file_under_replicated_until()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn away(&self) -> usize {
+        self.unreachable_count()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_factor_that_changes_nothing_is_remarked_on() {
+    fn ignored_replication_factor_flag_produces_a_warning() {
         let ring = |epoch, replication_factor| Document {
             epoch,
             replication_factor,
@@ -741,10 +777,10 @@ mod tests {
         assert_eq!(unused_factor(3, &ring(0, 0)), None, "it is not founded");
         assert_eq!(unused_factor(3, &ring(7, 3)), None);
         assert_eq!(unused_factor(1, &ring(7, 3)), None, "nobody asked");
-        let remark = unused_factor(2, &ring(7, 3)).unwrap();
+        let warning = unused_factor(2, &ring(7, 3)).unwrap();
         assert!(
-            remark.ends_with("`narthex tools ring replication-factor 2`"),
-            "{remark}"
+            warning.ends_with("`narthex tools ring replication-factor 2`"),
+            "{warning}"
         );
     }
 }

@@ -49,7 +49,7 @@ struct Ring {
 
 impl Members for Ring {
     fn view(&self) -> Result<View, String> {
-        if let Some(reason) = self.membership.hindrance() {
+        if let Some(reason) = self.membership.unavailable_reason() {
             return Err(reason.to_owned());
         }
         let (replicator, mut view) = (&self.membership.replicator, View::default());

@@ -26,17 +26,17 @@ use tokio_util::sync::CancellationToken;
 /// How often the members' zones and repairs are looked up.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A ring as its readers see it.
+/// A reader's view of a ring.
 #[derive(Clone)]
 pub enum Ring {
     /// This process is a member.
     Own(Arc<Membership>),
-    /// This process only reads.
+    /// This process follows the ring without being a member.
     Other(Follower),
 }
 
-/// Keeps `set` as the ring is, and tells the fan-out how many members may fail, until `stop`. The answer turns true when the members
-/// of a known ring were asked what they hold for the first time.
+/// Keeps `set` and the fan-out's failure tolerance in step with the ring until `stop` is cancelled. The returned
+/// channel turns true once the members of a known ring have been probed for the first time.
 pub fn follow(
     ring: Ring,
     set: Arc<EndpointSet>,
@@ -45,7 +45,7 @@ pub fn follow(
     env: &Env,
     stop: CancellationToken,
 ) -> watch::Receiver<bool> {
-    let (told, first_round) = watch::channel(false);
+    let (first_round_done, first_round) = watch::channel(false);
     let task_env = env.clone();
     let checked = ring.clone();
     fanout.add_gap_check(move |range| checked.gaps(range));
@@ -64,13 +64,13 @@ pub fn follow(
     let follow = async move {
         let mut changes = Changes::of(&ring);
         loop {
-            // What changes from here on is seen in the next round, however long this one takes.
+            // Any change after this point triggers another round, however long this one takes.
             changes.mark_unchanged();
             let members = ring.update(&set, &fanout, &fetched.read());
-            // A newcomer is asked from the moment on in which it takes samples, not some seconds later.
+            // Restart on a ring change, so that a new member is queried as soon as it accepts samples.
             tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
-                told.send_replace(true);
+                first_round_done.send_replace(true);
             }
             tokio::select! {
                 () = task_env.clock.sleep(interval) => {}
@@ -104,7 +104,8 @@ pub fn with_roster(routes: Router, membership: Arc<Membership>) -> Router {
     }))
 }
 
-/// Fails while the node has no place in its ring: an empty disk at a member's address must not count as that member.
+/// Fails reads while the node is not an admitted member: an empty disk at a member's address must not count as that
+/// member.
 struct Served {
     own: Fanout,
     membership: Arc<Membership>,
@@ -116,7 +117,7 @@ impl SelectTenants for Served {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
-        let Some(reason) = self.membership.hindrance() else {
+        let Some(reason) = self.membership.unavailable_reason() else {
             return self.own.tenant_at(tenant, resolution);
         };
         let failing = Fanout::new(Vec::new());
@@ -129,28 +130,34 @@ impl SelectTenants for Served {
     }
 }
 
-/// How many members of this ring may fail while some other still has each sample.
-fn spare_of(document: &Document, is_thin_repaired: bool, restored_until: Option<Timestamp>) -> Spare {
-    let thin = document.thin.filter(|_| !is_thin_repaired);
-    let thin = thin.map(|thin| (thin.until_ms, document.spare_since(i64::MIN) as usize));
-    let restored = restored_until.map(|until| (until.max(thin.map_or(until, |(thin_until, _)| thin_until)), 0));
+/// Returns how many members of a consensus ring may fail while every sample stays readable.
+fn tolerance_of(document: &Document, is_under_replication_repaired: bool, restored_until: Option<Timestamp>) -> Spare {
+    let thin = document.thin.filter(|_| !is_under_replication_repaired);
+    let thin = thin.map(|thin| (thin.until_ms, document.tolerated_failures_since(i64::MIN) as usize));
+    let restored = restored_until.map(|until| {
+        (
+            until.max(thin.map_or(until, |(under_replicated_until, _)| under_replicated_until)),
+            0,
+        )
+    });
     Spare {
-        now: document.spare_since(i64::MAX) as usize,
+        now: document.tolerated_failures_since(i64::MAX) as usize,
         thin: restored.or(thin),
     }
 }
 
-/// The same where a file says who is in the ring. Samples from before `thin_until` may be on one member alone.
-fn spare_of_file(members: usize, factor: usize, thin_until: Timestamp) -> Spare {
-    // With fewer members than copies every member may be the only one that has a sample.
+/// Returns how many members of a file-defined ring may fail. Samples before `under_replicated_until` may be on one
+/// member only.
+fn tolerance_of_file(members: usize, factor: usize, under_replicated_until: Timestamp) -> Spare {
+    // With fewer members than the replication factor, any member may hold the only copy of a sample.
     let now = if members < factor { 0 } else { factor - (factor / 2 + 1) };
     Spare {
         now,
-        thin: Some((thin_until, 0)),
+        thin: Some((under_replicated_until, 0)),
     }
 }
 
-/// Says so if a write quorum could lie entirely among nodes that the ring file does not list yet.
+/// Returns a warning if a write quorum could lie entirely among nodes that the ring file does not list yet.
 fn short_ring(membership: &Membership) -> Option<&'static str> {
     let placement = membership.replicator.placement().filter(|_| membership.from_file)?;
     let factor = placement.replication_factor();
@@ -162,12 +169,12 @@ impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
     fn update(&self, set: &EndpointSet, fanout: &Fanout, fetched: &Fetched) -> usize {
         // Read first and cleared last, so that no query runs without both the members and the warning.
-        let lack = self.lack();
-        let (others, spare) = self.members(fetched);
-        fanout.set_replicas_spare(spare);
+        let unknown_ring_warning = self.unknown_ring_warning();
+        let (others, tolerance) = self.members(fetched);
+        fanout.set_replicas_spare(tolerance);
         self.set_zones(fanout, fetched);
         set.update(&others);
-        fanout.set_lack(lack);
+        fanout.set_lack(unknown_ring_warning);
         others.len() + usize::from(matches!(self, Ring::Own(_)))
     }
 
@@ -205,7 +212,7 @@ impl Ring {
     fn gaps(&self, range: TimeRange) -> Vec<String> {
         let (stale, lost) = match self {
             Ring::Own(membership) => (
-                membership.hindrance().or_else(|| short_ring(membership)),
+                membership.unavailable_reason().or_else(|| short_ring(membership)),
                 membership.gap(range),
             ),
             // Members report lost disks in their own responses.
@@ -241,7 +248,7 @@ impl Ring {
         roster.unqueried(queried.iter().copied().chain(own.as_deref()), reported)
     }
 
-    /// Addresses of the others that may have samples.
+    /// Returns the addresses of the other members that may hold samples.
     pub fn others(&self) -> BTreeSet<String> {
         self.members(&Fetched::default()).0
     }
@@ -263,18 +270,18 @@ impl Ring {
         separate.chain(membership.gap(TimeRange::ALL)).collect()
     }
 
-    /// Addresses of the members that can be read, this process left out, and how many of all may fail.
+    /// Returns the addresses of the other readable members, and how many of all members may fail.
     fn members(&self, fetched: &Fetched) -> (BTreeSet<String>, Spare) {
         let membership = match self {
             Ring::Own(membership) => membership,
             Ring::Other(follower) => {
                 let document = follower.document();
-                let spare = spare_of(
+                let tolerance = tolerance_of(
                     &document,
-                    fetched.is_thin_repaired(&document),
+                    fetched.is_under_replication_repaired(&document),
                     fetched.restored_until(&document),
                 );
-                return (readable(&document).collect(), spare);
+                return (readable(&document).collect(), tolerance);
             }
         };
         let mut addresses: BTreeSet<String> = BTreeSet::new();
@@ -285,20 +292,20 @@ impl Ring {
         }
         let own = membership.listed_address();
         addresses.remove(&own);
-        let mut spare = spare_of_file(addresses.len() + 1, factor, membership.file_thin_until());
+        let mut tolerance = tolerance_of_file(addresses.len() + 1, factor, membership.file_under_replicated_until());
         if let Some(document) = membership.document() {
             addresses.extend(readable(&document).filter(|address| *address != own));
-            spare = spare_of(
+            tolerance = tolerance_of(
                 &document,
-                membership.is_thin_repaired(&document),
+                membership.is_under_replication_repaired(&document),
                 membership.restored_until(&document),
             );
         }
-        (addresses, spare)
+        (addresses, tolerance)
     }
 
-    /// Why answers lack what members have, if so.
-    fn lack(&self) -> Option<&'static str> {
+    /// Returns a warning if this process does not know the ring's members yet.
+    fn unknown_ring_warning(&self) -> Option<&'static str> {
         match self {
             Ring::Own(membership) => (membership.document()?.epoch == 0).then_some(NO_RING),
             Ring::Other(follower) => (follower.document().epoch == 0)
@@ -307,7 +314,7 @@ impl Ring {
     }
 }
 
-/// Addresses of members that may have samples.
+/// Returns the addresses of the members that may hold samples.
 fn readable(document: &Document) -> impl Iterator<Item = String> + '_ {
     let members = document.members.iter();
     members
@@ -315,7 +322,7 @@ fn readable(document: &Document) -> impl Iterator<Item = String> + '_ {
         .map(|member| member.address.clone())
 }
 
-/// Tells when a ring has changed.
+/// A subscription to ring changes.
 enum Changes {
     Own(watch::Receiver<()>),
     Other(watch::Receiver<Arc<Document>>),
@@ -336,7 +343,7 @@ impl Changes {
         }
     }
 
-    /// The next change; never, when there will be none.
+    /// Waits for the next change. Never completes once the sender is dropped.
     async fn next(&mut self) {
         let changed = match self {
             Changes::Own(changes) => changes.changed().await,
@@ -351,7 +358,7 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn as_many_may_fail_as_a_quorum_leaves_out() {
+    fn tolerated_failures_are_replication_factor_minus_quorum() {
         let cases = [
             (0, 1, 0),
             (1, 1, 0),
@@ -361,9 +368,9 @@ mod tests {
             (4, 2, 0),
             (7, 3, 1),
         ];
-        for (members, factor, wanted) in cases {
-            let spare = super::spare_of_file(members, factor, 0);
-            assert_eq!(spare.now, wanted, "{members} members, {factor} copies");
+        for (members, factor, expected) in cases {
+            let tolerance = super::tolerance_of_file(members, factor, 0);
+            assert_eq!(tolerance.now, expected, "{members} members, {factor} copies");
         }
     }
 }

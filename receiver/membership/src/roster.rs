@@ -1,7 +1,9 @@
-//! The list of members that a member sends with each StoreAPI response, so that a reader notices those it lacks.
+//! The member list that a member sends with each StoreAPI response, so that a reader can detect members it does not
+//! know.
 //!
-//! The format is `EPOCH;MEMBERS;ARRIVING`. Each list has 32-bit keys, in hex and separated by commas: at most 4.5 kB for
-//! 500 members. A key is the hash of a member's id, which outlasts a change of address, or with a ring file of its address.
+//! The format is `EPOCH;MEMBERS;ARRIVING`. Each list holds comma-separated 32-bit keys in hex, at most 4.5 kB for 500
+//! members. A key is the hash of a member's id, which survives address changes, or with a ring file the hash of its
+//! address.
 
 use cluster::{
     document::{Document, MEMBERS_MAX},

@@ -1,7 +1,7 @@
 //! The remote write routes. Reads bodies within limits of size, memory and time, and passes them to
 //! [`Receiver::ingest`].
 
-use crate::write::{Receiver, WriteRequest, budget::Reservation, protocol::Protocol, response::WriteAnswer};
+use crate::write::{Receiver, WriteRequest, budget::Reservation, protocol::Protocol, response::WriteResponse};
 use axum::{
     Router,
     body::Body,
@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Paths under which senders of all kinds know the write endpoint.
+/// The paths that serve remote write, covering the conventions of common senders.
 pub const PATHS: [&str; 6] = [
     "/api/v1/write",
     "/api/v1/receive",
@@ -27,56 +27,57 @@ pub const PATHS: [&str; 6] = [
     "/api/v1/remote_write",
 ];
 
-/// The same for senders that cannot set headers and name their tenant in the path.
+/// Write paths with the tenant as a segment, for senders that cannot set headers.
 pub const TENANT_PATHS: [&str; 2] = ["/t/{tenant}/api/v1/write", "/t/{tenant}/api/v1/receive"];
 
-/// How much of a body that is not wanted is read and thrown away, so that the sender gets to read the answer.
+/// Maximum bytes of a rejected body that are read and discarded so that the sender can receive the response.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 
-/// Memory for a body is taken ahead, by what its header declares, up to this.
-const AHEAD_BYTES_MAX: usize = 256 << 10;
+/// Maximum bytes preallocated for a body based on its `Content-Length`.
+const PREALLOCATE_BYTES_MAX: usize = 256 << 10;
 
-/// For people and health checks that look at a write path with GET.
+/// The response to a GET on a write path, for people and health checks.
 const HELP: &str = "This is Narthex's remote write endpoint. Use it as the remote_write url of Prometheus or another agent. It \
      accepts POST requests of remote write 1.0 and 2.0, compressed with snappy, zstd or gzip. Name the tenant with \
      the header THANOS-TENANT or X-Scope-OrgID, or with a path that begins with /t/TENANT/.\n";
 
-/// An extension of requests whose tenant was named by credentials: headers hold it, and nothing in the body can name another one.
+/// A request extension that marks the tenant as set by credentials. The headers hold the tenant, and nothing in the
+/// body can override it.
 #[derive(Debug, Clone, Copy)]
 pub struct BoundTenant;
 
-/// All routes of the write path.
+/// Returns the remote write routes.
 pub fn routes(receiver: Arc<Receiver>) -> Router {
     let mut router = Router::new();
     for path in PATHS {
         let write = |State(receiver): State<Arc<Receiver>>, request: Request| {
-            answer(receiver, None, peer_of(&request), request)
+            respond(receiver, None, peer_of(&request), request)
         };
         router = router.route(path, help().post(write));
     }
     for path in TENANT_PATHS {
         let write = |State(receiver): State<Arc<Receiver>>, Path(tenant): Path<String>, request: Request| {
-            answer(receiver, Some(tenant), peer_of(&request), request)
+            respond(receiver, Some(tenant), peer_of(&request), request)
         };
         router = router.route(path, help().post(write));
     }
     router.with_state(receiver)
 }
 
-/// Whether a request is a write under one of [`PATHS`]: [`take`] answers it like the router, through which a small one would go for longer
-/// than its samples take.
+/// Returns whether the request is a POST to one of [`PATHS`]. Such a request can go straight to [`handle`], bypassing the
+/// router, which would cost more than a small request's samples.
 pub fn is_write(request: &Request) -> bool {
     request.method() == Method::POST && PATHS.contains(&request.uri().path())
 }
 
-/// Answers a write.
-pub async fn take(receiver: Arc<Receiver>, request: Request) -> Response {
-    answer(receiver, None, peer_of(&request), request).await
+/// Handles a remote write request.
+pub async fn handle(receiver: Arc<Receiver>, request: Request) -> Response {
+    respond(receiver, None, peer_of(&request), request).await
 }
 
-/// Like [`take`], for a request from `peer` that has no `ConnectInfo`.
-pub fn take_from(receiver: Arc<Receiver>, peer: IpAddr, request: Request) -> impl Future<Output = Response> {
-    answer(receiver, None, Some(peer), request)
+/// Like [`handle`], for a request from `peer` that has no `ConnectInfo`.
+pub fn handle_from(receiver: Arc<Receiver>, peer: IpAddr, request: Request) -> impl Future<Output = Response> {
+    respond(receiver, None, Some(peer), request)
 }
 
 pub(crate) fn peer_of(request: &Request) -> Option<IpAddr> {
@@ -88,21 +89,21 @@ fn help() -> MethodRouter<Arc<Receiver>> {
     get(|| async { HELP })
 }
 
-async fn answer(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
+async fn respond(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    // Held until the answer: the body stays in memory so long.
+    // Held until the response is ready, since the body stays in memory until then.
     let mut reservation = receiver.reserve_body(&parts.headers, tenant.as_deref());
     let protocol = Protocol::RemoteWrite;
-    let answer = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {
+    let reply = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
             receiver
                 .ingest_from(peer, protocol, &WriteRequest { tenant, ..request })
                 .await
                 .answer
         }
-        Err(answer) => answer,
+        Err(reply) => reply,
     };
-    answer.into_response()
+    reply.into_response()
 }
 
 /// Reads a request of any protocol. The body is charged to `reservation`.
@@ -113,7 +114,7 @@ pub(crate) async fn receive(
     parts: Parts,
     body: Body,
     reservation: &mut Reservation<'_>,
-) -> Result<WriteRequest, WriteAnswer> {
+) -> Result<WriteRequest, WriteResponse> {
     match read(receiver, &parts.headers, body, reservation).await {
         Ok(body) => Ok(WriteRequest {
             // A ruler sets the header: its output must stay in the tenant of the rule.
@@ -123,23 +124,23 @@ pub(crate) async fn receive(
             tenant: None,
             body,
         }),
-        Err(answer) => Err(receiver.answer_unread(peer, protocol, &parts.headers, answer)),
+        Err(reply) => Err(receiver.respond_unread(peer, protocol, &parts.headers, reply)),
     }
 }
 
-impl IntoResponse for WriteAnswer {
+impl IntoResponse for WriteResponse {
     fn into_response(self) -> Response {
         (self.status, self.headers, self.body).into_response()
     }
 }
 
-/// Reads a body within the limits of bytes, memory and time.
+/// Reads a body, enforcing the size, memory and time limits.
 async fn read(
     receiver: &Receiver,
     headers: &HeaderMap,
     body: Body,
     reservation: &mut Reservation<'_>,
-) -> Result<Bytes, WriteAnswer> {
+) -> Result<Bytes, WriteResponse> {
     let timeout = receiver.env.clock.sleep(receiver.settings.body_timeout);
     match select(
         std::pin::pin!(read_frames(receiver, headers, body, reservation)),
@@ -150,7 +151,7 @@ async fn read(
         Either::Left((read, _)) => read,
         Either::Right(_) => {
             let text = format!("the body did not arrive within {:?}", receiver.settings.body_timeout);
-            Err(WriteAnswer::unavailable(
+            Err(WriteResponse::unavailable(
                 text,
                 Duration::from_secs(1),
                 &*receiver.env.rng,
@@ -164,7 +165,7 @@ async fn read_frames(
     headers: &HeaderMap,
     mut body: Body,
     reservation: &mut Reservation<'_>,
-) -> Result<Bytes, WriteAnswer> {
+) -> Result<Bytes, WriteResponse> {
     let limit = receiver.settings.body_bytes_max;
     let declared = declared_len(headers);
     if declared.is_some_and(|declared| declared > limit) {
@@ -175,7 +176,7 @@ async fn read_frames(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             let text = format!("cannot read the request body: {error}");
-            WriteAnswer::unavailable(text, Duration::from_secs(1), &*receiver.env.rng)
+            WriteResponse::unavailable(text, Duration::from_secs(1), &*receiver.env.rng)
         })?;
         let Ok(data) = frame.into_data() else { continue };
         let len = first.len().max(all.len()) + data.len();
@@ -185,17 +186,18 @@ async fn read_frames(
         if let Err(overload) = reservation.grow(data.len()) {
             drop((first, all, data));
             reservation.clear();
-            let answer = receiver.overloaded(overload);
-            throw_away(body).await;
-            return Err(answer);
+            let reply = receiver.overloaded(overload);
+            drain_body(body).await;
+            return Err(reply);
         }
         if first.is_empty() && all.is_empty() {
-            // Small bodies come in one piece, which need not be copied.
+            // A small body arrives in one frame, which needs no copy.
             first = data;
         } else {
             if all.is_empty() {
-                // Growing piece by piece would copy each byte twice. What is declared and never comes is not much.
-                all.reserve(declared.unwrap_or(0).min(AHEAD_BYTES_MAX));
+                // Preallocate, since repeated growth would copy each byte twice. The cap bounds the waste if the
+                // declared length is false.
+                all.reserve(declared.unwrap_or(0).min(PREALLOCATE_BYTES_MAX));
                 all.extend_from_slice(&std::mem::take(&mut first));
             }
             all.extend_from_slice(&data);
@@ -208,15 +210,16 @@ fn declared_len(headers: &HeaderMap) -> Option<usize> {
     headers.get(http::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Reads the rest away and says what the limit is.
-async fn too_large(body: Body, limit: usize) -> WriteAnswer {
-    throw_away(body).await;
+/// Drains the rest of the body and returns a 413 that states the limit.
+async fn too_large(body: Body, limit: usize) -> WriteResponse {
+    drain_body(body).await;
     let text = format!("the request body exceeds the limit of {limit} bytes; send smaller requests");
-    WriteAnswer::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
+    WriteResponse::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 
-/// Reads the rest of a body, within bounds: who is still sending when the connection ends never sees the answer.
-async fn throw_away(mut body: Body) {
+/// Reads and discards up to [`DRAIN_BYTES_MAX`] of a body. A client that is still sending when the connection closes
+/// never sees the response.
+async fn drain_body(mut body: Body) {
     let mut drained = 0;
     while drained < DRAIN_BYTES_MAX {
         match body.frame().await {
@@ -225,3 +228,9 @@ async fn throw_away(mut body: Body) {
         }
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use handle as take;
+#[doc(hidden)]
+pub use handle_from as take_from;

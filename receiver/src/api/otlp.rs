@@ -6,7 +6,7 @@ use super::http::receive;
 use crate::write::{
     Ingested, Receiver, WriteRequest,
     protocol::{Protocol, media_type},
-    response::WriteAnswer,
+    response::WriteResponse,
 };
 use axum::{
     Router,
@@ -77,10 +77,10 @@ async fn http(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
     match result.await {
         Ok((rejected, message)) => (content_type, response::success(rejected, &message, is_json)).into_response(),
         // The sender may understand neither form.
-        Err(answer) if answer.status == StatusCode::UNSUPPORTED_MEDIA_TYPE => answer.into_response(),
-        Err(answer) => {
-            let status = status(&answer, answer.body.trim_end(), is_json);
-            (answer.status, answer.headers, content_type, status).into_response()
+        Err(reply) if reply.status == StatusCode::UNSUPPORTED_MEDIA_TYPE => reply.into_response(),
+        Err(reply) => {
+            let status = status(&reply, reply.body.trim_end(), is_json);
+            (reply.status, reply.headers, content_type, status).into_response()
         }
     }
 }
@@ -96,13 +96,13 @@ async fn grpc(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
             let body = Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))));
             (headers, Body::new(body)).into_response()
         }
-        Err(answer) => {
-            trailers.insert("grpc-status", HeaderValue::from(u16::from(grpc_code(&answer))));
-            let text = answer.body.trim_end();
+        Err(reply) => {
+            trailers.insert("grpc-status", HeaderValue::from(u16::from(grpc_code(&reply))));
+            let text = reply.body.trim_end();
             let text = &text[..text.floor_char_boundary(GRPC_MESSAGE_BYTES_MAX)];
             trailers.insert("grpc-message", grpc_message(text));
-            if answer.headers.contains_key(header::RETRY_AFTER) {
-                let details = BASE64_STANDARD_NO_PAD.encode(status(&answer, text, false));
+            if reply.headers.contains_key(header::RETRY_AFTER) {
+                let details = BASE64_STANDARD_NO_PAD.encode(status(&reply, text, false));
                 trailers.insert("grpc-status-details-bin", details.try_into().expect("base64 is ASCII"));
             }
             (headers, trailers, Body::empty()).into_response()
@@ -117,33 +117,33 @@ async fn export(
     protocol: Protocol<'_>,
     request: Request,
     prepare: impl FnOnce(&mut WriteRequest) -> Result<(), (StatusCode, String)>,
-) -> Result<(u64, String), WriteAnswer> {
+) -> Result<(u64, String), WriteResponse> {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     let mut request = receive(receiver, peer, protocol, parts, body, &mut reservation).await?;
     if let Err((status, text)) = prepare(&mut request) {
-        return Err(receiver.answer_unread(peer, protocol, &request.headers, WriteAnswer::refused(status, text)));
+        return Err(receiver.respond_unread(peer, protocol, &request.headers, WriteResponse::refused(status, text)));
     }
     let Ingested {
-        mut answer,
+        answer: mut reply,
         rejected_points,
         is_all_rejected,
         warning,
     } = receiver.ingest_from(peer, protocol, &request).await;
-    answer.body.extend(warning);
-    match answer.status.is_success() || (answer.is_partial && !is_all_rejected) {
-        true => Ok((rejected_points, answer.body.trim_end().to_owned())),
-        false => Err(answer),
+    reply.body.extend(warning);
+    match reply.status.is_success() || (reply.is_partial && !is_all_rejected) {
+        true => Ok((rejected_points, reply.body.trim_end().to_owned())),
+        false => Err(reply),
     }
 }
 
 /// The `google.rpc.Status` of a failure.
-fn status(answer: &WriteAnswer, text: &str, as_json: bool) -> Vec<u8> {
-    let retry_after = answer.headers.get(header::RETRY_AFTER);
+fn status(reply: &WriteResponse, text: &str, as_json: bool) -> Vec<u8> {
+    let retry_after = reply.headers.get(header::RETRY_AFTER);
     match retry_after.and_then(|value| value.to_str().ok()?.parse().ok()) {
-        Some(seconds) => response::retryable_failure(grpc_code(answer), text, seconds, as_json),
-        None => response::failure(grpc_code(answer), text, as_json),
+        Some(seconds) => response::retryable_failure(grpc_code(reply), text, seconds, as_json),
+        None => response::failure(grpc_code(reply), text, as_json),
     }
 }
 
@@ -174,8 +174,8 @@ fn unframe(request: &mut WriteRequest) -> Result<(), (StatusCode, String)> {
     Ok(())
 }
 
-fn grpc_code(answer: &WriteAnswer) -> u8 {
-    match answer.status {
+fn grpc_code(reply: &WriteResponse) -> u8 {
+    match reply.status {
         StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
         StatusCode::UNSUPPORTED_MEDIA_TYPE => UNIMPLEMENTED,
         StatusCode::PAYLOAD_TOO_LARGE => RESOURCE_EXHAUSTED,

@@ -5,7 +5,7 @@ mod influx;
 pub use influx::{influx_error, is_influx_route};
 
 use super::http::receive;
-use crate::write::{Receiver, protocol::Protocol, response::WriteAnswer};
+use crate::write::{Receiver, protocol::Protocol, response::WriteResponse};
 use axum::{
     Router,
     extract::{Request, State},
@@ -48,7 +48,7 @@ pub fn routes(receiver: Arc<Receiver>) -> Router {
         .with_state(receiver)
 }
 
-async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> WriteAnswer {
+async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> WriteResponse {
     let uri = request.uri().clone();
     let query = uri.query().unwrap_or_default();
     ingest(&receiver, Protocol::Text { query }, request).await
@@ -57,22 +57,22 @@ async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> Writ
 async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
     let uri = request.uri().clone();
     let query = uri.query().unwrap_or_default();
-    let answer = ingest(&receiver, Protocol::Influx { query }, request).await;
-    if answer.status.is_success() {
-        return answer.into_response();
+    let reply = ingest(&receiver, Protocol::Influx { query }, request).await;
+    if reply.status.is_success() {
+        return reply.into_response();
     }
     // Telegraf drops a batch whose error says "partial write", and retries it otherwise.
-    let prefix = if answer.is_partial { "partial write: " } else { "" };
-    let message = format!("{prefix}{}", answer.body.trim_end());
-    influx_error(answer.status, answer.headers, &message)
+    let prefix = if reply.is_partial { "partial write: " } else { "" };
+    let message = format!("{prefix}{}", reply.body.trim_end());
+    influx_error(reply.status, reply.headers, &message)
 }
 
-async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteAnswer {
+async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteResponse {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => receiver.ingest_from(peer, protocol, &request).await.answer,
-        Err(answer) => answer,
+        Err(reply) => reply,
     }
 }

@@ -10,16 +10,16 @@ use model::tenant::TENANT_HEADERS;
 use proto::grpc::thanos_write::{RemoteWrite, TakeWrite, WriteRefusal};
 use std::sync::Arc;
 
-/// Hands copies to `near`, and what is not replicated yet to `ring`.
-pub fn taker(ring: Arc<Receiver>, near: Arc<Receiver>) -> TakeWrite {
+/// Returns a write handler that sends already replicated writes to `local` and all others to `ring`.
+pub fn write_handler(ring: Arc<Receiver>, local: Arc<Receiver>) -> TakeWrite {
     Arc::new(move |write| {
-        let receiver = if write.replica == 0 { &ring } else { &near };
+        let receiver = if write.replica == 0 { &ring } else { &local };
         let receiver = Arc::clone(receiver);
-        Box::pin(async move { take(&receiver, write).await })
+        Box::pin(async move { handle_write(&receiver, write).await })
     })
 }
 
-async fn take(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusal> {
+async fn handle_write(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusal> {
     if write.replica < 0 {
         let text = format!("invalid replica number {}", write.replica);
         return Err(WriteRefusal::Invalid(text));
@@ -39,17 +39,21 @@ async fn take(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusa
             ..WriteRequest::default()
         });
     }
-    let answers = join_all(requests.into_iter().map(|request| receiver.write(request))).await;
+    let responses = join_all(requests.into_iter().map(|request| receiver.write(request))).await;
     let mut conflict = None;
     let mut invalid = None;
-    for answer in answers {
-        let text = answer.body.trim_end().to_owned();
-        match answer.status {
+    for response in responses {
+        let text = response.body.trim_end().to_owned();
+        match response.status {
             StatusCode::NO_CONTENT => {}
             StatusCode::SERVICE_UNAVAILABLE => return Err(WriteRefusal::Unavailable(text)),
-            _ if answer.is_partial => conflict = Some(WriteRefusal::Conflict(text)),
+            _ if response.is_partial => conflict = Some(WriteRefusal::Conflict(text)),
             _ => invalid = Some(WriteRefusal::Invalid(text)),
         }
     }
     invalid.or(conflict).map_or(Ok(()), Err)
 }
+
+// Released names.
+#[doc(hidden)]
+pub use write_handler as taker;

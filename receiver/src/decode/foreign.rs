@@ -1,12 +1,13 @@
 //! Fills slices from the protocols other than remote write, whose decoders are in the crate `formats`.
 
 use super::{
-    Broken, KNOWN_WEIGHT, METADATA_BYTES_MAX, Mark, Origin, Request, SLICE_LABEL_BYTES, SLICE_WEIGHT, Slice, v2,
+    KNOWN_WEIGHT, METADATA_BYTES_MAX, MalformedRequest, Mark, Origin, Request, SLICE_LABEL_BYTES, SLICE_WEIGHT, Slice,
+    v2,
 };
 use crate::{
     rejections::Rejections,
     series::{
-        cache::{Key, RouteReader, Routes},
+        cache::{CacheReader, Key, TenantCache},
         validate::{Refusal, admit, admit_exemplar},
     },
 };
@@ -27,23 +28,23 @@ pub(crate) fn fill(
     document: &Document<'_>,
     cursor: &mut Cursor,
     request: &Request<'_>,
-    routes: &Routes,
+    cache: &TenantCache,
     slice: &mut Slice,
     rejections: &mut Rejections,
-) -> Result<bool, Broken> {
+) -> Result<bool, MalformedRequest> {
     let mut sink = SliceSink {
         request,
-        routes: routes.reader(),
+        cache: cache.reader(),
         slice,
         rejections,
         exemplars_since: None,
     };
-    document.fill(cursor, &mut sink).map_err(Broken)
+    document.fill(cursor, &mut sink).map_err(MalformedRequest)
 }
 
 struct SliceSink<'a> {
     request: &'a Request<'a>,
-    routes: RouteReader<'a>,
+    cache: CacheReader<'a>,
     slice: &'a mut Slice,
     rejections: &'a mut Rejections,
     /// Where the next series begins, if it already has exemplars.
@@ -63,7 +64,7 @@ impl SliceSink<'_> {
         self.slice.counts.seen += 1;
         self.slice.weight += KNOWN_WEIGHT;
         let mark = self.exemplars_since.take().unwrap_or_else(|| self.slice.mark());
-        self.slice.close_series(self.routes.find(key), origin, mark);
+        self.slice.close_series(self.cache.find(key), origin, mark);
     }
 }
 

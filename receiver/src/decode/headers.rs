@@ -7,7 +7,7 @@ use http::{HeaderMap, StatusCode, header};
 use model::tenant::{TENANT_HEADERS, Tenant, tenant_of};
 use proto::compression::Encoding;
 
-/// Version of the protocol, chosen by the message type.
+/// The remote write version, determined by the message type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Version {
     /// `prometheus.WriteRequest`
@@ -30,7 +30,7 @@ const MEDIA_TYPE: &str = "application/x-protobuf";
 const V1_MESSAGE: &str = "prometheus.WriteRequest";
 const V2_MESSAGE: &str = "io.prometheus.write.v2.Request";
 
-/// Why a request is refused by its headers.
+/// A rejection based on a request's headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
@@ -53,7 +53,7 @@ impl Refusal {
     }
 }
 
-/// The version that the content type names; without one that of the version header, and without that 1.0.
+/// Returns the version named by the content type, falling back to the version header and then to 1.0.
 pub(crate) fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     let by_number = match headers.get(VERSION_HEADER) {
         Some(number) if number.as_bytes().starts_with(b"2.") => Version::V2,
@@ -90,13 +90,13 @@ pub(crate) fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     }
 }
 
-/// Whether the sender is vmagent, speaking its own form of the protocol. It takes a 400 for a server without zstd, and sends everything as
-/// snappy from then on; a 409 only costs it what was refused.
-pub(crate) fn gives_up_zstd(headers: &HeaderMap) -> bool {
+/// Returns whether the sender is vmagent using its zstd protocol. It interprets a 400 as lack of zstd support and
+/// permanently falls back to snappy, whereas a 409 only drops the rejected data.
+pub(crate) fn is_vmagent_zstd(headers: &HeaderMap) -> bool {
     headers.contains_key("x-victoriametrics-remote-write-version") && encoding(headers) == Ok(Encoding::Zstd)
 }
 
-/// The encoding that the headers name.
+/// Returns the encoding named by `Content-Encoding`.
 pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
     let mut values = headers.get_all(header::CONTENT_ENCODING).iter();
     let named = match values.next() {
@@ -113,7 +113,7 @@ pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
     })
 }
 
-/// The tenant that headers and path name. They may name it more than once, but not differently.
+/// Returns the tenant named by the headers and the path. It may be named several times, but the names must agree.
 pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenant, Refusal> {
     for name in TENANT_HEADERS {
         let mut values = headers.get_all(name).iter();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_type_chooses_the_version() {
+    fn content_type_determines_the_version() {
         let check = |value: &str, expected: Option<Version>| {
             assert_eq!(version(&headers(&[("content-type", value)])).ok(), expected, "{value}");
         };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_and_the_headers_may_agree_but_not_contradict() {
+    fn conflicting_tenants_in_path_and_headers_are_rejected() {
         let check = |pairs: &[(&'static str, &str)], path: Option<&str>, expected: Result<&str, &str>| match (
             tenant(&headers(pairs), path),
             expected,
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_come_one_at_a_time() {
+    fn unsupported_or_multiple_encodings_are_rejected() {
         assert_eq!(encoding(&headers(&[])), Ok(Encoding::Unstated));
         assert_eq!(encoding(&headers(&[("content-encoding", "zstd")])), Ok(Encoding::Zstd));
         for pairs in [

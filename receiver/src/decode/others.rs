@@ -1,38 +1,38 @@
-//! Series of a slice that belong to other tenants than its own.
+//! Collects the series of a slice that are routed to other tenants.
 
-use super::{Broken, PLACEHOLDER, Slice};
+use super::{MalformedRequest, PLACEHOLDER, Slice};
 use model::{label::Labels, metadata::Metadata, push::SeriesId, tenant::Tenant};
 use std::collections::BTreeMap;
 
-/// Tenants to which the series of a slice may belong besides the tenant of the request.
+/// Maximum number of other tenants that one slice may write to.
 const OTHER_TENANTS_MAX: usize = 1_000;
 
-/// One of them: where it stands in the slice, its labels, and what is said of its family.
-pub(super) struct Other {
+/// A series routed to another tenant: its index in the slice, its labels and its metadata.
+pub(super) struct ReroutedSeries {
     pub(super) index: u32,
     pub(super) labels: Labels,
     pub(super) metadata: Option<Metadata>,
 }
 
-/// All of them, by tenant.
+/// The rerouted series, by tenant.
 #[derive(Default)]
-pub(super) struct Others(BTreeMap<Tenant, Vec<Other>>);
+pub(super) struct Rerouted(BTreeMap<Tenant, Vec<ReroutedSeries>>);
 
-impl Others {
-    /// Notes a series for the tenant that it belongs to.
-    pub(super) fn note(&mut self, tenant: Tenant, other: Other) -> Result<(), Broken> {
+impl Rerouted {
+    /// Records a series for `tenant`. Fails if that would exceed [`OTHER_TENANTS_MAX`].
+    pub(super) fn note(&mut self, tenant: Tenant, other: ReroutedSeries) -> Result<(), MalformedRequest> {
         if self.0.len() == OTHER_TENANTS_MAX && !self.0.contains_key(&tenant) {
             let text =
                 format!("the request has series of more than {OTHER_TENANTS_MAX} tenants; send smaller requests");
-            return Err(Broken(text));
+            return Err(MalformedRequest(text));
         }
         self.0.entry(tenant).or_default().push(other);
         Ok(())
     }
 
-    /// A slice for each tenant, with the samples that `slice` has of its series.
+    /// Returns one slice per tenant, with that tenant's samples copied from `slice`.
     pub(super) fn slices_of(self, slice: &Slice) -> Vec<Slice> {
-        let of_tenant = |(tenant, series): (Tenant, Vec<Other>)| {
+        let of_tenant = |(tenant, series): (Tenant, Vec<ReroutedSeries>)| {
             let indices = series.iter().map(|other| other.index);
             let mut own = slice.only(indices, |_| SeriesId::Known(PLACEHOLDER));
             own.batch.tenant = tenant;

@@ -1,26 +1,26 @@
-//! The symbol table of a request of remote write 2.0.
+//! The symbol table of a remote write 2.0 request.
 //!
-//! Mostly a sender sends the same table again at the next scrape, byte by byte. Such a table is known by one hash over all of it
-//! ([`SymbolTable::repeated`]): then references mean what they meant before, and a series is recognised by the bytes of its
-//! references. Only for other tables, and for series that are not recognised, symbols are hashed one by one
-//! ([`SymbolTable::keys`]): that is a hash for each symbol and a product for each reference, some 500 instructions per sample.
+//! A sender usually repeats the same table, byte for byte, at the next scrape. One hash over the whole table detects
+//! that ([`SymbolTable::repeated`]). References then keep their meaning, so a series can be identified by the raw bytes
+//! of its references. Symbols are hashed individually ([`SymbolTable::keys`]) only for new tables and unrecognised
+//! series. That takes one hash per symbol and one multiplication per reference, about 500 instructions per sample.
 
-use super::Broken;
+use super::MalformedRequest;
 use crate::series::cache::{Key, KeyHasher};
 use proto::remote_write::v2;
 use std::sync::OnceLock;
 
-/// The symbols of a request: where they stand in the body, and what they are known by. Used again for the next request.
+/// The positions and hashes of a request's symbols. Reused for the next request.
 #[derive(Debug, Default)]
 pub(crate) struct SymbolTable {
     symbols: Vec<Symbol>,
-    /// Where the symbols end in the body as long as they stand together; nothing stands between them.
-    together_until: Option<usize>,
+    /// The end offset of the symbols in the body, or `None` if they are not contiguous.
+    contiguous_end: Option<usize>,
     repeated: Option<Key>,
-    /// The keys of the symbols, once somebody asked.
+    /// The hash of each symbol, computed on demand.
     keys: OnceLock<Vec<Key>>,
-    /// Memory of keys to come.
-    spare: Vec<Key>,
+    /// An empty buffer kept for reuse by `keys`.
+    key_buffer: Vec<Key>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -32,52 +32,56 @@ struct Symbol {
 impl SymbolTable {
     pub(crate) fn clear(&mut self) {
         self.symbols.clear();
-        self.together_until = None;
+        self.contiguous_end = None;
         self.repeated = None;
         if let Some(mut keys) = self.keys.take() {
             keys.clear();
-            self.spare = keys;
+            self.key_buffer = keys;
         }
     }
 
-    /// Bytes of memory that the symbols of this request take.
+    /// Returns the memory used by this request's symbols, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.symbols.len() * (size_of::<Symbol>() + size_of::<Key>())
     }
 
     pub(crate) fn retained_bytes(&self) -> usize {
-        let keys = self.keys.get().map_or(self.spare.capacity(), Vec::capacity);
+        let keys = self.keys.get().map_or(self.key_buffer.capacity(), Vec::capacity);
         self.symbols.capacity() * size_of::<Symbol>() + keys * size_of::<Key>()
     }
 
-    /// Reads the symbols of `body`, which must be few enough and begin with the empty one. `is_repeated` is asked whether the
-    /// table with this key came before.
+    /// Reads the symbols of `body`. Fails if there are more than `max` or the first is not empty. `is_repeated` reports
+    /// whether a table with the given key was seen before.
     pub(crate) fn read(
         &mut self,
         body: &[u8],
         hasher: &KeyHasher,
         max: usize,
         is_repeated: impl FnOnce(Key) -> bool,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), MalformedRequest> {
         v2::symbols(body, |text| {
             let start = text.as_ptr().addr() - body.as_ptr().addr();
             if self.symbols.is_empty() {
                 if !text.is_empty() {
-                    return Err(Broken("symbols[0] of the request is not the empty string".to_owned()));
+                    return Err(MalformedRequest(
+                        "symbols[0] of the request is not the empty string".to_owned(),
+                    ));
                 }
-                self.together_until = Some(start);
+                self.contiguous_end = Some(start);
             } else if self.symbols.len() == max {
-                return Err(Broken(format!("the request exceeds the limit of {max} symbols")));
+                return Err(MalformedRequest(format!(
+                    "the request exceeds the limit of {max} symbols"
+                )));
             }
             self.push(start, text.len());
             Ok(())
         })?;
-        if let (Some(first), Some(end)) = (self.symbols.first(), self.together_until) {
+        if let (Some(first), Some(end)) = (self.symbols.first(), self.contiguous_end) {
             let key = hasher.key(&body[first.start as usize..end]);
             self.repeated = Some(key).filter(|key| is_repeated(*key));
         }
         if self.repeated.is_none() {
-            let mut keys = std::mem::take(&mut self.spare);
+            let mut keys = std::mem::take(&mut self.key_buffer);
             keys.extend(self.symbols.iter().map(|symbol| hasher.key(symbol.text(body))));
             self.keys = OnceLock::from(keys);
         }
@@ -86,10 +90,11 @@ impl SymbolTable {
 
     fn push(&mut self, start: usize, len: usize) {
         if !self.symbols.is_empty() {
-            // A tag of one byte and the shortest length: what lies between two texts is told by the second one's length alone.
+            // Contiguous means a one-byte tag and a minimal length varint, so the gap between two symbols depends only
+            // on the second one's length.
             let head = 1 + len.checked_ilog2().unwrap_or(0) as usize / 7 + 1;
-            self.together_until = self
-                .together_until
+            self.contiguous_end = self
+                .contiguous_end
                 .filter(|end| end + head == start)
                 .map(|_| start + len);
         }
@@ -99,20 +104,20 @@ impl SymbolTable {
         });
     }
 
-    /// So many bytes at the beginning of the body are symbols and nothing else.
+    /// Returns the length of the body's prefix that consists only of symbols.
     pub(crate) fn leading_bytes(&self) -> usize {
-        // The first symbol is empty: a tag, and a length of 0.
+        // The first symbol is empty, so only a tag and a zero length precede offset 2.
         let begins = self.symbols.first().is_some_and(|first| first.start == 2);
-        self.together_until.filter(|_| begins).unwrap_or(0)
+        self.contiguous_end.filter(|_| begins).unwrap_or(0)
     }
 
-    /// The key of the whole table, when the same one came before.
+    /// Returns the key of the whole table, if the same table was seen before.
     #[inline]
     pub(crate) fn repeated(&self) -> Option<Key> {
         self.repeated
     }
 
-    /// A key for each symbol of `body`, from which the table was read.
+    /// Returns the key of each symbol. `body` must be the body that the table was read from.
     #[inline]
     pub(crate) fn keys(&self, body: &[u8], hasher: &KeyHasher) -> &[Key] {
         self.keys.get_or_init(|| {
@@ -146,17 +151,17 @@ mod tests {
     use crate::series::cache::testing::hasher;
     use proto::protobuf::put_bytes;
 
-    /// Reads the table of a body twice and tells its key both times, when its symbols stand together.
+    /// Reads the symbol table of `body` and returns its key, or `None` if the symbols are not contiguous.
     fn table_key(body: &[u8]) -> Option<Key> {
         let (hasher, mut table) = (hasher(), SymbolTable::default());
-        let mut asked = None;
+        let mut seen_key = None;
         table
-            .read(body, &hasher, 100, |key| asked.replace(key).is_none())
+            .read(body, &hasher, 100, |key| seen_key.replace(key).is_none())
             .unwrap();
-        assert_eq!(table.repeated(), asked, "it is believed that the table came before");
+        assert_eq!(table.repeated(), seen_key, "it is believed that the table came before");
         table.clear();
         assert_eq!((table.len(), table.repeated()), (0, None));
-        asked
+        seen_key
     }
 
     fn body(symbols: &[&str], series: &[u8]) -> Vec<u8> {
@@ -169,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_known_by_its_symbols_and_their_order() {
+    fn table_key_depends_on_symbols_and_their_order() {
         let long = "x".repeat(200);
         let key = |symbols: &[&str]| table_key(&body(symbols, b"")).unwrap();
         let same = key(&["", "a", "bc", &long]);
@@ -186,17 +191,17 @@ mod tests {
     }
 
     #[test]
-    fn a_table_in_pieces_or_oddly_encoded_is_hashed_symbol_by_symbol() {
-        let mut apart = body(&["", "a"], b"");
-        put_bytes(&mut apart, 4, b"b");
-        assert_eq!(table_key(&apart), None);
-        // Lengths may be longer than they need be.
+    fn fragmented_or_non_minimal_table_has_no_table_key() {
+        let mut fragmented = body(&["", "a"], b"");
+        put_bytes(&mut fragmented, 4, b"b");
+        assert_eq!(table_key(&fragmented), None);
+        // A length encoded as a non-minimal varint.
         assert_eq!(table_key(&[0x22, 0, 0x22, 0x81, 0x00, b'a']), None);
         assert_eq!(table_key(&[]), None);
     }
 
     #[test]
-    fn keys_are_those_of_the_texts_whenever_they_are_asked_for() {
+    fn symbol_keys_are_the_same_whether_eager_or_lazy() {
         let (hasher, body) = (hasher(), body(&["", "job", "node"], b""));
         for repeated in [false, true] {
             let mut table = SymbolTable::default();

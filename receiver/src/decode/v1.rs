@@ -1,10 +1,10 @@
-//! The walk over a request of remote write 1.0.
+//! Decodes a remote write 1.0 request.
 
-use super::{Broken, Request, Slice};
+use super::{MalformedRequest, Request, Slice};
 use crate::{
     rejections::Rejections,
     series::{
-        cache::{FETCHED_MAX, Key, KeyHasher, RouteReader, Routes},
+        cache::{CacheReader, Key, KeyHasher, PREFETCH_BATCH, TenantCache},
         validate::{Refusal, admit, admit_exemplar, show},
     },
 };
@@ -15,35 +15,35 @@ use proto::remote_write::{
     v1::{self, Entries, Entry, Point, Series},
 };
 
-/// Fills a slice; answers whether the request goes on.
+/// Decodes entries into `slice` until it is full. Returns whether the request may have more.
 pub(crate) fn fill<'a>(
     entries: &mut Entries<'a>,
     request: &Request<'a>,
-    routes: &Routes,
+    cache: &TenantCache,
     slice: &mut Slice,
     rejections: &mut Rejections,
-) -> Result<bool, Broken> {
-    let mut routes = routes.reader();
+) -> Result<bool, MalformedRequest> {
+    let mut cache = cache.reader();
     let mut samples = PlainSamples::default();
     let mut more = true;
-    // So many series are to be looked at one by one.
-    let mut alone = 0;
+    // Number of upcoming series to decode individually rather than by batched lookup.
+    let mut individually = 0;
     while more && !slice.is_full() {
         on_this(
             #[inline(always)]
-            || take_expected(entries, request, &mut samples, &mut routes, slice),
+            || take_expected(entries, request, &mut samples, &mut cache, slice),
         );
-        if alone > 0 {
-            alone -= 1;
-        } else if routes.is_lost() {
-            alone = on_this(
+        if individually > 0 {
+            individually -= 1;
+        } else if cache.is_mispredicting() {
+            individually = on_this(
                 #[inline(always)]
-                || take_scattered(entries, request, &mut samples, &mut routes, slice),
+                || take_scattered(entries, request, &mut samples, &mut cache, slice),
             );
         }
         match entries.next_with(Ok)? {
             None => more = false,
-            Some(Entry::Series(bytes)) => add_series(bytes, request, &mut samples, &mut routes, slice, rejections)?,
+            Some(Entry::Series(bytes)) => add_series(bytes, request, &mut samples, &mut cache, slice, rejections)?,
             Some(Entry::Metadata(bytes)) => {
                 slice.counts.own_fields += 1;
                 slice.add_metadata(v1::metadata(bytes)?);
@@ -54,84 +54,85 @@ pub(crate) fn fill<'a>(
     Ok(more)
 }
 
-/// Takes series as long as they have one float and come as expected. Of a steady sender that is nearly all there is.
+/// Fast path: consumes single-float series while they arrive in the order that the cache predicts. This covers nearly
+/// all series of a steady sender.
 #[inline(always)]
 fn take_expected<'a>(
     entries: &mut Entries<'a>,
     request: &Request<'a>,
     samples: &mut PlainSamples,
-    routes: &mut RouteReader<'_>,
+    cache: &mut CacheReader<'_>,
     slice: &mut Slice,
 ) {
-    if routes.expected_labels_end().is_none() {
+    if cache.expected_labels_end().is_none() {
         return;
     }
     let (room, mut taken) = (slice.room_for_known(), 0);
-    // Copies, which stay in registers.
-    let (mut rest, mut plain_samples, mut steps) = (entries.clone(), *samples, routes.steps());
+    // Local copies can stay in registers.
+    let (mut rest, mut plain_samples, mut cursor) = (entries.clone(), *samples, cache.cursor());
     while taken < room
-        && let Some(labels_end) = steps.expected_labels_end()
-        && let Some((series, behind)) = rest.leading_series()
+        && let Some(labels_end) = cursor.expected_labels_end()
+        && let Some((series, remainder)) = rest.leading_series()
         && let Some((labels, points)) = series.split_at_checked(labels_end)
         && let Some((sample, [])) = plain_samples.read(points)
         && let key = request.hasher.key(labels)
-        && let Some(reference) = steps.go_on(key)
+        && let Some(reference) = cursor.advance(key)
     {
         slice.push_known(reference, sample, request.origin(series, key));
-        rest = behind;
+        rest = remainder;
         taken += 1;
     }
     if taken > 0 {
-        let place = steps.place();
-        routes.went_on(place);
+        let position = cursor.position();
+        cache.resume_at(position);
         (*entries, *samples) = (rest, plain_samples);
-        slice.note_known(taken);
+        slice.count_known(taken);
     }
 }
 
-/// Takes series in whatever order they come, as long as they have one float. Where their labels end is guessed from how the float looks that
-/// they end with, which is right when the key is known: no other bytes have it. Many are looked up together. Gives how many of the next ones
-/// are better looked at one by one.
+/// Consumes single-float series in any order, with batched cache lookups. The end of the labels is guessed from the
+/// trailing sample's encoding; a cache hit confirms the guess, since no other bytes have that key. Returns how many of
+/// the next series should be decoded individually.
 #[inline(always)]
 fn take_scattered<'a>(
     entries: &mut Entries<'a>,
     request: &Request<'a>,
     samples: &mut PlainSamples,
-    routes: &mut RouteReader<'_>,
+    cache: &mut CacheReader<'_>,
     slice: &mut Slice,
 ) -> usize {
-    while routes.is_lost() && !slice.is_full() {
+    while cache.is_mispredicting() && !slice.is_full() {
         let (begin, mut rest) = (slice.origins.len(), entries.clone());
-        while slice.origins.len() < begin + FETCHED_MAX
-            && let Some((series, behind)) = rest.leading_series()
+        while slice.origins.len() < begin + PREFETCH_BATCH
+            && let Some((series, remainder)) = rest.leading_series()
             && let Some((labels, sample)) = samples.read_last(series)
         {
             slice.batch.floats.push(sample);
             slice.origins.push(request.origin(series, request.hasher.key(labels)));
-            rest = behind;
+            rest = remainder;
         }
         let read = slice.origins.len() - begin;
         if read == 0 {
             break;
         }
-        let taken = slice.close_scattered(begin, routes, |origin| {
+        let taken = slice.close_scattered(begin, cache, |origin| {
             ends_with_lone_float(&request.body[origin.range()])
         });
-        slice.note_known(taken);
+        slice.count_known(taken);
         if taken < read {
             for _ in 0..taken {
                 *entries = entries
                     .leading_series()
-                    .map_or_else(|| entries.clone(), |(_, behind)| behind);
+                    .map_or_else(|| entries.clone(), |(_, remainder)| remainder);
             }
-            return FETCHED_MAX;
+            return PREFETCH_BATCH;
         }
         *entries = rest;
     }
     0
 }
 
-/// Whether a series has the float that it seems to end with, and nothing else behind its labels.
+/// Returns whether the series really consists of its labels followed by exactly one float sample.
 fn ends_with_lone_float(series: &[u8]) -> bool {
     let guess = PlainSamples::default()
         .read_last(series)
@@ -139,20 +140,21 @@ fn ends_with_lone_float(series: &[u8]) -> bool {
     Series::new(series).is_ok_and(|series| Some(series.leading_labels().len()) == guess)
 }
 
-/// One series: its samples into the columns, then its number by its label bytes. One without samples is no error.
+/// Decodes one series: appends its samples, then looks up its reference by its label bytes. A series without samples is
+/// ignored.
 #[inline]
 fn add_series<'a>(
     bytes: &'a [u8],
     request: &Request<'a>,
     samples: &mut PlainSamples,
-    routes: &mut RouteReader<'_>,
+    cache: &mut CacheReader<'_>,
     slice: &mut Slice,
     rejections: &mut Rejections,
-) -> Result<(), Broken> {
+) -> Result<(), MalformedRequest> {
     slice.counts.own_fields += 1;
     slice.weight += 1;
     let mark = slice.mark();
-    let (series, recognised) = match recognise(bytes, request.hasher, routes) {
+    let (series, recognised) = match recognise(bytes, request.hasher, cache) {
         Some((series, key)) => (series, Some(key)),
         None => (Series::new(bytes)?, None),
     };
@@ -191,23 +193,24 @@ fn add_series<'a>(
         Some(key) => key,
         None => request.hasher.key(series.leading_labels()),
     };
-    slice.close_series(routes.find(key), request.origin(bytes, key), mark);
+    slice.close_series(cache.find(key), request.origin(bytes, key), mark);
     if recognised.is_none() && !scattered {
-        routes.note_labels_end(series.leading_labels().len());
+        cache.note_labels_end(series.leading_labels().len());
     }
     Ok(())
 }
 
-/// The series and its key, if it is the one that is expected here. Where the labels of that one end is known, so they are hashed as one
-/// piece without going from label to label, which would cost more than the hash; the key tells whether they are the same.
+/// Returns the series and its key if it is the one that the cache predicts. The cache knows where that series' labels
+/// end, so they are hashed as one block without parsing them, which would cost more than the hash. The key confirms the
+/// match.
 #[inline]
-fn recognise<'a>(bytes: &'a [u8], hasher: &KeyHasher, routes: &RouteReader<'_>) -> Option<(Series<'a>, Key)> {
-    let series = Series::divided(bytes, routes.expected_labels_end()?)?;
+fn recognise<'a>(bytes: &'a [u8], hasher: &KeyHasher, cache: &CacheReader<'_>) -> Option<(Series<'a>, Key)> {
+    let series = Series::divided(bytes, cache.expected_labels_end()?)?;
     let key = hasher.key(series.leading_labels());
-    routes.is_expected(key).then_some((series, key))
+    cache.is_expected(key).then_some((series, key))
 }
 
-/// Adds an exemplar. One that cannot be stored is dropped and counted: exemplars never fail a request of 1.0.
+/// Adds an exemplar. An invalid one is dropped and counted, since exemplars never fail a 1.0 request.
 fn add_exemplar(bytes: &[u8], request: &Request<'_>, slice: &mut Slice) -> Result<(), WireError> {
     let exemplar = v1::exemplar(bytes)?;
     match admit_exemplar(exemplar.labels, request.limits) {
@@ -218,7 +221,7 @@ fn add_exemplar(bytes: &[u8], request: &Request<'_>, slice: &mut Slice) -> Resul
     Ok(())
 }
 
-/// The labels of a series from the bytes of its message.
+/// Decodes and validates the labels of an encoded series.
 pub(super) fn labels(request: &Request<'_>, bytes: &[u8]) -> Result<Labels, Refusal> {
     admit(v1::labels(bytes), request.limits)
 }

@@ -1,17 +1,19 @@
-//! The walk over a request of remote write 2.0.
+//! Decodes a remote write 2.0 request.
 //!
-//! A spelling is here the list of the hashes of the symbols that a series refers to, metadata included: symbol numbers
-//! differ from request to request. Since metadata belongs to the spelling, it is only decoded when it is new or has changed.
+//! Symbol numbers differ between requests, so a series' cache key is derived from the hashes of the symbols that it
+//! references, including metadata. Because metadata is part of the key, it is decoded only when it is new or has
+//! changed.
 //!
-//! When a sender repeats its symbol table, the bytes of the references and of the metadata are a spelling as well: the key of the table
-//! and one hash of some 40 bytes in the place of twenty numbers, look-ups and products. Then a known series of one sample costs half
-//! of the instructions. Such a spelling is learnt when a series was found by its symbols, so it leads to what they would have led to.
+//! When a sender repeats its symbol table, a series gets a second, cheaper key: the table's key plus one hash of about
+//! 40 raw reference and metadata bytes, instead of some twenty varints, lookups and multiplications. That halves the
+//! instructions for a cached single-sample series. This key is cached only after a hit by symbols, so both keys resolve
+//! to the same series.
 
-use super::{Broken, METADATA_BYTES_MAX, Request, Slice};
+use super::{METADATA_BYTES_MAX, MalformedRequest, Request, Slice};
 use crate::{
     rejections::Rejections,
     series::{
-        cache::{Found, Key, Mixer, ReferencesHasher, RouteReader, Routes},
+        cache::{CacheReader, Found, Key, Mixer, ReferencesHasher, TenantCache},
         validate::{Refusal, admit, admit_exemplar, show},
     },
     settings::LabelLimits,
@@ -27,25 +29,25 @@ use proto::remote_write::{
     v2::{self, Complete, Entries, Entry, Field, MetadataRefs, Plain, Refs, Series},
 };
 
-/// The labels that tell type and unit of a metric, where that is switched on. Prometheus's names.
+/// Prometheus's label names for a metric's type and unit, added if that option is enabled.
 const TYPE_LABEL: &str = "__type__";
 const UNIT_LABEL: &str = "__unit__";
 
-/// References that most series have at most; more are made room for as they come.
+/// Initial capacity for a series' label references, enough for most series.
 const REFS_USUAL: usize = 64;
 
-/// How many references of a broken list an answer shows.
+/// Maximum number of references of an invalid list shown in an error response.
 const REFS_SHOWN_MAX: usize = 20;
 
-/// Fills a slice; answers whether the request goes on.
+/// Decodes entries into `slice` until it is full. Returns whether the request may have more.
 pub(crate) fn fill<'a>(
     entries: &mut Entries<'a>,
     request: &Request<'a>,
-    routes: &Routes,
+    cache: &TenantCache,
     slice: &mut Slice,
     rejections: &mut Rejections,
-) -> Result<bool, Broken> {
-    let mut routes = routes.reader();
+) -> Result<bool, MalformedRequest> {
+    let mut cache = cache.reader();
     let mut samples = PlainSamples::default();
     let table = request.symbols.repeated();
     let hasher = table.map(|table| request.hasher.references(table));
@@ -53,7 +55,7 @@ pub(crate) fn fill<'a>(
         if let Some(hasher) = hasher {
             on_this(
                 #[inline(always)]
-                || take_expected(entries, request, hasher, &mut samples, &mut routes, slice),
+                || take_expected(entries, request, hasher, &mut samples, &mut cache, slice),
             );
         }
         match entries.next_entry()? {
@@ -63,7 +65,7 @@ pub(crate) fn fill<'a>(
                 slice.weight += 1;
                 let by_bytes = match hasher.and_then(|hasher| key_of_plain(series, hasher, &mut samples)) {
                     None => None,
-                    Some((plain, key)) => match routes.find(key) {
+                    Some((plain, key)) => match cache.find(key) {
                         Found::Missing => Some(key),
                         found => {
                             let mark = slice.mark();
@@ -75,7 +77,7 @@ pub(crate) fn fill<'a>(
                         }
                     },
                 };
-                add_series(series, request, &mut routes, slice, rejections, by_bytes)?;
+                add_series(series, request, &mut cache, slice, rejections, by_bytes)?;
             }
             Some(Entry::Version1) => slice.counts.foreign_fields += 1,
         }
@@ -83,37 +85,38 @@ pub(crate) fn fill<'a>(
     Ok(true)
 }
 
-/// Takes series as long as they are plain and come as expected. Of a steady sender that is nearly all there is.
+/// Fast path: consumes single-float series while they arrive in the order that the cache predicts. This covers nearly
+/// all series of a steady sender.
 #[inline(always)]
 fn take_expected<'a>(
     entries: &mut Entries<'a>,
     request: &Request<'a>,
     hasher: ReferencesHasher<'_>,
     samples: &mut PlainSamples,
-    routes: &mut RouteReader<'_>,
+    cache: &mut CacheReader<'_>,
     slice: &mut Slice,
 ) {
     let (room, mut taken) = (slice.room_for_known(), 0);
-    // Copies, which stay in registers.
-    let (mut rest, mut plain_samples, mut steps) = (entries.clone(), *samples, routes.steps());
+    // Local copies can stay in registers.
+    let (mut rest, mut plain_samples, mut cursor) = (entries.clone(), *samples, cache.cursor());
     while taken < room
-        && let Some((plain, behind)) = rest.leading_plain(&mut plain_samples)
+        && let Some((plain, remainder)) = rest.leading_plain(&mut plain_samples)
         && let Some(key) = hasher.key(plain.refs, plain.metadata)
-        && let Some(reference) = steps.go_on(key)
+        && let Some(reference) = cursor.advance(key)
     {
         slice.push_known(reference, plain.sample, request.origin(plain.bytes, key));
-        rest = behind;
+        rest = remainder;
         taken += 1;
     }
     if taken > 0 {
-        let place = steps.place();
-        routes.went_on(place);
+        let position = cursor.position();
+        cache.resume_at(position);
         (*entries, *samples) = (rest, plain_samples);
-        slice.note_known(taken);
+        slice.count_known(taken);
     }
 }
 
-/// The key of a series by its bytes, if it is a plain one.
+/// Returns the key computed from a series' raw reference bytes, if it has the plain single-float layout.
 fn key_of_plain<'a>(
     series: Series<'a>,
     hasher: ReferencesHasher<'_>,
@@ -123,55 +126,55 @@ fn key_of_plain<'a>(
     Some((plain, hasher.key(plain.refs, plain.metadata)?))
 }
 
-/// One series: its samples into the columns, then its number by the hashes of its symbols. The route that is found is learnt for the
-/// key `by_bytes` as well.
+/// Decodes one series: appends its samples, then looks up its reference by its symbol hashes. A hit is also cached
+/// under the key `by_bytes`.
 fn add_series<'a>(
     series: Series<'a>,
     request: &Request<'a>,
-    routes: &mut RouteReader<'_>,
+    cache: &mut CacheReader<'_>,
     slice: &mut Slice,
     rejections: &mut Rejections,
     by_bytes: Option<Key>,
-) -> Result<(), Broken> {
+) -> Result<(), MalformedRequest> {
     let mark = slice.mark();
-    let mut spelling = Spelling::new(request);
+    let mut builder = KeyBuilder::new(request);
     let mut fields = series.fields();
     while let Some(field) = fields.next_field()? {
         match field {
-            Field::LabelRefs(refs) => spelling.add(refs)?,
+            Field::LabelRefs(refs) => builder.add(refs)?,
             Field::Sample(sample) => {
-                spelling.holds_something = true;
+                builder.has_data = true;
                 slice.counts.seen += 1;
                 slice.weight += 1;
                 slice.batch.floats.push(sample);
             }
             Field::Histogram(bytes) => {
-                spelling.holds_something = true;
+                builder.has_data = true;
                 slice.add_histogram(bytes, rejections, || describe(request, series))?;
             }
             Field::Exemplar(bytes) => {
-                // Prometheus sends exemplars by themselves, as series without samples.
-                spelling.holds_something = true;
+                // Prometheus sends exemplars separately, as series without samples.
+                builder.has_data = true;
                 add_exemplar(bytes, request, slice, rejections)?;
             }
-            Field::Metadata(metadata) => spelling.metadata = metadata,
+            Field::Metadata(metadata) => builder.metadata = metadata,
         }
         slice.check_weight(mark)?;
     }
-    match spelling.key() {
-        // All its histograms and exemplars were refused, each for itself.
+    match builder.key() {
+        // All of the series' histograms and exemplars were rejected individually.
         Ok(_) if !slice.has_samples_since(mark) && slice.batch.exemplars.len() == mark.exemplars => slice.abandon(mark),
         Ok(key) => {
-            let found = routes.find(key);
-            if let (Some(by_bytes), Found::Known(reference) | Found::Fading(reference)) = (by_bytes, found) {
-                slice.to_learn.push((by_bytes, reference));
+            let found = cache.find(key);
+            if let (Some(by_bytes), Found::Known(reference) | Found::Expiring(reference)) = (by_bytes, found) {
+                slice.cache_inserts.push((by_bytes, reference));
             }
             slice.close_series(found, request.origin(series.bytes(), key), mark);
         }
         Err((reason, describe)) => {
             let mut count = slice.added_since(mark);
             if count == 0 {
-                // A series without anything good in it counts as one sample.
+                // A series with no valid content counts as one rejected sample.
                 slice.counts.seen += 1;
                 count = 1;
             }
@@ -184,47 +187,47 @@ fn add_series<'a>(
     Ok(())
 }
 
-/// The key of a series in the making.
-struct Spelling<'a> {
+/// Incrementally computes a series' cache key from its symbol references.
+struct KeyBuilder<'a> {
     keys: &'a [Key],
     mixer: Mixer<'a>,
-    outside: bool,
-    holds_something: bool,
+    out_of_range: bool,
+    has_data: bool,
     metadata: MetadataRefs,
 }
 
-/// Describes a refused series; only called for the first of its kind.
+/// Formats the error for a rejected series. Called only for the first rejection of each reason.
 type Describe = fn(&Request<'_>, Series<'_>) -> String;
 
-impl<'a> Spelling<'a> {
+impl<'a> KeyBuilder<'a> {
     #[inline]
     fn new(request: &'a Request<'_>) -> Self {
         Self {
             keys: request.symbols.keys(request.body, request.hasher),
             mixer: request.hasher.mixer(),
-            outside: false,
-            holds_something: false,
+            out_of_range: false,
+            has_data: false,
             metadata: MetadataRefs::default(),
         }
     }
 
     #[inline]
     fn add(&mut self, refs: Refs<'_>) -> Result<(), WireError> {
-        // Copies, which stay in registers during the loop.
-        let (keys, mut mixer, mut outside) = (self.keys, self.mixer, self.outside);
+        // Local copies can stay in registers during the loop.
+        let (keys, mut mixer, mut out_of_range) = (self.keys, self.mixer, self.out_of_range);
         refs.for_each(|number| match keys.get(number as usize) {
             Some(key) => mixer.add(*key),
-            None => outside = true,
+            None => out_of_range = true,
         })?;
-        (self.mixer, self.outside) = (mixer, outside);
+        (self.mixer, self.out_of_range) = (mixer, out_of_range);
         Ok(())
     }
 
-    /// The key, or why the series is refused, in the order of checks that Prometheus has.
+    /// Returns the key, or the reason for rejecting the series. Checks run in the same order as in Prometheus.
     #[inline]
     fn key(mut self) -> Result<Key, (Reason, Describe)> {
-        // An odd length may hide behind a reference outside; both are the same reason.
-        if self.outside || !self.mixer.count().is_multiple_of(2) {
+        // An out-of-range reference may mask an odd length; both have the same rejection reason.
+        if self.out_of_range || !self.mixer.count().is_multiple_of(2) {
             return Err((Reason::InvalidSymbolRef, describe_refs));
         }
         if self.metadata != MetadataRefs::default() {
@@ -234,10 +237,10 @@ impl<'a> Spelling<'a> {
             };
             self.mixer.add(*help);
             self.mixer.add(*unit);
-            // An odd number of keys: no list of labels is mistaken for labels and metadata.
+            // The third key makes the count odd, so labels with metadata never collide with labels alone.
             self.mixer.add(Key::from_number(self.metadata.kind as u64));
         }
-        if !self.holds_something {
+        if !self.has_data {
             let describe: Describe =
                 |request, series| format!("{} for series {}", Reason::NoSamples, describe(request, series));
             return Err((Reason::NoSamples, describe));
@@ -265,7 +268,8 @@ fn describe_refs(request: &Request<'_>, series: Series<'_>) -> String {
     format!("labelRefs {name} (name) = {value} (value) outside of symbols table (size {size})")
 }
 
-/// Appends the references to the labels of a series, but not more than it may have. Gives those of its metadata as well.
+/// Appends a series' label references to `refs`, up to the limit. Returns whether all fitted, and the metadata
+/// references.
 fn references(
     request: &Request<'_>,
     series: Series<'_>,
@@ -300,7 +304,7 @@ fn describe_metadata(request: &Request<'_>, series: Series<'_>) -> String {
     format!("metadata {field} {number} outside of symbols table (size {size})")
 }
 
-/// Adds an exemplar, or refuses it alone: 2.0 must not answer success when a part was not stored.
+/// Adds an exemplar, or rejects just that exemplar: 2.0 must not report success if any part was not stored.
 fn add_exemplar(
     bytes: &[u8],
     request: &Request<'_>,
@@ -328,12 +332,13 @@ fn add_exemplar(
     Ok(())
 }
 
-/// References of so many labels, and a few more, so that empty values do not count against the limit too early.
+/// Returns the limit on references: enough for twice the label limit, so that labels with empty values do not trigger
+/// it early.
 fn refs_max(limits: &LabelLimits) -> usize {
     2 * limits.labels_max.saturating_mul(2)
 }
 
-/// Name and value of each pair of references.
+/// Resolves each pair of references to a label name and value.
 fn pairs<'r>(request: &'r Request<'_>, refs: &'r [u32]) -> impl Iterator<Item = Result<RawPair<'r>, Refusal>> {
     refs.chunks(2).map(|pair| {
         let text = |number: u32| request.symbols.text(request.body, number);
@@ -356,8 +361,8 @@ fn pairs<'r>(request: &'r Request<'_>, refs: &'r [u32]) -> impl Iterator<Item = 
     })
 }
 
-/// The labels of a series, and its metadata if it has any, from the bytes of its message. Metadata that are `known` already are not made
-/// again: all series of a family have the same.
+/// Decodes the labels of an encoded series, and its metadata unless that is absent or equals `known`. All series of a
+/// family share their metadata, so this avoids rebuilding it.
 pub(super) fn labels_and_metadata(
     request: &Request<'_>,
     bytes: &[u8],
@@ -378,7 +383,7 @@ pub(super) fn labels_and_metadata(
     }
     let text = |number: u32| {
         let text = request.symbols.text(request.body, number).unwrap_or_default();
-        // All series may have the same long text. One byte more than is kept tells that it is too long.
+        // Bound the work, since all series may share one long text. The extra byte marks the text as too long.
         &text[..text.len().min(METADATA_BYTES_MAX + 1)]
     };
     let (kind, unit, help) = (metadata.kind, text(metadata.unit), text(metadata.help));
@@ -414,8 +419,8 @@ pub(super) fn label_bytes(request: &Request<'_>, bytes: &[u8]) -> usize {
         .min(request.limits.total_bytes_max)
 }
 
-/// The labels with type and unit of the metric among them, in the place of what a sender says there. Metadata without both changes
-/// nothing.
+/// Returns `labels` with `__type__` and `__unit__` set from the metadata, replacing any sent values. Does nothing if
+/// the metadata has neither.
 pub(super) fn typed(labels: Labels, kind: MetricType, unit: &str, limits: &LabelLimits) -> Result<Labels, Refusal> {
     let kind = match kind {
         MetricType::Unknown => "",
@@ -436,7 +441,8 @@ pub(super) fn typed(labels: Labels, kind: MetricType, unit: &str, limits: &Label
     Ok(labels.with(TYPE_LABEL, kind).with(UNIT_LABEL, unit))
 }
 
-/// The metric family that a series belongs to: 2.0 gives metadata with each series, such as the buckets of a histogram.
+/// Returns the metric family of a series name. 2.0 attaches metadata to each series, so suffixes such as `_bucket` must
+/// be stripped.
 fn family(name: &str, kind: MetricType) -> &str {
     let suffixes: &[&str] = match kind {
         MetricType::Histogram => &["_bucket", "_count", "_sum"],
@@ -464,9 +470,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn type_and_unit_take_the_place_of_what_came() {
-        let check = |came: &[(&str, &str)], kind, unit: &str, expected: &str| {
-            let labels = Labels::new(came.iter().copied()).unwrap();
+    fn type_and_unit_labels_replace_sent_values() {
+        let check = |input: &[(&str, &str)], kind, unit: &str, expected: &str| {
+            let labels = Labels::new(input.iter().copied()).unwrap();
             let limits = LabelLimits {
                 value_bytes_max: 8,
                 ..LabelLimits::default()
@@ -506,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn series_of_a_histogram_belong_to_its_family() {
+    fn family_strips_histogram_and_summary_suffixes() {
         assert_eq!(family("latency_bucket", MetricType::Histogram), "latency");
         assert_eq!(family("latency_sum", MetricType::Summary), "latency");
         assert_eq!(family("latency", MetricType::Histogram), "latency");

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// Bytes of labels and metadata that every request may expand to.
 const BASE_BYTES: usize = 64 << 20;
 
-/// What a large request may expand to, per byte of its body. A classic OTLP histogram with many attributes needs about 60.
+/// Bytes that a large request may expand to, per byte of its body. A classic OTLP histogram with many attributes needs
+/// about 60.
 const BYTES_PER_BODY_BYTE: usize = 100;
 
 /// The bytes of labels and metadata that were decoded for a request.

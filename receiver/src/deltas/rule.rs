@@ -96,7 +96,7 @@ pub(super) fn relevant(samples: &[Sample], at: Timestamp) -> impl Iterator<Item 
 
 /// Inserts a sample into an ascending history, unless its timestamp is taken.
 pub(super) fn insert(history: &mut Vec<Sample>, sample: Sample) {
-    if let Err(place) = history.binary_search_by_key(&sample.at, |known| known.at) {
-        history.insert(place, sample);
+    if let Err(position) = history.binary_search_by_key(&sample.at, |known| known.at) {
+        history.insert(position, sample);
     }
 }

@@ -1,19 +1,19 @@
-//! Samples per second of one sender: a bucket that fills evenly and holds some seconds' worth.
+//! A token bucket that limits samples per second.
 //!
-//! A request that is let in is never cut short, so a bucket can fall below zero; the next requests pay for it.
+//! An admitted request is never truncated, so the balance can go negative. Later requests wait until it is repaid.
 
 use std::time::Duration;
 
-/// Seconds of its rate that may be sent at once when nothing else is said: a sender that was away for a moment catches up.
+/// The default burst, in seconds at the full rate. Lets a sender catch up after a brief outage.
 pub(crate) const BURST_SECONDS: f64 = 10.0;
 
-/// Nobody is told to wait longer.
+/// Maximum retry delay returned to a sender.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Over about so many seconds the rate that is shown is an average.
-const MEMORY_SECONDS: f64 = 10.0;
+/// Time constant of the exported rate's moving average, in seconds.
+const AVERAGE_SECONDS: f64 = 10.0;
 
-/// How fast a bucket fills, and how much it holds.
+/// A bucket's refill rate and capacity, in samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Rate {
     pub(crate) per_second: f64,
@@ -21,24 +21,25 @@ pub(crate) struct Rate {
 }
 
 impl Rate {
-    /// `burst` below a second's worth would refuse senders that keep to their rate.
+    /// Creates a rate. `burst` is raised to one second's worth, since less would reject senders that stay within the
+    /// rate.
     pub(crate) fn new(per_second: f64, burst: Option<f64>) -> Self {
         let burst = burst.map_or(per_second * BURST_SECONDS, |burst| burst.max(per_second));
         Self { per_second, burst }
     }
 }
 
-/// What is left of a rate.
+/// The state of a token bucket.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bucket {
-    /// Samples that may be sent now; below zero when a request was larger than what was left.
+    /// Samples that may be sent now. Negative after a request larger than the balance.
     tokens: f64,
     filled: Duration,
-    /// Samples per second that were sent lately.
+    /// Moving average of samples per second, as of the last refill.
     sent_per_second: f64,
-    /// The rate by which it was filled last.
+    /// The rate used for the last refill.
     pub(crate) rate: Rate,
-    /// Requests turned away.
+    /// Number of rejected requests.
     pub(crate) refused: u64,
 }
 
@@ -53,12 +54,12 @@ impl Bucket {
         }
     }
 
-    /// When it was last looked at.
+    /// Returns the monotonic time of the last refill.
     pub(crate) fn filled(&self) -> Duration {
         self.filled
     }
 
-    /// Whether something may be sent now; if not, after how long.
+    /// Refills the bucket and admits a request if any tokens remain. Otherwise returns how long to wait.
     pub(crate) fn may_send(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         self.fill(rate, now);
         if self.tokens > 0.0 {
@@ -71,26 +72,26 @@ impl Bucket {
 
     pub(crate) fn sent(&mut self, samples: u64) {
         self.tokens -= samples as f64;
-        self.sent_per_second += samples as f64 / MEMORY_SECONDS;
+        self.sent_per_second += samples as f64 / AVERAGE_SECONDS;
     }
 
-    /// Samples per second that were sent lately.
+    /// Returns the moving average of samples per second at `now`.
     pub(crate) fn sent_per_second(&self, now: Duration) -> f64 {
-        self.sent_per_second * faded(now.saturating_sub(self.filled))
+        self.sent_per_second * decay(now.saturating_sub(self.filled))
     }
 
     fn fill(&mut self, rate: Rate, now: Duration) {
         let passed = now.saturating_sub(self.filled);
         self.tokens = (self.tokens + passed.as_secs_f64() * rate.per_second).min(rate.burst);
-        self.sent_per_second *= faded(passed);
+        self.sent_per_second *= decay(passed);
         self.filled = self.filled.max(now);
         self.rate = rate;
     }
 }
 
-/// What is left of an average after so much time.
-fn faded(passed: Duration) -> f64 {
-    (-passed.as_secs_f64() / MEMORY_SECONDS).exp()
+/// Returns the factor by which the moving average decays over `passed`.
+fn decay(passed: Duration) -> f64 {
+    (-passed.as_secs_f64() / AVERAGE_SECONDS).exp()
 }
 
 #[cfg(test)]
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_pays_for_what_was_sent() {
+    fn overdrawn_bucket_rejects_until_refilled() {
         let at = Duration::from_secs;
         let rate = Rate::new(100.0, None);
         let mut bucket = Bucket::full(rate, at(0));
@@ -107,23 +108,23 @@ mod tests {
         assert_eq!(bucket.may_send(rate, at(1)).unwrap_err().as_secs(), 4);
         assert_eq!(bucket.refused, 1);
         assert_eq!(bucket.may_send(rate, at(6)), Ok(()));
-        // A clock that runs backwards gives nothing twice.
+        // A clock that goes backwards does not refill twice.
         assert_eq!(bucket.may_send(rate, at(2)), Ok(()));
         bucket.sent(2_000);
         assert!(bucket.may_send(rate, at(7)).is_err());
-        // Nobody waits for ever, however much was sent.
+        // The wait is capped, however large the debt.
         bucket.sent(u64::MAX);
         assert_eq!(bucket.may_send(rate, at(7)), Err(WAIT_MAX));
     }
 
     #[test]
-    fn bursts_have_a_bound_of_their_own() {
+    fn burst_is_at_least_one_second_of_the_rate() {
         assert_eq!(Rate::new(100.0, Some(300.0)).burst, 300.0);
         assert_eq!(Rate::new(100.0, Some(1.0)).burst, 100.0);
     }
 
     #[test]
-    fn the_rate_shown_is_that_of_the_last_seconds() {
+    fn reported_rate_tracks_recent_traffic_and_decays() {
         let rate = Rate::new(1e9, None);
         let mut bucket = Bucket::full(rate, Duration::ZERO);
         for second in 0..100 {

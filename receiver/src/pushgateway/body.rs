@@ -5,9 +5,9 @@ use super::{
     group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, Id, PUSH_TIME},
 };
 use crate::{
-    limits::Allowance,
+    limits::RequestLimits,
     series::validate::{Refusal, admit, show},
-    write::response::WriteAnswer,
+    write::response::WriteResponse,
 };
 use bytes::Bytes;
 use formats::exposition::{self, Sample, Value};
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, HashSet};
 /// Why a body is not stored.
 pub(super) enum Invalid {
     /// It cannot be parsed or exceeds a limit. The group does not change.
-    Unreadable(Box<WriteAnswer>),
+    Unreadable(Box<WriteResponse>),
     /// It breaks a rule of the Pushgateway, which is recorded as the group's failure time.
     Inconsistent(String),
 }
@@ -36,9 +36,9 @@ impl From<String> for Invalid {
     }
 }
 
-impl From<WriteAnswer> for Invalid {
-    fn from(answer: WriteAnswer) -> Self {
-        Self::Unreadable(Box::new(answer))
+impl From<WriteResponse> for Invalid {
+    fn from(reply: WriteResponse) -> Self {
+        Self::Unreadable(Box::new(reply))
     }
 }
 
@@ -100,18 +100,18 @@ impl LastBuckets {
     }
 }
 
-/// Parses a body. The labels of `key` override those of its series. `reserve` is told the size so far.
+/// Parses a body. The labels of `key` override those of its series. `reserve` receives the size so far.
 pub(super) fn parse(
     body: &[u8],
     media_type: &str,
     key: &[(String, String)],
-    allowance: &Allowance,
-    mut reserve: impl FnMut(usize) -> Result<(), Box<WriteAnswer>>,
+    allowance: &RequestLimits,
+    mut reserve: impl FnMut(usize) -> Result<(), Box<WriteResponse>>,
 ) -> Result<BTreeMap<String, Family>, Invalid> {
     let mut families = BTreeMap::<String, (MetricType, Vec<u8>)>::new();
     let (mut bytes, mut count, mut last_buckets) = (0, 0, LastBuckets::default());
     let count_max = allowance.samples_max.into_iter().chain(allowance.series_max).min();
-    let too_large = |text| Invalid::from(WriteAnswer::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+    let too_large = |text| Invalid::from(WriteResponse::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
     let take = |sample: Sample<'_>| {
         if sample.has_timestamp {
             return Err(Invalid::Inconsistent(

@@ -9,7 +9,7 @@ use super::{
     store::Entry,
     sync::{CHANGE, DESCRIBE},
 };
-use crate::write::response::WriteAnswer;
+use crate::write::response::WriteResponse;
 use bytes::Bytes;
 use http::StatusCode;
 use model::{metadata::MetricType, tenant::Tenant, time::Timestamp};
@@ -76,7 +76,7 @@ fn undoing(before: &Group, current: &Group, version: Version) -> Group {
 
 impl Pushgateway {
     /// Applies a change and writes its samples.
-    pub(super) async fn change(self: &Arc<Self>, change: Group) -> WriteAnswer {
+    pub(super) async fn change(self: &Arc<Self>, change: Group) -> WriteResponse {
         let cause = match self.change_here(change.clone()).await {
             Ok(answer) => return answer,
             Err(cause) => cause,
@@ -86,9 +86,9 @@ impl Pushgateway {
             let mut input = Input::new(&response);
             let status = StatusCode::from_u16(input.number()? as u16).map_err(|error| error.to_string())?;
             match (status, input.text()?.trim_end().to_owned()) {
-                (status, _) if status.is_success() => Ok(WriteAnswer::stored()),
+                (status, _) if status.is_success() => Ok(WriteResponse::stored()),
                 (status, text) if status.is_server_error() => Err(text),
-                (status, text) => Ok(WriteAnswer::refused(status, text)),
+                (status, text) => Ok(WriteResponse::refused(status, text)),
             }
         });
         answer.unwrap_or_else(|cause| self.unavailable(cause))
@@ -135,12 +135,12 @@ impl Pushgateway {
     }
 
     /// An error means that another member may succeed.
-    async fn change_here(self: &Arc<Self>, change: Group) -> Result<WriteAnswer, String> {
+    async fn change_here(self: &Arc<Self>, change: Group) -> Result<WriteResponse, String> {
         let this = self.clone();
         detached(&self.env, async move { this.apply(change).await }).await?
     }
 
-    async fn apply(self: &Arc<Self>, change: Group) -> Result<WriteAnswer, String> {
+    async fn apply(self: &Arc<Self>, change: Group) -> Result<WriteResponse, String> {
         let (view, id) = (self.own_view()?, change.id());
         self.members.check_tenant(&change.tenant)?;
         if !self.is_caught_up.load(SeqCst) {
@@ -157,7 +157,7 @@ impl Pushgateway {
         // A member that did not respond may have the group, if the others are new.
         let is_unknown = before.newest() == Version::default();
         if change.deleted == PENDING && is_unknown && (is_complete || self.check_bytes(&before, &before).is_err()) {
-            return Ok(WriteAnswer::stored());
+            return Ok(WriteResponse::stored());
         }
         let at = self
             .env
@@ -205,7 +205,7 @@ impl Pushgateway {
                 "the group is stored, but not all its samples: {}",
                 rejection.body.trim_end()
             )),
-            (None, Ok(_)) => WriteAnswer::stored(),
+            (None, Ok(_)) => WriteResponse::stored(),
         })
     }
 
@@ -256,7 +256,7 @@ impl Pushgateway {
         entry: &Entry,
         version: Version,
         at: Timestamp,
-    ) -> Result<Option<WriteAnswer>, WriteAnswer> {
+    ) -> Result<Option<WriteResponse>, WriteResponse> {
         let at = at.max(self.claimed.load(SeqCst) + 1);
         let mut batch = Batch::new(self, &entry.group.tenant, at, entry.group.is_bound());
         batch.add_group(&entry.group, version).await?;

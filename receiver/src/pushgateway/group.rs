@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_merge_alike_in_any_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), turn in 0..8usize) {
+        fn changes_merge_alike_in_any_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), rotation in 0..8usize) {
             let mut changes = Vec::from_iter(kinds.iter().zip(1..).map(|((kind, name), at)| {
                 let (mut group, version) = (Group::default(), Version { at, tie: 1 });
                 match kind {
@@ -315,7 +315,7 @@ mod tests {
             }));
             let merge = |changes: &[Group]| changes.iter().fold(Group::default(), |all, one| all.merged(one));
             let expected = merge(&changes);
-            changes.rotate_left(turn % kinds.len());
+            changes.rotate_left(rotation % kinds.len());
             changes.reverse();
             prop_assert_eq!(&merge(&changes), &expected);
             let mut out = Writer::default();

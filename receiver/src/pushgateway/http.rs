@@ -13,7 +13,7 @@ use crate::{
     write::{
         WriteRequest,
         protocol::{Protocol, media_type},
-        response::WriteAnswer,
+        response::WriteResponse,
     },
 };
 use axum::{
@@ -67,7 +67,7 @@ impl Pushgateway {
         method: &Method,
         uri: &Uri,
         request: &WriteRequest,
-    ) -> Result<WriteAnswer, WriteAnswer> {
+    ) -> Result<WriteResponse, WriteResponse> {
         let receiver = &self.receiver;
         let tenant = headers::tenant(&request.headers, None).map_err(|refusal| bad_request(refusal.text))?;
         if uri.query().is_some_and(|query| !query.is_empty()) {
@@ -95,7 +95,7 @@ impl Pushgateway {
         let (mut reservation, mut decompressor) = (receiver.budget.reserve(Some(&tenant)), Decompressor::default());
         let body = receiver
             .open_body(&tenant, request, &mut decompressor, &mut reservation)
-            .map_err(|answer| *answer)?;
+            .map_err(|reply| *reply)?;
         // A family's metadata or a histogram is copied before its size is known.
         let base = 3 * body.len() + formats::exposition::metadata_bytes(body);
         let mut reserve = |bytes| {
@@ -103,13 +103,13 @@ impl Pushgateway {
                 .resize(base + COPIES * bytes)
                 .map_err(|overload| Box::new(receiver.overloaded(overload)))
         };
-        reserve(0).map_err(|answer| *answer)?;
+        reserve(0).map_err(|reply| *reply)?;
         if request.bound {
             change.bound = PENDING;
         }
         match body::parse(body, &media_type(&request.headers), &key, &allowance, reserve) {
             Ok(families) => (change.families, change.pushed) = (families, PENDING),
-            Err(Invalid::Unreadable(answer)) => return Err(*answer),
+            Err(Invalid::Unreadable(reply)) => return Err(*reply),
             Err(Invalid::Inconsistent(cause)) => {
                 self.refused.get_or_create(&[("reason", "inconsistent")]).inc();
                 change.failed = PENDING;
@@ -136,18 +136,18 @@ async fn push(State(gateway): State<Arc<Pushgateway>>, request: Request) -> Resp
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     let request = match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => request,
-        Err(answer) => return answer.into_response(),
+        Err(reply) => return reply.into_response(),
     };
     match gateway.take(&method, &uri, &request).await {
-        Ok(answer) if answer.status.is_success() && method == Method::DELETE => StatusCode::ACCEPTED.into_response(),
-        Ok(answer) if answer.status.is_success() => StatusCode::OK.into_response(),
-        Ok(answer) | Err(answer) => receiver
-            .answer_unread(peer, protocol, &request.headers, answer)
+        Ok(reply) if reply.status.is_success() && method == Method::DELETE => StatusCode::ACCEPTED.into_response(),
+        Ok(reply) if reply.status.is_success() => StatusCode::OK.into_response(),
+        Ok(reply) | Err(reply) => receiver
+            .respond_unread(peer, protocol, &request.headers, reply)
             .into_response(),
     }
 }
 
-async fn list(State(gateway): State<Arc<Pushgateway>>, headers: HeaderMap) -> Result<Response, WriteAnswer> {
+async fn list(State(gateway): State<Arc<Pushgateway>>, headers: HeaderMap) -> Result<Response, WriteResponse> {
     let tenant = headers::tenant(&headers, None).map_err(|refusal| bad_request(refusal.text))?;
     let (memory, mut body, mut from) = (gateway.env.memory(), br#"{"status":"success","data":["#.to_vec(), 0);
     let charge = memory.charge(Consumer::Reads);

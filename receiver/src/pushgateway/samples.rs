@@ -9,7 +9,7 @@ use super::{
     group::{FAILURE_TIME, Family, Group, PUSH_TIME, Version},
     store::Entry,
 };
-use crate::write::{WriteRequest, response::WriteAnswer};
+use crate::write::{WriteRequest, response::WriteResponse};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, header};
@@ -42,7 +42,7 @@ pub(super) struct Batch<'a> {
     count: u64,
     limits: (usize, u64),
     /// The first rejection of samples.
-    rejection: Option<WriteAnswer>,
+    rejection: Option<WriteResponse>,
 }
 
 impl<'a> Batch<'a> {
@@ -63,7 +63,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    async fn add(&mut self, field: u32, message: &[u8]) -> Result<(), WriteAnswer> {
+    async fn add(&mut self, field: u32, message: &[u8]) -> Result<(), WriteResponse> {
         if self.body.len() + message.len() + 6 > self.limits.0 || self.count == self.limits.1 {
             self.flush().await?;
         }
@@ -72,20 +72,20 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    async fn add_series(&mut self, labels: &[u8], field: u32, mut point: Vec<u8>) -> Result<(), WriteAnswer> {
+    async fn add_series(&mut self, labels: &[u8], field: u32, mut point: Vec<u8>) -> Result<(), WriteResponse> {
         put_integer(&mut point, if field == 2 { 2 } else { 15 }, self.at as u64);
         let mut series = labels.to_vec();
         put_bytes(&mut series, field, &point);
         self.add(1, &series).await
     }
 
-    async fn add_float(&mut self, labels: &[u8], value: f64) -> Result<(), WriteAnswer> {
+    async fn add_float(&mut self, labels: &[u8], value: f64) -> Result<(), WriteResponse> {
         let mut point = Vec::with_capacity(20);
         put_double(&mut point, 1, value);
         self.add_series(labels, 2, point).await
     }
 
-    async fn add_family(&mut self, family: &Family) -> Result<(), WriteAnswer> {
+    async fn add_family(&mut self, family: &Family) -> Result<(), WriteResponse> {
         let mut entries = v1::entries(&family.data);
         while let Ok(Some(entry)) = entries.next_entry() {
             match entry {
@@ -104,7 +104,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds the two gauges of a group, and its families from the version `since` on.
-    pub(super) async fn add_group(&mut self, group: &Group, since: Version) -> Result<(), WriteAnswer> {
+    pub(super) async fn add_group(&mut self, group: &Group, since: Version) -> Result<(), WriteResponse> {
         for family in &group.gauges() {
             self.add_family(family).await?;
         }
@@ -117,7 +117,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds stale markers for the ended series of an entry, unless they are in another group now.
-    pub(super) async fn add_ended(&mut self, entry: &Entry) -> Result<(), WriteAnswer> {
+    pub(super) async fn add_ended(&mut self, entry: &Entry) -> Result<(), WriteResponse> {
         let ended = entry.ended.lock().clone();
         if ended.is_empty() {
             return Ok(());
@@ -138,7 +138,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    async fn flush(&mut self) -> Result<(), WriteAnswer> {
+    async fn flush(&mut self) -> Result<(), WriteResponse> {
         if self.body.is_empty() {
             return Ok(());
         }
@@ -149,7 +149,7 @@ impl<'a> Batch<'a> {
         headers.insert(TENANT_HEADERS[0], tenant);
         let (body, bound) = (Bytes::from(std::mem::take(&mut self.body)), self.is_bound);
         self.count = 0;
-        let answer = self
+        let reply = self
             .gateway
             .receiver
             .write(WriteRequest {
@@ -159,17 +159,17 @@ impl<'a> Batch<'a> {
                 body,
             })
             .await;
-        if answer.status.is_server_error() {
-            return Err(answer);
+        if reply.status.is_server_error() {
+            return Err(reply);
         }
-        if !answer.status.is_success() {
-            self.rejection.get_or_insert(answer);
+        if !reply.status.is_success() {
+            self.rejection.get_or_insert(reply);
         }
         Ok(())
     }
 
     /// Writes the rest, and returns the first rejection. An error is temporary.
-    pub(super) async fn finish(mut self) -> Result<Option<WriteAnswer>, WriteAnswer> {
+    pub(super) async fn finish(mut self) -> Result<Option<WriteResponse>, WriteResponse> {
         self.flush().await?;
         Ok(self.rejection)
     }
@@ -241,7 +241,7 @@ impl Pushgateway {
         at: Timestamp,
         is_bound: bool,
         writers: &[u64],
-    ) -> Result<Option<WriteAnswer>, WriteAnswer> {
+    ) -> Result<Option<WriteResponse>, WriteResponse> {
         let mut entries = self.store.of_tenant(tenant);
         entries.retain(|entry| entry.group.is_bound() == is_bound);
         // A rate limit must not always cut off the same groups.

@@ -1,6 +1,6 @@
 //! This node's copy of the groups: in memory, and in one checksummed file each.
 //!
-//! Tombstones are dropped after [`TOMBSTONE_LIFE`], which advances the ring's *horizon*. A node that last synced before
+//! Tombstones are dropped after [`TOMBSTONE_TTL`], which advances the ring's *horizon*. A node that last synced before
 //! the horizon may have missed one, so it discards its older groups and fetches them again.
 
 use super::{
@@ -28,13 +28,13 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 /// In milliseconds.
-const TOMBSTONE_LIFE: i64 = 30 * 60_000;
+const TOMBSTONE_TTL: i64 = 30 * 60_000;
 
 /// A tombstone is dropped when it is this much older than the horizon, which allows for clock skew.
 const HORIZON_MARGIN: i64 = 5 * 60_000;
 
 /// Series that ended longer ago need no stale marker.
-const ENDED_LIFE: i64 = 10 * 60_000;
+const ENDED_TTL: i64 = 10 * 60_000;
 
 const MAGIC: &[u8] = b"NXPG\x01";
 const PROGRESS_FILE: &str = "progress";
@@ -161,7 +161,7 @@ impl Store {
             return Ok(());
         }
         let (group, mut ended) = (Group::read(&mut input)?, Vec::new());
-        while !input.rest().is_empty() && group.newest().at > self.env.clock.now() - ENDED_LIFE {
+        while !input.rest().is_empty() && group.newest().at > self.env.clock.now() - ENDED_TTL {
             ended.push(Bytes::copy_from_slice(input.bytes()?));
         }
         let entry = self.entry(group, ended).0;
@@ -277,7 +277,7 @@ impl Store {
         // A stale marker would recreate a deleted series, unless an interval during the deletion has done so.
         let written = old.as_ref().map_or(0, |old| old.written.load(SeqCst));
         let needs_markers = group.erased == before.erased || written >= group.erased.at;
-        if needs_markers && group.newest().at > self.env.clock.now() - ENDED_LIFE {
+        if needs_markers && group.newest().at > self.env.clock.now() - ENDED_TTL {
             let earlier = old.as_ref().map(|old| old.ended.lock().clone()).unwrap_or_default();
             let gauges = [before.gauges(), group.gauges()];
             let mut seen: HashSet<&[u8]> = group
@@ -341,7 +341,7 @@ impl Store {
     pub(super) async fn note_sync(&self, at: Timestamp, has_peers: bool) -> Result<(), String> {
         let _locked = self.progress_lock.lock().await;
         let (mut progress, saved) = *self.progress.lock();
-        let (entries, due) = (self.all(), at - TOMBSTONE_LIFE);
+        let (entries, due) = (self.all(), at - TOMBSTONE_TTL);
         if has_peers || progress.synced != 0 {
             progress.synced = at;
             if entries.iter().any(|entry| is_droppable(&entry.group, due)) {

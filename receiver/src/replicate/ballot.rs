@@ -1,7 +1,7 @@
-//! The votes on one batch: which of its series and samples are decided, and what to tell in the end. Pure, like the rule it counts by.
+//! Counts the replicas' votes on one batch and derives its outcome. Pure, like the quorum rule.
 //!
-//! Nearly all replicas take nearly all samples, so votes are counted by series, and only samples that some replica did not simply write are
-//! counted by themselves.
+//! Nearly all replicas write nearly all samples, so votes are counted per series. Only samples that some replica
+//! rejected or reported as duplicates are counted individually.
 
 use super::quorum::{Decision, Rule, Votes};
 use model::{
@@ -15,20 +15,20 @@ use std::collections::{HashMap, HashSet};
 pub(crate) struct Ballot {
     rule: Rule,
     series: Vec<SeriesVotes>,
-    /// Samples that some replica did not simply write, by series, and then ordered by kind and position.
+    /// Samples that some replica rejected or reported as duplicates, by series, sorted by kind and position.
     diverging: HashMap<u32, Vec<Diverging>>,
-    /// Series that are not decided yet.
+    /// Number of undecided series.
     open: usize,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct SeriesVotes {
-    /// Replicas that have judged it.
+    /// Number of replicas that returned a verdict on the series.
     judged: u8,
-    /// Replicas that were asked and have not answered.
+    /// Number of replicas that were sent the series and have not responded.
     pending: u8,
     settled: bool,
-    /// The caller must repeat it with labels, so it is not counted.
+    /// Whether the caller must resend the series with labels, in which case its votes are ignored.
     unknown: bool,
 }
 
@@ -42,7 +42,8 @@ struct Diverging {
 }
 
 impl Diverging {
-    /// Replicas that judged the series and said nothing of this sample have written it.
+    /// Returns the votes on this sample. A replica that judged the series without an exception for this sample has
+    /// written it.
     fn votes(&self, judged: u8) -> Votes {
         Votes {
             accepted: judged.saturating_sub(self.rejected),
@@ -63,13 +64,13 @@ impl Ballot {
         }
     }
 
-    /// One more replica was asked about a series.
+    /// Records that the series was sent to one more replica.
     #[inline]
-    pub(crate) fn ask(&mut self, series: u32) {
+    pub(crate) fn add_pending(&mut self, series: u32) {
         self.series[series as usize].pending += 1;
     }
 
-    /// The caller must repeat the series with its labels.
+    /// Marks a series that the caller must resend with its labels.
     pub(crate) fn set_unknown(&mut self, series: u32) {
         let votes = &mut self.series[series as usize];
         if !votes.settled {
@@ -79,31 +80,31 @@ impl Ballot {
         }
     }
 
-    /// Whether nothing that is still to come can change the answer.
+    /// Returns whether no outstanding response can change the outcome.
     pub(crate) fn is_settled(&self) -> bool {
         self.open == 0
     }
 
-    /// Whether a replica that has simply written its part took no hope away: as long as nobody refused anything, and nothing is to be
-    /// hoped for from refusals.
-    pub(crate) fn only_gains(&self) -> bool {
+    /// Returns whether a clean write by a replica cannot make any series undecidable. That holds while no sample has
+    /// diverged and rejecting needs at least as many votes as accepting.
+    pub(crate) fn clean_write_cannot_fail(&self) -> bool {
         self.diverging.is_empty() && self.rule.reject_at() >= self.rule.accept_at()
     }
 
-    /// Whether a series is decided, or is to be repeated.
+    /// Returns whether a series is decided or marked for resending.
     pub(crate) fn is_series_settled(&self, series: u32) -> bool {
         self.series[series as usize].settled
     }
 
-    /// Whether a series can still be decided by those who were asked.
-    pub(crate) fn has_hope(&self, series: u32) -> bool {
+    /// Returns whether the replicas contacted so far can still decide a series.
+    pub(crate) fn is_decidable(&self, series: u32) -> bool {
         self.series[series as usize].settled || self.decide(series) != Some(Decision::Unavailable)
     }
 
-    /// A replica judged these series; the outcome is in terms of the whole batch. A series that it does not know is one that it did not
-    /// judge.
-    pub(crate) fn judge(&mut self, series: &[u32], outcome: &WriteOutcome) {
-        // A replica votes once on a sample, however often it names it.
+    /// Records one replica's verdicts on `series`. `outcome` uses the indices of the whole batch. A series that the
+    /// replica reports as unknown gets no vote.
+    pub(crate) fn add_verdicts(&mut self, series: &[u32], outcome: &WriteOutcome) {
+        // A replica votes once per sample, even if it lists the sample several times.
         let mut named = HashSet::with_capacity(outcome.exceptions.len());
         for exception in &outcome.exceptions {
             if named.insert((exception.series, exception.kind, exception.sample)) {
@@ -123,7 +124,8 @@ impl Ballot {
             series.iter().for_each(|index| self.settle(*index));
             return;
         }
-        // Nothing but votes counts, and most series have the same: what was decided for the one before holds for them.
+        // Without diverging samples, only the counts matter. Most series have the same counts, so reuse the previous
+        // decision.
         let mut before = (0, 0, false);
         for index in series {
             let SeriesVotes {
@@ -143,11 +145,11 @@ impl Ballot {
         }
     }
 
-    /// A replica that was asked about a series will not judge it.
-    pub(crate) fn lose(&mut self, series: u32) {
+    /// Records that a replica that was sent the series will not vote on it.
+    pub(crate) fn add_failure(&mut self, series: u32) {
         let votes = &mut self.series[series as usize];
         votes.pending = votes.pending.saturating_sub(1);
-        // Of two, one decides alone when the other cannot be asked.
+        // With two replicas, the remaining one decides alone.
         self.settle(series);
     }
 
@@ -155,7 +157,7 @@ impl Ballot {
         let samples = self.diverging.entry(exception.series).or_default();
         let key = (exception.kind as u8, exception.sample);
         let found = samples.binary_search_by_key(&key, |sample| (sample.kind as u8, sample.sample));
-        let place = found.unwrap_or_else(|place| {
+        let position = found.unwrap_or_else(|position| {
             let sample = Diverging {
                 kind: exception.kind,
                 sample: exception.sample,
@@ -163,10 +165,10 @@ impl Ballot {
                 rejected: 0,
                 reason: None,
             };
-            samples.insert(place, sample);
-            place
+            samples.insert(position, sample);
+            position
         });
-        let sample = &mut samples[place];
+        let sample = &mut samples[position];
         match exception.verdict {
             Verdict::Written => {}
             Verdict::Duplicate => sample.duplicates += 1,
@@ -177,7 +179,7 @@ impl Ballot {
         }
     }
 
-    /// What is decided about a series with all its samples; `None` as long as one is open.
+    /// Returns the decision on a series and all its samples, or `None` while any is still open.
     fn decide(&self, series: u32) -> Option<Decision> {
         let SeriesVotes { judged, pending, .. } = self.series[series as usize];
         let written = Votes {
@@ -187,7 +189,7 @@ impl Ballot {
         let mut whole = written.decide(self.rule, pending);
         let samples = self.diverging.get(&series).map_or(&[][..], Vec::as_slice);
         for sample in samples {
-            // An exemplar is not worth a refusal.
+            // A rejected exemplar never fails its series.
             if sample.kind == SampleKind::Exemplar {
                 continue;
             }
@@ -214,7 +216,7 @@ impl Ballot {
         }
     }
 
-    /// The verdicts on the batch, without the numbers of its series; `None` when too few replicas judged some series.
+    /// Returns the batch's outcome, without series references, or `None` if some series lacks a quorum.
     pub(crate) fn close(&self) -> Option<WriteOutcome> {
         if !self.is_settled() {
             return None;
@@ -270,11 +272,11 @@ mod tests {
         }
     }
 
-    /// Two series, three copies, all three asked.
+    /// Returns a ballot for two series, each sent to three replicas.
     fn ballot() -> Ballot {
         let mut ballot = Ballot::new(Rule::new(3), 2);
         for series in [0, 1] {
-            (0..3).for_each(|_| ballot.ask(series));
+            (0..3).for_each(|_| ballot.add_pending(series));
         }
         ballot
     }
@@ -282,118 +284,120 @@ mod tests {
     const REFUSED: Verdict = Verdict::Rejected(Reason::TooOld);
 
     #[test]
-    fn two_disks_of_three_are_enough() {
+    fn two_of_three_replicas_are_a_quorum() {
         let mut ballot = ballot();
-        ballot.judge(&[0, 1], &outcome(&[]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
         assert!(!ballot.is_settled() && ballot.close().is_none());
-        ballot.judge(&[0, 1], &outcome(&[]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
         assert_eq!(ballot.close(), Some(WriteOutcome::default()));
     }
 
-    /// In Thanos one bad sample fails its series, one bad tenant all series of a message.
+    /// In Thanos, one bad sample fails its series, and one bad tenant fails the whole message.
     #[test]
-    fn a_bad_sample_costs_no_good_one() {
+    fn rejected_sample_does_not_affect_other_samples() {
         let mut ballot = ballot();
         for _ in 0..2 {
-            ballot.judge(&[0, 1], &outcome(&[exception(0, 4, REFUSED)]));
+            ballot.add_verdicts(&[0, 1], &outcome(&[exception(0, 4, REFUSED)]));
         }
         assert_eq!(ballot.close(), Some(outcome(&[exception(0, 4, REFUSED)])));
     }
 
     #[test]
-    fn a_sample_that_replicas_disagree_on_waits_for_the_third() {
+    fn split_vote_waits_for_the_third_replica() {
         let mut ballot = ballot();
-        ballot.judge(&[0, 1], &outcome(&[exception(1, 0, REFUSED)]));
-        ballot.judge(&[0, 1], &outcome(&[]));
-        assert!(ballot.is_series_settled(0) && !ballot.is_series_settled(1) && ballot.has_hope(1));
-        ballot.judge(&[0, 1], &outcome(&[exception(1, 0, Verdict::Duplicate)]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[exception(1, 0, REFUSED)]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
+        assert!(ballot.is_series_settled(0) && !ballot.is_series_settled(1) && ballot.is_decidable(1));
+        ballot.add_verdicts(&[0, 1], &outcome(&[exception(1, 0, Verdict::Duplicate)]));
         assert_eq!(ballot.close(), Some(outcome(&[])));
     }
 
     #[test]
-    fn a_lost_third_leaves_a_disagreement_open() {
+    fn split_vote_is_undecidable_if_the_third_replica_fails() {
         let mut ballot = ballot();
-        ballot.judge(&[0, 1], &outcome(&[exception(1, 0, REFUSED)]));
-        ballot.judge(&[0, 1], &outcome(&[]));
-        ballot.lose(0);
-        ballot.lose(1);
-        assert!(ballot.has_hope(0) && !ballot.has_hope(1));
+        ballot.add_verdicts(&[0, 1], &outcome(&[exception(1, 0, REFUSED)]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
+        ballot.add_failure(0);
+        ballot.add_failure(1);
+        assert!(ballot.is_decidable(0) && !ballot.is_decidable(1));
         assert_eq!(ballot.close(), None);
     }
 
-    /// Of two copies one refusal decides when the other node is lost, in whichever order that is heard.
+    /// With two replicas, one rejection decides if the other replica fails, in either order.
     #[test]
-    fn one_of_two_refuses_for_both_whoever_is_lost_first() {
+    fn one_rejection_decides_if_the_second_of_two_replicas_fails() {
         let refused = outcome(&[exception(0, 0, REFUSED)]);
         for lost_first in [true, false] {
             let mut ballot = Ballot::new(Rule::new(2), 1);
-            ballot.ask(0);
-            ballot.ask(0);
+            ballot.add_pending(0);
+            ballot.add_pending(0);
             if lost_first {
-                ballot.lose(0);
+                ballot.add_failure(0);
             }
-            ballot.judge(&[0], &refused);
+            ballot.add_verdicts(&[0], &refused);
             if !lost_first {
-                ballot.lose(0);
+                ballot.add_failure(0);
             }
             assert_eq!(ballot.close().as_ref(), Some(&refused), "{lost_first}");
         }
     }
 
-    /// What a replica does about a sample.
+    /// One replica's behaviour for a sample.
     #[derive(Clone, Copy, PartialEq)]
-    enum Fate {
+    enum Behaviour {
         Writes,
         Refuses,
         IsLost,
     }
 
-    /// All orders of so many things.
-    fn orders(things: usize) -> Vec<Vec<usize>> {
-        let Some(last) = things.checked_sub(1) else {
+    /// Returns all permutations of `0..count`.
+    fn permutations(count: usize) -> Vec<Vec<usize>> {
+        let Some(last) = count.checked_sub(1) else {
             return vec![Vec::new()];
         };
-        let fewer = orders(last).into_iter();
+        let fewer = permutations(last).into_iter();
         let with_last = fewer.flat_map(|order| {
-            (0..things).map(move |place| {
+            (0..count).map(move |position| {
                 let mut order = order.clone();
-                order.insert(place, last);
+                order.insert(position, last);
                 order
             })
         });
         with_last.collect()
     }
 
-    /// In whichever order the replicas are heard, the end is what the rule says of all their verdicts together.
+    /// For every arrival order, the outcome equals the quorum rule applied to all verdicts together.
     #[test]
-    fn the_order_of_verdicts_decides_nothing() {
-        use Fate::{IsLost, Refuses, Writes};
+    fn outcome_is_independent_of_verdict_order() {
+        use Behaviour::{IsLost, Refuses, Writes};
         let mut seen = 0;
         for copies in 1..=5_usize {
             let rule = Rule::new(copies);
-            for (fates, order) in (0..3_usize.pow(copies as u32)).flat_map(|fates| {
-                let fates: Vec<Fate> = (0..copies as u32)
-                    .map(|replica| [Writes, Refuses, IsLost][fates / 3_usize.pow(replica) % 3])
+            for (behaviours, order) in (0..3_usize.pow(copies as u32)).flat_map(|behaviours| {
+                let behaviours: Vec<Behaviour> = (0..copies as u32)
+                    .map(|replica| [Writes, Refuses, IsLost][behaviours / 3_usize.pow(replica) % 3])
                     .collect();
-                orders(copies).into_iter().map(move |order| (fates.clone(), order))
+                permutations(copies)
+                    .into_iter()
+                    .map(move |order| (behaviours.clone(), order))
             }) {
                 let mut ballot = Ballot::new(rule, 1);
-                (0..copies).for_each(|_| ballot.ask(0));
+                (0..copies).for_each(|_| ballot.add_pending(0));
                 for replica in &order {
-                    match fates[*replica] {
-                        Writes => ballot.judge(&[0], &outcome(&[])),
-                        Refuses => ballot.judge(&[0], &outcome(&[exception(0, 0, REFUSED)])),
-                        IsLost => ballot.lose(0),
+                    match behaviours[*replica] {
+                        Writes => ballot.add_verdicts(&[0], &outcome(&[])),
+                        Refuses => ballot.add_verdicts(&[0], &outcome(&[exception(0, 0, REFUSED)])),
+                        IsLost => ballot.add_failure(0),
                     }
                 }
-                let count = |fate: Fate| fates.iter().filter(|other| **other == fate).count() as u8;
+                let count = |behaviour: Behaviour| behaviours.iter().filter(|other| **other == behaviour).count() as u8;
                 let votes = Votes {
                     accepted: count(Writes),
                     rejected: count(Refuses),
                     reason: (count(Refuses) > 0).then_some(Reason::TooOld),
                     ..Votes::default()
                 };
-                // The ballot does not know whether the series has other samples, which too few have judged.
+                // The series may have other samples, so it needs verdicts from a full quorum.
                 let judged = count(Writes) + count(Refuses);
                 let expected = match votes.decide(rule, 0) {
                     _ if judged < rule.accept_at() => None,
@@ -409,34 +413,34 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_names_a_sample_twice_votes_once() {
+    fn repeated_exception_from_one_replica_counts_once() {
         let mut ballot = ballot();
-        ballot.judge(&[0, 1], &outcome(&[exception(0, 0, REFUSED); 300]));
-        ballot.judge(&[0, 1], &outcome(&[]));
-        ballot.judge(&[0, 1], &outcome(&[]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[exception(0, 0, REFUSED); 300]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
+        ballot.add_verdicts(&[0, 1], &outcome(&[]));
         assert_eq!(ballot.close(), Some(outcome(&[])), "two of three have it");
     }
 
     #[test]
-    fn an_unknown_series_is_no_vote() {
+    fn series_unknown_to_a_replica_gets_no_vote() {
         let mut ballot = ballot();
         let unknown = WriteOutcome {
             unknown: vec![1],
             ..WriteOutcome::default()
         };
-        ballot.judge(&[0, 1], &unknown);
-        ballot.judge(&[0, 1], &unknown);
-        assert!(ballot.is_series_settled(0) && !ballot.has_hope(1));
+        ballot.add_verdicts(&[0, 1], &unknown);
+        ballot.add_verdicts(&[0, 1], &unknown);
+        assert!(ballot.is_series_settled(0) && !ballot.is_decidable(1));
         ballot.set_unknown(1);
         assert_eq!(ballot.close(), Some(unknown));
     }
 
     #[test]
-    fn all_duplicates_are_a_duplicate() {
+    fn sample_is_a_duplicate_if_all_accepting_replicas_had_it() {
         let mut ballot = ballot();
         let duplicate = outcome(&[exception(0, 0, Verdict::Duplicate)]);
-        ballot.judge(&[0, 1], &duplicate);
-        ballot.judge(&[0, 1], &duplicate);
+        ballot.add_verdicts(&[0, 1], &duplicate);
+        ballot.add_verdicts(&[0, 1], &duplicate);
         assert_eq!(ballot.close(), Some(duplicate));
     }
 
@@ -448,9 +452,9 @@ mod tests {
                 exceptions: vec![exception(0, 0, Verdict::Rejected(reason))],
                 ..WriteOutcome::default()
             };
-            (0..2).for_each(|_| ballot.ask(0));
-            ballot.judge(&[0], &WriteOutcome::default());
-            ballot.judge(&[0], &refusal);
+            (0..2).for_each(|_| ballot.add_pending(0));
+            ballot.add_verdicts(&[0], &WriteOutcome::default());
+            ballot.add_verdicts(&[0], &refusal);
             assert_eq!(ballot.close(), is_decided.then_some(refusal));
         }
     }

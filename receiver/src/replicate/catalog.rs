@@ -1,11 +1,11 @@
-//! The replicator's own numbers of series, and under them the numbers that each replica gave.
+//! Maps the replicator's own series references to those of each replica.
 //!
-//! A series gets an entry when a replica has accepted it: where it belongs on the ring, and a few numbers, one for each replica that has
-//! taken it. Labels are not kept. An entry without the number of a replica that is to have the series makes the caller repeat it with labels.
+//! A series gets an entry once a replica has accepted it. The entry holds its ring hash and one reference per replica,
+//! but no labels. If an owner's reference is missing, the caller must resend the series with labels.
 //!
-//! Each tenant has two generations. Every two hours the young one becomes the old one, and the old one is forgotten; a series that is
-//! still in use then comes with its labels again. When the catalog is full, the same happens early to the tenants with the most entries.
-//! Numbers carry their generation, so none ever means another series.
+//! Each tenant has two generations. Every two hours the young one replaces the old one, whose series must then be sent
+//! with labels again. When the catalog is full, the tenants with the most entries rotate early. A reference includes
+//! its generation, so it never resolves to another series.
 
 use hashbrown::HashTable;
 use model::{
@@ -26,25 +26,26 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
-/// Marks our numbers; those of takers that store have it zero.
-const OURS: u64 = 1 << 31;
+/// The bit that marks the catalog's references. It is zero in those of ingesters.
+const CATALOG_BIT: u64 = 1 << 31;
 
-/// Largest number of entries in a generation: their index has 31 bits.
+/// Maximum entries per generation, since an index has 31 bits.
 const ENTRIES_MAX: usize = (1 << 31) - 1;
 
-/// No number: takers leave bit 31 zero.
+/// An empty slot. It cannot be a replica's reference, since those have bit 31 clear.
 const NONE: u64 = u64::MAX;
 
-/// Least room for numbers of far takers in an entry: three copies need two or three, one more is for substitutes.
+/// Minimum number of remote reference slots per entry. Three replicas need two or three, and one more serves a
+/// substitute.
 const STRIDE_MIN: usize = 4;
 
-/// The longest that a generation takes new series. Every series is sent with its labels again after two of these.
+/// How long a generation accepts new series, in milliseconds. Every series is resent with labels within two of these.
 const GENERATION_MS: u64 = 2 * 3_600_000;
 
-/// An entry with its key, its part of the index and the numbers of three copies.
+/// Memory per entry, including its key, its index slot and the references of three replicas.
 const ENTRY_BYTES: usize = 80;
 
-/// Stands for a series that has no entry.
+/// The reference of a series that has no entry.
 pub(crate) const UNREGISTERED: SeriesRef = SeriesRef(NONE);
 
 /// How many series a generation may hold for the catalog to take at most a quarter of the series' share of `memory`.
@@ -54,65 +55,65 @@ pub fn series_max(memory: &Budget) -> usize {
 
 const SECRET_BYTES: usize = 192;
 
-/// What each push of a series looks at.
+/// The per-series data read on every push.
 #[derive(Debug)]
 struct Entry {
     hash: u64,
-    near: AtomicU64,
+    local: AtomicU64,
 }
 
-/// What is known of a series.
+/// A borrowed view of one catalog entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Known<'a> {
-    /// Its place on the ring.
+pub(crate) struct EntryRef<'a> {
+    /// The series' hash on the ring.
     pub(crate) hash: u64,
-    near: &'a AtomicU64,
-    /// Numbers of far takers with the life of their session above.
-    far: &'a [AtomicU64],
+    local: &'a AtomicU64,
+    /// References of remote replicas, each with its session epoch in the upper 32 bits.
+    remote: &'a [AtomicU64],
 }
 
-impl Known<'_> {
-    /// A series that no replica has a number for.
+impl EntryRef<'_> {
+    /// Returns an entry without any replica's reference.
     pub(crate) fn unregistered(hash: u64) -> Self {
         static NO_NUMBER: AtomicU64 = AtomicU64::new(NONE);
         Self {
             hash,
-            near: &NO_NUMBER,
-            far: &[],
+            local: &NO_NUMBER,
+            remote: &[],
         }
     }
 
-    /// The near taker's number.
+    /// Returns the local ingester's reference.
     #[inline]
-    pub(crate) fn near(&self) -> Option<SeriesRef> {
-        let number = self.near.load(Ordering::Relaxed);
+    pub(crate) fn local(&self) -> Option<SeriesRef> {
+        let number = self.local.load(Ordering::Relaxed);
         (number != NONE).then_some(SeriesRef(number))
     }
 
-    /// The number of the far taker whose session has this life.
+    /// Returns the reference issued by the remote session with this epoch.
     #[inline]
-    pub(crate) fn far(&self, life: u32) -> Option<SeriesRef> {
-        let numbers = self.far.iter().map(|number| number.load(Ordering::Relaxed));
-        numbers
+    pub(crate) fn remote(&self, epoch: u32) -> Option<SeriesRef> {
+        let references = self.remote.iter().map(|number| number.load(Ordering::Relaxed));
+        references
             .filter(|number| *number != NONE)
-            .find(|number| (number >> 32) as u32 == life)
+            .find(|number| (number >> 32) as u32 == epoch)
             .map(SeriesRef)
     }
 
-    fn learn_far(&self, number: SeriesRef) {
-        let life = number.0 >> 32;
-        let same = |slot: &&AtomicU64| slot.load(Ordering::Relaxed) >> 32 == life;
+    fn learn_remote(&self, number: SeriesRef) {
+        let epoch = number.0 >> 32;
+        let same = |slot: &&AtomicU64| slot.load(Ordering::Relaxed) >> 32 == epoch;
         let free = |slot: &&AtomicU64| slot.load(Ordering::Relaxed) == NONE;
-        // Lives only grow, so the smallest is the session that began longest ago.
-        let oldest = || self.far.iter().min_by_key(|slot| slot.load(Ordering::Relaxed) >> 32);
-        let slot = self.far.iter().find(same).or_else(|| self.far.iter().find(free));
+        // Session epochs only increase, so the smallest belongs to the oldest session.
+        let oldest = || self.remote.iter().min_by_key(|slot| slot.load(Ordering::Relaxed) >> 32);
+        let slot = self.remote.iter().find(same).or_else(|| self.remote.iter().find(free));
         if let Some(slot) = slot.or_else(oldest) {
             slot.store(number.0, Ordering::Relaxed);
         }
     }
 
     fn forget(&self, number: SeriesRef) {
-        for slot in self.far.iter().chain([self.near]) {
+        for slot in self.remote.iter().chain([self.local]) {
             let _ = slot.compare_exchange(number.0, NONE, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
@@ -123,10 +124,10 @@ struct Generation {
     number: u32,
     index: HashTable<u32>,
     entries: Vec<Entry>,
-    /// Keys of the entries; apart, since only a series that comes with labels is looked up by its key.
+    /// The entries' keys. Stored separately, since only series that arrive with labels are looked up by key.
     keys: Vec<u128>,
-    /// Numbers of far takers, `stride` for each entry.
-    far: Vec<AtomicU64>,
+    /// References of remote replicas, `stride` per entry.
+    remote: Vec<AtomicU64>,
     stride: usize,
 }
 
@@ -134,7 +135,7 @@ impl Generation {
     fn new(number: u32, stride: usize) -> Self {
         Self {
             number,
-            far: Vec::new(),
+            remote: Vec::new(),
             stride,
             index: HashTable::new(),
             entries: Vec::new(),
@@ -143,17 +144,17 @@ impl Generation {
     }
 
     #[inline]
-    fn get(&self, index: usize) -> Option<Known<'_>> {
+    fn get(&self, index: usize) -> Option<EntryRef<'_>> {
         let entry = self.entries.get(index)?;
-        Some(Known {
+        Some(EntryRef {
             hash: entry.hash,
-            near: &entry.near,
-            far: &self.far[index * self.stride..(index + 1) * self.stride],
+            local: &entry.local,
+            remote: &self.remote[index * self.stride..(index + 1) * self.stride],
         })
     }
 
-    fn number_of(&self, index: u32) -> SeriesRef {
-        SeriesRef(u64::from(self.number) << 32 | OURS | u64::from(index))
+    fn reference_of(&self, index: u32) -> SeriesRef {
+        SeriesRef(u64::from(self.number) << 32 | CATALOG_BIT | u64::from(index))
     }
 
     fn find(&self, key: u128) -> Option<u32> {
@@ -176,18 +177,18 @@ impl Generations {
     }
 
     #[inline]
-    fn get(&self, number: SeriesRef) -> Option<Known<'_>> {
+    fn get(&self, number: SeriesRef) -> Option<EntryRef<'_>> {
         let generation = (number.0 >> 32) as u32;
         let found = match generation == self.young.number {
             true => &self.young,
             false => self.old.as_ref().filter(|old| old.number == generation)?,
         };
-        // Without our mark, the index is out of range.
-        found.get((number.0 as u32 ^ OURS as u32) as usize)
+        // Without the catalog bit, the XOR puts the index out of range.
+        found.get((number.0 as u32 ^ CATALOG_BIT as u32) as usize)
     }
 }
 
-/// All series that this node has forwarded lately.
+/// The series that this node has replicated recently.
 pub(crate) struct Catalog {
     /// Each has its own lock, so that one tenant's new series do not delay another's lookups.
     tenants: RwLock<HashMap<Tenant, Arc<RwLock<Generations>>>>,
@@ -196,21 +197,21 @@ pub(crate) struct Catalog {
     entries: AtomicUsize,
     charge: Charge,
     next_generation: AtomicU32,
-    /// Far takers that a series may have at a time.
+    /// Number of remote reference slots per entry in new generations.
     stride: AtomicUsize,
     /// When [`Self::expire`] last started a generation, or was first called.
     expired_at: AtomicI64,
 }
 
-/// The near taker, or a far one.
+/// Whether a reference comes from the local ingester or a remote replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    Near,
-    Far,
+    Local,
+    Remote,
 }
 
 impl Catalog {
-    /// Keeps up to `entries_max` series, and for a while as many again.
+    /// Creates a catalog that holds up to `entries_max` series per generation, for two generations.
     pub(crate) fn new(rng: &dyn Rng, entries_max: usize, memory: &Arc<Budget>) -> Arc<Self> {
         let mut secret = Box::new([0; SECRET_BYTES]);
         for chunk in secret.chunks_exact_mut(8) {
@@ -228,7 +229,8 @@ impl Catalog {
         })
     }
 
-    /// The key of a series: a keyed hash wide enough that no two series share one, not even on purpose.
+    /// Returns a series' key: a secret-keyed 128-bit hash, wide enough to rule out accidental and deliberate
+    /// collisions.
     pub(crate) fn key(&self, tenant: &Tenant, labels: &Labels, scratch: &mut Vec<u8>) -> u128 {
         scratch.clear();
         scratch.extend_from_slice(tenant.as_str().as_bytes());
@@ -241,7 +243,7 @@ impl Catalog {
         xxh3_128_with_secret(scratch, &self.secret[..])
     }
 
-    /// Makes room for the numbers of so many copies.
+    /// Ensures that new entries have slots for `copies` replicas and a substitute.
     pub(crate) fn set_copies(&self, copies: usize) {
         self.stride.fetch_max(copies + 1, Ordering::Relaxed);
     }
@@ -266,7 +268,7 @@ impl Catalog {
         }
     }
 
-    /// Series kept.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
         self.entries.load(Ordering::Relaxed)
     }
@@ -288,17 +290,17 @@ impl Catalog {
         Some(forgotten)
     }
 
-    /// Our numbers of the series with these keys, or [`UNREGISTERED`].
+    /// Returns the catalog's reference for each key, or [`UNREGISTERED`].
     pub(crate) fn find(&self, tenant: &Tenant, keys: impl Iterator<Item = u128>) -> Vec<SeriesRef> {
         let own = self.of(tenant);
         let own = own.as_ref().map(|own| own.read());
         let young = own.as_ref().map(|own| &own.young);
         let young = young.filter(|young| young.stride >= self.stride.load(Ordering::Relaxed));
-        let number = |key| young.and_then(|young| Some(young.number_of(young.find(key)?)));
+        let number = |key| young.and_then(|young| Some(young.reference_of(young.find(key)?)));
         keys.map(|key| number(key).unwrap_or(UNREGISTERED)).collect()
     }
 
-    /// Adds the series with these keys and places unless they are there; gives our numbers of them.
+    /// Inserts each `(key, ring hash)` that is not present yet, and returns the catalog's reference for each.
     pub(crate) fn register(&self, tenant: &Tenant, series: &[(u128, u64)]) -> Vec<SeriesRef> {
         let own = self.of(tenant).unwrap_or_else(|| {
             let (young, old) = (self.generation(), None);
@@ -306,12 +308,12 @@ impl Catalog {
             Arc::clone(self.tenants.write().entry(tenant.clone()).or_insert(empty))
         });
         let mut own = own.write();
-        let (mut numbers, mut forgotten) = (Vec::with_capacity(series.len()), Vec::new());
+        let (mut references, mut forgotten) = (Vec::with_capacity(series.len()), Vec::new());
         let stride = self.stride.load(Ordering::Relaxed);
         for (key, hash) in series {
             let fits = own.young.stride >= stride;
             if let Some(index) = own.young.find(*key).filter(|_| fits) {
-                numbers.push(own.young.number_of(index));
+                references.push(own.young.reference_of(index));
                 continue;
             }
             if own.young.entries.len() >= self.entries_max || !fits {
@@ -324,19 +326,19 @@ impl Catalog {
             young.keys.push(*key);
             young.entries.push(Entry {
                 hash: *hash,
-                near: AtomicU64::new(NONE),
+                local: AtomicU64::new(NONE),
             });
-            young.far.extend((0..young.stride).map(|_| AtomicU64::new(NONE)));
+            young.remote.extend((0..young.stride).map(|_| AtomicU64::new(NONE)));
             let keys = &young.keys;
             let hash_of = |index: &u32| keys[*index as usize] as u64;
             young.index.insert_unique(*key as u64, index, hash_of);
-            numbers.push(young.number_of(index));
+            references.push(young.reference_of(index));
         }
         drop(own);
         if self.len() > 2 * self.entries_max {
             self.make_room();
         }
-        numbers
+        references
     }
 
     /// Ages the tenants with the most entries until an eighth of the catalog is free.
@@ -357,30 +359,31 @@ impl Catalog {
         }
     }
 
-    /// Hands the entries of some of our numbers to `look`, in their order; `None` for one that is not known, or not this tenant's.
-    pub(crate) fn look(
+    /// Calls `visit` with the entry of each reference, in order, or with `None` if the reference is unknown or belongs
+    /// to another tenant.
+    pub(crate) fn visit(
         &self,
         tenant: &Tenant,
-        numbers: impl Iterator<Item = SeriesRef>,
-        mut look: impl FnMut(Option<Known<'_>>),
+        references: impl Iterator<Item = SeriesRef>,
+        mut visit: impl FnMut(Option<EntryRef<'_>>),
     ) {
         let own = self.of(tenant);
         let own = own.as_ref().map(|own| own.read());
         let own = own.as_deref();
-        for number in numbers {
-            look(own.and_then(|own| own.get(number)));
+        for number in references {
+            visit(own.and_then(|own| own.get(number)));
         }
     }
 
-    /// Remembers what a replica called some series.
+    /// Stores a replica's references, given as pairs of catalog reference and replica reference.
     pub(crate) fn learn(&self, tenant: &Tenant, side: Side, learnt: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
         self.each(tenant, learnt, |entry, number| match side {
-            Side::Near => entry.near.store(number.0, Ordering::Relaxed),
-            Side::Far => entry.learn_far(number),
+            Side::Local => entry.local.store(number.0, Ordering::Relaxed),
+            Side::Remote => entry.learn_remote(number),
         });
     }
 
-    /// Forgets numbers that a replica does not know.
+    /// Removes references that a replica no longer knows.
     pub(crate) fn forget(&self, tenant: &Tenant, forgotten: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
         self.each(tenant, forgotten, |entry, number| entry.forget(number));
     }
@@ -389,7 +392,7 @@ impl Catalog {
         &self,
         tenant: &Tenant,
         pairs: impl Iterator<Item = (SeriesRef, SeriesRef)>,
-        act: impl Fn(Known<'_>, SeriesRef),
+        act: impl Fn(EntryRef<'_>, SeriesRef),
     ) {
         let Some(own) = self.of(tenant) else { return };
         let own = own.read();
@@ -426,20 +429,20 @@ mod tests {
         catalog: &Catalog,
         tenant: &Tenant,
         number: SeriesRef,
-        life: u32,
+        epoch: u32,
     ) -> Option<(u64, Option<u64>, Option<u64>)> {
         let mut seen = None;
-        catalog.look(tenant, [number].into_iter(), |entry| {
+        catalog.visit(tenant, [number].into_iter(), |entry| {
             seen = entry.map(|entry| {
                 let plain = |number: SeriesRef| number.0;
-                (entry.hash, entry.near().map(plain), entry.far(life).map(plain))
+                (entry.hash, entry.local().map(plain), entry.remote(epoch).map(plain))
             });
         });
         seen
     }
 
     #[test]
-    fn an_entry_holds_what_each_taker_said() {
+    fn entry_stores_and_forgets_each_replicas_reference() {
         let catalog = Catalog::new(&Seven, 100, &Budget::new(1 << 30));
         let (a, b) = (Tenant::new("a").unwrap(), Tenant::new("b").unwrap());
         let number = register(&catalog, &a, 5);
@@ -448,20 +451,20 @@ mod tests {
         assert_eq!(seen(&catalog, &a, number, 9), Some((5, None, None)));
         assert_eq!(seen(&catalog, &b, number, 9), None);
 
-        let far = |life: u64, number: u64| SeriesRef(life << 32 | number);
-        catalog.learn(&a, Side::Near, [(number, SeriesRef(77))].into_iter());
-        catalog.learn(&a, Side::Far, [(number, far(9, 1))].into_iter());
-        catalog.learn(&a, Side::Far, [(number, far(9, 2))].into_iter());
-        assert_eq!(seen(&catalog, &a, number, 9), Some((5, Some(77), Some(far(9, 2).0))));
+        let remote = |epoch: u64, number: u64| SeriesRef(epoch << 32 | number);
+        catalog.learn(&a, Side::Local, [(number, SeriesRef(77))].into_iter());
+        catalog.learn(&a, Side::Remote, [(number, remote(9, 1))].into_iter());
+        catalog.learn(&a, Side::Remote, [(number, remote(9, 2))].into_iter());
+        assert_eq!(seen(&catalog, &a, number, 9), Some((5, Some(77), Some(remote(9, 2).0))));
         assert_eq!(seen(&catalog, &a, number, 8), Some((5, Some(77), None)));
-        catalog.forget(&a, [(number, far(9, 2)), (number, SeriesRef(77))].into_iter());
+        catalog.forget(&a, [(number, remote(9, 2)), (number, SeriesRef(77))].into_iter());
         assert_eq!(seen(&catalog, &a, number, 9), Some((5, None, None)));
 
-        // More takers than there is room for: the newest stay.
-        for life in 10..16 {
-            catalog.learn(&a, Side::Far, [(number, far(life, 3))].into_iter());
+        // With more sessions than slots, the newest are kept.
+        for epoch in 10..16 {
+            catalog.learn(&a, Side::Remote, [(number, remote(epoch, 3))].into_iter());
         }
-        assert_eq!(seen(&catalog, &a, number, 15), Some((5, None, Some(far(15, 3).0))));
+        assert_eq!(seen(&catalog, &a, number, 15), Some((5, None, Some(remote(15, 3).0))));
     }
 
     #[test]
@@ -470,12 +473,12 @@ mod tests {
             Catalog::new(&Seven, 1_000_000, &Budget::new(1 << 30)),
             Tenant::default(),
         );
-        let mut numbers = Vec::new();
+        let mut references = Vec::new();
         for hour in 0..100 {
             catalog.expire(hour as Timestamp * 3_600_000);
-            numbers.push(register(&catalog, &tenant, hour));
+            references.push(register(&catalog, &tenant, hour));
             assert!(catalog.len() <= 4, "{} series after {hour} hours", catalog.len());
-            for (earlier, number) in numbers.iter().enumerate() {
+            for (earlier, number) in references.iter().enumerate() {
                 let hash = seen(&catalog, &tenant, *number, 1).map(|(hash, ..)| hash);
                 assert_eq!(hash, (hour / 2 - earlier / 2 < 2).then_some(earlier as u64));
             }
@@ -487,13 +490,13 @@ mod tests {
         let memory = Budget::new(1 << 30);
         let catalog = Catalog::new(&Seven, 100, &memory);
         let [quiet, one, two] = ["quiet", "one", "two"].map(|id| Tenant::new(id).unwrap());
-        let numbers: Vec<_> = (0..20).map(|number| register(&catalog, &quiet, number)).collect();
+        let references: Vec<_> = (0..20).map(|number| register(&catalog, &quiet, number)).collect();
         for number in 0..2_000 {
             register(&catalog, [&one, &two][number % 2], number);
             assert!(catalog.len() <= 200);
         }
         assert!(
-            numbers
+            references
                 .iter()
                 .all(|number| seen(&catalog, &quiet, *number, 1).is_some())
         );
@@ -501,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_numbers_never_mean_another_series() {
+    fn size_is_bounded_and_stale_references_never_resolve() {
         let catalog = Catalog::new(&Seven, 10, &Budget::new(1 << 30));
         let tenant = Tenant::default();
         let first = register(&catalog, &tenant, 0);

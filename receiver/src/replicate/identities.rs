@@ -1,9 +1,9 @@
 //! How the catalog knows the series of one batch.
 //!
-//! A series that comes with labels enters the catalog only when a taker has accepted it, so refused series take no room.
+//! A series that comes with labels enters the catalog only once a replica accepts it, so rejected series take no room.
 
 use super::{
-    catalog::{Catalog, Known, Side, UNREGISTERED},
+    catalog::{Catalog, EntryRef, Side, UNREGISTERED},
     part::Part,
 };
 use crate::ring::series_hash::SeriesHasher;
@@ -63,8 +63,8 @@ impl Identities {
 
     /// What is known of a series that has no entry: its place on the ring, if it came with labels.
     #[cold]
-    pub(super) fn unregistered(&self, index: u32) -> Option<Known<'static>> {
-        self.labelled(index).map(|series| Known::unregistered(series.hash))
+    pub(super) fn unregistered(&self, index: u32) -> Option<EntryRef<'static>> {
+        self.labelled(index).map(|series| EntryRef::unregistered(series.hash))
     }
 
     /// Our numbers of the series that came with labels and are in the catalog by now.
@@ -72,11 +72,11 @@ impl Identities {
         registered(catalog, &self.tenant, &self.labelled)
     }
 
-    /// Keeps the numbers that a taker gave, and forgets those that it does not know.
+    /// Stores the references that a replica issued, and removes those that it no longer knows.
     pub(super) fn remember(&self, catalog: &Catalog, side: Side, part: &Part, outcome: &WriteOutcome) {
         if !outcome.refs.is_empty() {
-            let accepted = |(place, number): &(u32, SeriesRef)| {
-                let series = self.labelled(*part.series.get(*place as usize)?)?;
+            let accepted = |(position, number): &(u32, SeriesRef)| {
+                let series = self.labelled(*part.series.get(*position as usize)?)?;
                 Some(((series.key, series.hash), *number))
             };
             let (series, theirs): (Vec<_>, Vec<_>) = outcome.refs.iter().filter_map(accepted).unzip();
@@ -84,9 +84,9 @@ impl Identities {
             catalog.learn(&self.tenant, side, ours.into_iter().zip(theirs));
         }
         if !outcome.unknown.is_empty() {
-            let forgotten = outcome.unknown.iter().filter_map(|place| {
-                let index = *part.series.get(*place as usize)?;
-                Some((self.numbers[index as usize], *part.numbers.get(*place as usize)?))
+            let forgotten = outcome.unknown.iter().filter_map(|position| {
+                let index = *part.series.get(*position as usize)?;
+                Some((self.numbers[index as usize], *part.numbers.get(*position as usize)?))
             });
             catalog.forget(&self.tenant, forgotten);
         }

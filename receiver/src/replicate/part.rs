@@ -1,4 +1,4 @@
-//! What one node gets of a batch.
+//! The subset of a batch that is sent to one node.
 
 use crate::ring::NodeIndex;
 use model::push::{BatchSeries, SeriesId, SeriesRef, WriteBatch};
@@ -8,14 +8,14 @@ use proto::grpc::push_client::BY_LABELS;
 #[derive(Debug)]
 pub struct Part {
     pub(super) node: NodeIndex,
-    /// Its series by their place in the whole batch.
+    /// Indices of the series in the whole batch.
     pub(super) series: Vec<u32>,
-    /// What the node calls each of them, or [`BY_LABELS`].
+    /// The node's reference for each series, or [`BY_LABELS`].
     pub(super) numbers: Vec<SeriesRef>,
 }
 
 impl Part {
-    /// For up to `series` series.
+    /// Creates an empty part with capacity for `series` series.
     pub(super) fn new(node: NodeIndex, series: usize) -> Self {
         Self {
             node,
@@ -30,17 +30,17 @@ impl Part {
         self.numbers.push(number);
     }
 
-    /// Places of its series in the whole batch.
+    /// Returns the indices of the part's series in the whole batch.
     pub fn series(&self) -> &[u32] {
         &self.series
     }
 
-    /// What the node calls each of them, or [`BY_LABELS`].
+    /// Returns the node's reference for each series, or [`BY_LABELS`].
     pub fn numbers(&self) -> &[SeriesRef] {
         &self.numbers
     }
 
-    /// The part as a batch of its own, in the memory of `copy`, which is empty.
+    /// Copies the part into the empty batch `copy`, reusing its allocations.
     pub(super) fn copy(&self, batch: &WriteBatch, mut copy: WriteBatch) -> WriteBatch {
         copy.tenant.clone_from(&batch.tenant);
         copy.metadata.clone_from(&batch.metadata);
@@ -73,6 +73,6 @@ impl Part {
     }
 
     fn is_whole(&self, batch: &WriteBatch) -> bool {
-        self.series.len() == batch.series.len() && (0..).zip(&self.series).all(|(place, index)| place == *index)
+        self.series.len() == batch.series.len() && (0..).zip(&self.series).all(|(position, index)| position == *index)
     }
 }

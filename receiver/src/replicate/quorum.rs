@@ -1,11 +1,12 @@
-//! How many replicas must say what until a sample's fate is known: a pure state machine, without clock, network and memory of its own.
+//! The write quorum rule, which decides a sample's outcome from its replicas' verdicts. Pure: no clock, network or
+//! allocation.
 //!
-//! Of `copies` wanted replicas, [`Rule::accept_at`] must hold a sample on disk before the sender is told so, and [`Rule::reject_at`] that
-//! refuse it for good make the first impossible. Both are chosen so that **once every wanted replica has judged, exactly one of the two is
-//! reached**: there is no pattern of verdicts that a sender repeats for ever. A replica that gives no verdict counts for neither; when
-//! too few are left to reach either, the sample is unavailable and is sent again, which is safe.
+//! Of `copies` replicas, [`Rule::accept_at`] must have a sample on disk before it is acknowledged, and
+//! [`Rule::reject_at`] permanent rejections make that impossible. **Once every replica has voted, exactly one threshold
+//! is reached**, so no combination of verdicts makes a sender retry forever. A replica without a verdict counts for
+//! neither. If too few remain to reach either threshold, the sample is unavailable and can safely be resent.
 //!
-//! | copies | accepted at | refused at |
+//! | copies | accepted at | rejected at |
 //! |---|---|---|
 //! | 1 | 1 | 1 |
 //! | 2 | 1 | 2 |
@@ -13,31 +14,31 @@
 //! | 4 | 3 | 2 |
 //! | 5 | 3 | 3 |
 //!
-//! With two copies one disk is enough, as Thanos decided after a long argument: a pair of replicas is there so that one can be missed. For
-//! the same reason one of the two refuses for both when the other cannot be asked.
+//! With two copies one disk suffices, as in Thanos, because the point of a pair is to tolerate one failure. For the
+//! same reason, one rejection is final if the other replica is unavailable.
 
 use model::verdict::{Reason, Verdict};
 
-/// How many replicas decide, by the number of copies wanted.
+/// The quorum thresholds for a replication factor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
     copies: u8,
 }
 
 impl Rule {
-    /// The rule for so many copies of each sample; none counts as one.
+    /// Returns the rule for `copies` replicas. 0 is treated as 1.
     pub fn new(copies: usize) -> Self {
         Self {
             copies: copies.clamp(1, usize::from(u8::MAX)) as u8,
         }
     }
 
-    /// Copies that are wanted.
+    /// Returns the replication factor.
     pub fn copies(self) -> usize {
         usize::from(self.copies)
     }
 
-    /// Replicas that must hold a sample before it is acknowledged.
+    /// Returns how many replicas must hold a sample before it is acknowledged.
     pub fn accept_at(self) -> u8 {
         match self.copies {
             2 => 1,
@@ -45,35 +46,35 @@ impl Rule {
         }
     }
 
-    /// Refusals for good after which too few replicas are left to accept.
+    /// Returns how many permanent rejections make acceptance impossible.
     pub fn reject_at(self) -> u8 {
         self.copies - self.accept_at() + 1
     }
 }
 
-/// The fate of a sample so far.
+/// The outcome of a sample given the votes so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// Verdicts that are still to come decide.
+    /// The outcome depends on pending verdicts.
     Open,
-    /// Enough replicas hold it. [`Verdict::Duplicate`] when all that do held it before.
+    /// A quorum holds the sample. The verdict is [`Verdict::Duplicate`] if all those replicas already had it.
     Accepted(Verdict),
-    /// It can never be stored.
+    /// The sample is rejected permanently.
     Rejected(Reason),
-    /// Too few verdicts are left to decide; sending it again is safe.
+    /// Too few verdicts remain for a decision. Resending the sample is safe.
     Unavailable,
 }
 
 /// The votes on one sample. Each replica votes once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Votes {
-    /// Replicas that hold the sample, duplicates included.
+    /// Number of replicas that hold the sample, duplicates included.
     pub accepted: u8,
-    /// Those of them that held it before.
+    /// Number of accepting replicas that already had the sample.
     pub duplicates: u8,
-    /// Replicas that refuse it for good.
+    /// Number of replicas that rejected the sample permanently.
     pub rejected: u8,
-    /// Why the first of them did.
+    /// The reason of the first rejection.
     pub reason: Option<Reason>,
 }
 
@@ -93,8 +94,8 @@ impl Votes {
         }
     }
 
-    /// What the votes decide while `pending` more are still to come. A decision other than [`Decision::Open`] stays whatever comes,
-    /// except that late verdicts can still turn [`Decision::Unavailable`], when more replicas are asked than were announced.
+    /// Returns the decision with `pending` verdicts outstanding. Any decision other than [`Decision::Open`] is final,
+    /// except that [`Decision::Unavailable`] can change if additional replicas are contacted.
     #[inline]
     pub fn decide(&self, rule: Rule, pending: u8) -> Decision {
         if self.accepted >= rule.accept_at() {
@@ -104,9 +105,9 @@ impl Votes {
                 Verdict::Written
             });
         }
-        // As many as could have accepted it refuse it, and nobody else is there to ask: no sender is to repeat that for ever.
-        let final_word = pending == 0 && self.rejected >= rule.accept_at();
-        if let Some(reason) = self.reason.filter(|_| self.rejected >= rule.reject_at() || final_word) {
+        // With nothing pending, a quorum's worth of rejections is final. Otherwise the sender would retry forever.
+        let is_final = pending == 0 && self.rejected >= rule.accept_at();
+        if let Some(reason) = self.reason.filter(|_| self.rejected >= rule.reject_at() || is_final) {
             return Decision::Rejected(reason);
         }
         let can_accept = self.accepted.saturating_add(pending) >= rule.accept_at();

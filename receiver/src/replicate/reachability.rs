@@ -1,6 +1,6 @@
 //! Which of the nodes that take series can be reached now.
 
-use super::{Replicator, view::Taker};
+use super::{Replicator, view::Replica};
 use crate::ring::Node;
 
 /// The connection to a node.
@@ -23,11 +23,11 @@ impl Replicator {
         let Some(view) = self.view.read().clone() else {
             return Vec::new();
         };
-        let links = view.takers.iter().map(|taker| match taker {
-            Taker::Near => Link::Local,
-            Taker::Far(peer) if peer.is_absent() => Link::Absent,
-            Taker::Far(peer) if peer.is_up() && peer.life() != 0 => Link::Connected,
-            Taker::Far(_) => Link::Unreachable,
+        let links = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => Link::Local,
+            Replica::Remote(peer) if peer.is_absent() => Link::Absent,
+            Replica::Remote(peer) if peer.is_up() && peer.life() != 0 => Link::Connected,
+            Replica::Remote(_) => Link::Unreachable,
         });
         view.placement.nodes().iter().cloned().zip(links).collect()
     }

@@ -1,21 +1,22 @@
-//! One batch on its way to its owners: who gets what, who stands in for whom, and when enough have answered.
+//! Replicates one batch: splits it among the owners, substitutes failed or slow nodes, and waits for a quorum.
 //!
-//! The parts for far owners are written into messages and queued at once; the near owner commits its own after they have left. All of
-//! them are waited for in the task of the request, since each hand-over to another task costs more than what there is to do. The answer
-//! is given as soon as the [`Ballot`] is settled; what is still under way then goes on in a task of its own.
+//! Parts for remote owners are encoded and queued immediately; the local ingester commits its part after they have
+//! left. The request's own task awaits all of them, since handing off to another task costs more than the work itself.
+//! The round returns as soon as the [`Ballot`] is settled, and outstanding pushes continue in a background task.
 //!
-//! A node that is known to be away is never asked; one that fails, or is slow, is replaced for this batch by the next node on the way
-//! round the ring. A substitute needs no other treatment later: any node takes any series, and readers ask all nodes.
+//! A node known to be down is skipped. One that fails or is slow is replaced, for this batch, by the next node on the
+//! ring. A substitute needs no later handoff, because any node accepts any series and readers query all nodes.
 
 use super::{
-    ANSWER_WITHIN, RETRY_AFTER,
+    LOCAL_TIMEOUT, RETRY_AFTER,
     ballot::Ballot,
-    catalog::{Known, Side},
+    catalog::{EntryRef, Side},
     identities::Identities,
-    no_answer, not_now,
     part::Part,
+    retryable_error,
     shared::Shared,
-    view::{Pushed, Taker, View},
+    timeout_message,
+    view::{Pushed, Replica, View},
 };
 use crate::ring::{NodeIndex, OWNERS_MAX, Owners, TenantPlacement};
 use futures::{
@@ -40,18 +41,18 @@ use std::{
     time::Duration,
 };
 
-/// So many series of a batch are checked for owners that are down, for a metric.
+/// Number of series per batch that are checked for unreachable owners, for a metric.
 const SKIP_SAMPLE: usize = 64;
 
-/// What became of a part.
-struct Answer {
+/// One node's response to a part.
+struct PartResponse {
     part: Arc<Part>,
-    /// The process that took it, when that is known.
+    /// The id of the responding process, if known.
     process: Option<u64>,
     result: Result<WriteOutcome, PushError>,
 }
 
-/// A batch, its owners and their votes.
+/// The replication state of one batch.
 pub(super) struct Round<'a> {
     shared: &'a Arc<Shared>,
     view: &'a View,
@@ -59,33 +60,34 @@ pub(super) struct Round<'a> {
     batch: &'a WriteBatch,
     received: Timestamp,
     ballot: Ballot,
-    ours: Arc<Identities>,
-    /// The place of each series on the ring.
+    identities: Arc<Identities>,
+    /// The ring hash of each series.
     hashes: Vec<u64>,
-    /// Nodes that could be asked when the round began.
+    /// Per node, whether it was available when the round began.
     usable: Vec<bool>,
-    /// Those of them that keep others waiting.
-    late: Vec<bool>,
-    /// Those that take series which are not placed on them.
+    /// Per node, whether it was responding slowly when the round began.
+    is_slow: Vec<bool>,
+    /// Per node, whether it accepts series that it does not own.
     takes_any: Vec<bool>,
-    /// Nodes that failed or were slow since.
+    /// Per node, whether it failed or timed out during this round.
     excluded: Vec<bool>,
-    /// Lives of the nodes' sessions when the round began.
-    lives: Vec<u32>,
-    /// Nodes that stand in for others, by series.
+    /// Per node, its session epoch when the round began.
+    session_epochs: Vec<u32>,
+    /// The substitute nodes of each series.
     substitutes: HashMap<u32, SmallVec<[NodeIndex; 2]>>,
-    /// Series that a node has failed to take.
+    /// The `(node, series)` pairs whose push failed.
     lost: HashSet<(NodeIndex, u32)>,
-    /// Series that were sent again with labels.
+    /// The `(node, series)` pairs that were resent with labels.
     repeated: HashSet<(NodeIndex, u32)>,
-    /// Parts that are not answered yet, by node.
+    /// The parts awaiting a response, by node.
     in_flight: HashMap<NodeIndex, Vec<Arc<Part>>>,
-    /// Their answers to come.
-    answers: FuturesUnordered<BoxFuture<'static, Answer>>,
-    /// Processes that have voted, and as which node. One that is reached as two nodes has one disk and one vote.
+    /// The pending responses.
+    responses: FuturesUnordered<BoxFuture<'static, PartResponse>>,
+    /// The processes that have voted, each with its node. A process reachable as two nodes has one disk and gets one
+    /// vote.
     voted: SmallVec<[(u64, NodeIndex); OWNERS_MAX]>,
-    /// What stood in the way, for the answer.
-    hindrance: Option<String>,
+    /// The last failure, for the error message.
+    last_failure: Option<String>,
     /// Whether a node has explained why it refused series.
     is_explained: bool,
 }
@@ -98,56 +100,56 @@ impl<'a> Round<'a> {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> Self {
-        let near_is_free = shared.near_is_free();
-        let usable = view.takers.iter().map(|taker| match taker {
-            Taker::Near => near_is_free,
-            Taker::Far(peer) => peer.is_up(),
+        let local_has_capacity = shared.local_has_capacity();
+        let usable = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => local_has_capacity,
+            Replica::Remote(peer) => peer.is_up(),
         });
-        let late = view.takers.iter().map(|taker| match taker {
-            Taker::Near => false,
-            Taker::Far(peer) => peer.is_late(),
+        let is_slow = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => false,
+            Replica::Remote(peer) => peer.is_late(),
         });
-        let takes_any = view.takers.iter().map(|taker| match taker {
-            Taker::Near => true,
-            Taker::Far(peer) => peer.takes_any(),
+        let takes_any = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => true,
+            Replica::Remote(peer) => peer.takes_any(),
         });
-        let lives = view.takers.iter().map(|taker| match taker {
-            Taker::Near => 0,
-            Taker::Far(peer) => peer.life(),
+        let session_epochs = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => 0,
+            Replica::Remote(peer) => peer.life(),
         });
         Self {
             usable: usable.collect(),
-            late: late.collect(),
+            is_slow: is_slow.collect(),
             takes_any: takes_any.collect(),
-            lives: lives.collect(),
-            excluded: vec![false; view.takers.len()],
+            session_epochs: session_epochs.collect(),
+            excluded: vec![false; view.replicas.len()],
             ballot: Ballot::new(view.rule, batch.series.len()),
-            ours: Arc::new(Identities::new(&shared.catalog, batch)),
+            identities: Arc::new(Identities::new(&shared.catalog, batch)),
             hashes: vec![0; batch.series.len()],
             substitutes: HashMap::new(),
             lost: HashSet::new(),
             repeated: HashSet::new(),
             in_flight: HashMap::new(),
             voted: SmallVec::new(),
-            hindrance: None,
+            last_failure: None,
             is_explained: false,
             shared,
             view,
             placement,
             batch,
             received,
-            answers: FuturesUnordered::new(),
+            responses: FuturesUnordered::new(),
         }
     }
 
-    /// Takes the batch to its owners and waits for enough of them.
+    /// Sends the batch to its owners and waits for a quorum.
     pub(super) async fn run(mut self) -> Result<WriteOutcome, PushError> {
         let parts = self.plan();
         if self.usable.contains(&false) {
             self.count_skipped();
         }
-        let hopeless = (0..self.batch.series.len() as u32).find(|series| !self.ballot.has_hope(*series));
-        if hopeless.is_some() {
+        let undecidable = (0..self.batch.series.len() as u32).find(|series| !self.ballot.is_decidable(*series));
+        if undecidable.is_some() {
             return Err(self.unavailable());
         }
         for part in parts {
@@ -155,35 +157,36 @@ impl<'a> Round<'a> {
         }
         let mut hedged = false;
         while !self.ballot.is_settled() && !self.in_flight.is_empty() {
-            let patience = if hedged { None } else { self.patience() };
-            let pause = self.shared.env.clock.sleep(patience.unwrap_or(ANSWER_WITHIN));
-            let answer = match select(self.answers.next(), pause).await {
-                Either::Left((answer, _)) => answer,
+            let hedge_delay = if hedged { None } else { self.hedge_delay() };
+            let pause = self.shared.env.clock.sleep(hedge_delay.unwrap_or(LOCAL_TIMEOUT));
+            let response = match select(self.responses.next(), pause).await {
+                Either::Left((response, _)) => response,
                 Either::Right(_) => None,
             };
-            match answer {
-                Some(answer) => self.take(answer)?,
-                None if patience.is_some() => {
+            match response {
+                Some(response) => self.record_response(response)?,
+                None if hedge_delay.is_some() => {
                     hedged = true;
                     self.hedge();
                 }
-                // Far takers have deadlines of their own: it is the disk of this node that hangs. Its batch goes on by itself.
+                // Remote pushes have their own deadlines, so the local disk must be hanging. Its push continues in the
+                // background.
                 None => {
-                    self.hindrance = Some(no_answer());
+                    self.last_failure = Some(timeout_message());
                     break;
                 }
             }
         }
         match self.ballot.close() {
-            Some(outcome) => Ok(self.with_numbers(outcome)),
+            Some(outcome) => Ok(self.with_references(outcome)),
             None => Err(self.unavailable()),
         }
     }
 
-    /// Divides the batch among the owners of its series.
+    /// Splits the batch into one part per owner.
     fn plan(&mut self) -> Vec<Part> {
         let mut parts: Vec<Part> = Vec::new();
-        let mut place_of_node = vec![usize::MAX; self.view.takers.len()];
+        let mut part_of_node = vec![usize::MAX; self.view.replicas.len()];
         let mut index = 0;
         let everyone = self.placement.everyone();
         let mut copies_min = usize::MAX;
@@ -191,49 +194,49 @@ impl<'a> Round<'a> {
             ballot,
             hashes,
             usable,
-            late,
+            is_slow,
             takes_any,
             placement,
             batch,
             view,
-            lives,
-            ours,
+            session_epochs,
+            identities,
             ..
         } = self;
         self.shared
             .catalog
-            .look(&batch.tenant, ours.numbers.iter().copied(), |entry| {
+            .visit(&batch.tenant, identities.numbers.iter().copied(), |entry| {
                 let series = index as u32;
                 index += 1;
-                let Some(entry) = entry.or_else(|| ours.unregistered(series)) else {
+                let Some(entry) = entry.or_else(|| identities.unregistered(series)) else {
                     ballot.set_unknown(series);
                     return;
                 };
                 hashes[series as usize] = entry.hash;
-                let owners = everyone.unwrap_or_else(|| owners_now(placement, entry.hash, usable, late));
-                let asked = |owner: NodeIndex| {
+                let owners = everyone.unwrap_or_else(|| owners_now(placement, entry.hash, usable, is_slow));
+                let contacted = |owner: NodeIndex| {
                     usable[owner as usize]
                         && (takes_any[owner as usize] || placement.owners(entry.hash).contains(&owner))
                 };
                 let has_labels = labels_of(batch, series).is_some();
                 let mut numbers = [BY_LABELS; OWNERS_MAX];
                 for (owner, number) in owners.iter().zip(&mut numbers) {
-                    *number = number_for(view, lives, *owner, &entry).unwrap_or(BY_LABELS);
-                    if *number == BY_LABELS && !has_labels && asked(*owner) {
+                    *number = reference_for(view, session_epochs, *owner, &entry).unwrap_or(BY_LABELS);
+                    if *number == BY_LABELS && !has_labels && contacted(*owner) {
                         ballot.set_unknown(series);
                         return;
                     }
                 }
                 let mut copies = 0;
-                for (owner, number) in owners.iter().zip(numbers).filter(|(owner, _)| asked(**owner)) {
+                for (owner, number) in owners.iter().zip(numbers).filter(|(owner, _)| contacted(**owner)) {
                     copies += 1;
-                    let place = &mut place_of_node[*owner as usize];
-                    if *place == usize::MAX {
-                        *place = parts.len();
+                    let position = &mut part_of_node[*owner as usize];
+                    if *position == usize::MAX {
+                        *position = parts.len();
                         parts.push(Part::new(*owner, batch.series.len()));
                     }
-                    parts[*place].add(series, number);
-                    ballot.ask(series);
+                    parts[*position].add(series, number);
+                    ballot.add_pending(series);
                 }
                 copies_min = copies_min.min(copies);
             });
@@ -256,23 +259,23 @@ impl<'a> Round<'a> {
         let part = Arc::new(part);
         self.in_flight.entry(part.node).or_default().push(Arc::clone(&part));
         self.shared.metrics.pushes.inc();
-        let far = match &self.view.takers[part.node as usize] {
-            Taker::Near => None,
-            Taker::Far(peer) => Some(Arc::clone(peer)),
+        let remote = match &self.view.replicas[part.node as usize] {
+            Replica::Local => None,
+            Replica::Remote(peer) => Some(Arc::clone(peer)),
         };
-        let (shared, ours) = (Arc::clone(self.shared), Arc::clone(&self.ours));
-        let process = move |shared: &Shared| far.as_ref().map_or(Some(shared.process), |peer| peer.process());
-        // Asked twice, since a session may come about before the push or end behind it.
+        let (shared, identities) = (Arc::clone(self.shared), Arc::clone(&self.identities));
+        let process = move |shared: &Shared| remote.as_ref().map_or(Some(shared.process), |peer| peer.process());
+        // Read the process id before and after the push, since a session may open or close around it.
         let before = process(&shared);
         let pushed = self.push(&part);
-        let side = match &self.view.takers[part.node as usize] {
-            Taker::Near => Side::Near,
-            Taker::Far(_) => Side::Far,
+        let side = match &self.view.replicas[part.node as usize] {
+            Replica::Local => Side::Local,
+            Replica::Remote(_) => Side::Remote,
         };
-        self.answers.push(Box::pin(async move {
-            // A fault in a taker costs its vote. Without an answer the batch would wait for ever.
+        self.responses.push(Box::pin(async move {
+            // A panic in a replica counts as a failed push. Without a response, the batch would wait forever.
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
-            let result = result.unwrap_or_else(|_| Err(fault()));
+            let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
             // Counted here, because the round does not look at responses that come after its quorum.
             let metrics = &shared.metrics;
@@ -283,36 +286,37 @@ impl<'a> Round<'a> {
             }
             .inc();
             if let Ok(outcome) = &result {
-                ours.remember(&shared.catalog, side, &part, outcome);
+                identities.remember(&shared.catalog, side, &part, outcome);
             }
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
                 shared.has_missed.store(true, Ordering::Relaxed);
             }
-            Answer { part, process, result }
+            PartResponse { part, process, result }
         }));
     }
 
-    /// Pushes a part: to a far node at once, as a message of which no copy is kept.
+    /// Starts pushing a part. For a remote node it is encoded and sent immediately, without a copy if the peer supports
+    /// that.
     fn push(&self, part: &Part) -> Pushed {
         let received = self.received;
-        match &self.view.takers[part.node as usize] {
-            Taker::Near => {
+        match &self.view.replicas[part.node as usize] {
+            Replica::Local => {
                 let shared = Arc::clone(self.shared);
-                let copy = part.copy(self.batch, shared.spares.take());
+                let copy = part.copy(self.batch, shared.batch_pool.take());
                 // The copy outlives its request if a quorum is reached without this node.
                 let charge = shared.env.memory().charge(Consumer::Writes);
                 charge.grow(proto::push::batch_bytes(&copy));
                 Box::pin(async move {
                     let _charge = charge;
-                    give_way().await;
-                    let taken = shared.push_near(&copy, received).await;
-                    shared.spares.keep(copy);
+                    yield_now().await;
+                    let taken = shared.push_local(&copy, received).await;
+                    shared.batch_pool.keep(copy);
                     taken
                 })
             }
-            Taker::Far(peer) => {
+            Replica::Remote(peer) => {
                 let sent = catch_unwind(AssertUnwindSafe(|| peer.send(self.batch, part, received)));
-                sent.unwrap_or_else(|_| Some(Box::pin(ready(Err(fault())))))
+                sent.unwrap_or_else(|_| Some(Box::pin(ready(Err(panic_error())))))
                     .unwrap_or_else(|| {
                         let (peer, copy) = (Arc::clone(peer), part.copy(self.batch, WriteBatch::default()));
                         Box::pin(async move { peer.push(&copy, received).await })
@@ -321,21 +325,21 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// How long to wait before somebody else is asked, too.
-    fn patience(&self) -> Option<Duration> {
+    /// Returns how long to wait before hedging, or `None` if no remote push is in flight.
+    fn hedge_delay(&self) -> Option<Duration> {
         let waited_for = self
             .in_flight
             .keys()
-            .filter_map(|node| match &self.view.takers[*node as usize] {
-                Taker::Near => None,
-                Taker::Far(peer) => Some(peer.patience()),
+            .filter_map(|node| match &self.view.replicas[*node as usize] {
+                Replica::Local => None,
+                Replica::Remote(peer) => Some(peer.patience()),
             });
         waited_for.min()
     }
 
-    /// Counts an answer. It is an error when a series cannot be decided any more.
-    fn take(&mut self, answer: Answer) -> Result<(), PushError> {
-        let Answer { part, process, result } = answer;
+    /// Records a response. Fails if some series can no longer reach a quorum.
+    fn record_response(&mut self, response: PartResponse) -> Result<(), PushError> {
+        let PartResponse { part, process, result } = response;
         let (node, series) = (part.node, &part.series[..]);
         if let Some(parts) = self.in_flight.get_mut(&node) {
             parts.retain(|waiting| !Arc::ptr_eq(waiting, &part));
@@ -347,7 +351,7 @@ impl<'a> Round<'a> {
             Ok(_) if !self.has_vote(node, process) => None,
             Ok(outcome) => outcome.of_whole(self.batch, series),
             Err(PushError::Unavailable { reason, .. }) => {
-                self.hindrance = Some(reason);
+                self.last_failure = Some(reason);
                 None
             }
         };
@@ -356,11 +360,11 @@ impl<'a> Round<'a> {
                 if outcome.has_refused_series() {
                     self.note_refusal(node);
                 }
-                self.ballot.judge(series, &outcome);
-                if outcome.unknown.is_empty() && self.ballot.only_gains() {
+                self.ballot.add_verdicts(series, &outcome);
+                if outcome.unknown.is_empty() && self.ballot.clean_write_cannot_fail() {
                     return Ok(());
                 }
-                self.repeat_unknown(node, &outcome.unknown);
+                self.resend_unknown(node, &outcome.unknown);
             }
             None => {
                 self.excluded[node as usize] = true;
@@ -368,15 +372,15 @@ impl<'a> Round<'a> {
                     self.lost.extend(series.iter().map(|series| (node, *series)));
                 }
                 self.substitute(series, false);
-                series.iter().for_each(|series| self.ballot.lose(*series));
+                series.iter().for_each(|series| self.ballot.add_failure(*series));
             }
         }
         for index in series.iter().copied() {
-            if self.ballot.has_hope(index) {
+            if self.ballot.is_decidable(index) {
                 continue;
             }
             match labels_of(self.batch, index) {
-                // With labels another node could be asked.
+                // Another node could take the series if the caller resends its labels.
                 None if self.has_candidate(index) => self.ballot.set_unknown(index),
                 None | Some(_) => return Err(self.unavailable()),
             }
@@ -387,18 +391,18 @@ impl<'a> Round<'a> {
     #[cold]
     fn note_refusal(&mut self, node: NodeIndex) {
         let tenant = &self.batch.tenant;
-        let note = match &self.view.takers[node as usize] {
-            Taker::Near => self.shared.near.explain_refusal(tenant),
-            Taker::Far(peer) => peer.explain_refusal(tenant),
+        let note = match &self.view.replicas[node as usize] {
+            Replica::Local => self.shared.local.explain_refusal(tenant),
+            Replica::Remote(peer) => peer.explain_refusal(tenant),
         };
-        // A member of an older version gives none, which must not replace that of another member.
+        // An older member gives no explanation, which must not replace another member's.
         if note.is_some() || !self.is_explained {
             self.is_explained = note.is_some();
             self.shared.notes.set(tenant, note.as_deref());
         }
     }
 
-    /// Whether the answer of a node counts: not when its process has voted as another node.
+    /// Returns whether a node's response counts. It does not if the same process already voted as another node.
     fn has_vote(&mut self, node: NodeIndex, process: Option<u64>) -> bool {
         let Some(process) = process else { return true };
         let Some((_, other)) = self.voted.iter().copied().find(|(voted, _)| *voted == process) else {
@@ -411,25 +415,26 @@ impl<'a> Round<'a> {
         let nodes = self.view.placement.nodes();
         let [one, two] = [other, node].map(|node| nodes[node as usize].address.as_str());
         let reason = format!("{one} and {two} are the same process: each ring member needs its own address");
-        if !self.shared.told_twice.swap(true, Ordering::Relaxed) {
+        if !self.shared.logged_duplicate_process.swap(true, Ordering::Relaxed) {
             tracing::error!("{reason}");
         }
-        self.hindrance = Some(reason);
+        self.last_failure = Some(reason);
         false
     }
 
-    /// Sends series again to a node that does not know them by number: with labels if they are at hand; if not, the caller must bring them.
-    fn repeat_unknown(&mut self, node: NodeIndex, unknown: &[u32]) {
+    /// Resends with labels the series whose references `node` does not know. If the batch lacks the labels, the caller
+    /// must resend them.
+    fn resend_unknown(&mut self, node: NodeIndex, unknown: &[u32]) {
         let mut part = Part::new(node, unknown.len());
         for index in unknown.iter().copied() {
             match labels_of(self.batch, index) {
                 _ if self.ballot.is_series_settled(index) => {}
                 None => self.ballot.set_unknown(index),
                 Some(_) => {
-                    // Who does not know a series that came with its labels will not take it.
+                    // Resend only once: a node that reports a labelled series as unknown will never accept it.
                     if self.repeated.insert((node, index)) {
                         part.add(index, BY_LABELS);
-                        self.ballot.ask(index);
+                        self.ballot.add_pending(index);
                     }
                 }
             }
@@ -439,11 +444,11 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Asks others about what the slow ones have not answered.
+    /// Sends the parts that remote nodes have not responded to, to substitutes as well.
     fn hedge(&mut self) {
         let slow: Vec<(NodeIndex, Vec<Arc<Part>>)> = self.in_flight.clone().into_iter().collect();
         for (node, parts) in slow {
-            if matches!(self.view.takers[node as usize], Taker::Far(_)) {
+            if matches!(self.view.replicas[node as usize], Replica::Remote(_)) {
                 self.excluded[node as usize] = true;
                 for part in parts {
                     self.substitute(&part.series, true);
@@ -452,18 +457,18 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Nodes that could take a series in the place of those excluded.
+    /// Returns the nodes that could substitute for the excluded owners of series `index`.
     fn candidates(&self, index: u32) -> SmallVec<[NodeIndex; OWNERS_MAX]> {
         let hash = self.hashes[index as usize];
-        let first = owners_now(&self.placement, hash, &self.usable, &self.late);
+        let first = owners_now(&self.placement, hash, &self.usable, &self.is_slow);
         let free = |node: NodeIndex| self.usable[node as usize] && !self.excluded[node as usize];
-        let asked = |node: &NodeIndex| {
+        let contacted = |node: &NodeIndex| {
             let substitutes = self.substitutes.get(&index);
             first.contains(node) || substitutes.is_some_and(|nodes| nodes.contains(node))
         };
         let now = self.placement.write_owners(hash, free);
         let may_take = |node: &NodeIndex| self.takes_any[*node as usize] || self.placement.owners(hash).contains(node);
-        let fresh = now.iter().copied().filter(|node| free(*node) && !asked(node));
+        let fresh = now.iter().copied().filter(|node| free(*node) && !contacted(node));
         // A slow node may still vote, and a zone has one vote.
         let zone = |node: NodeIndex| &self.view.placement.nodes()[node as usize].zone;
         let has_vote = |node: NodeIndex| self.usable[node as usize] && !self.lost.contains(&(node, index));
@@ -478,7 +483,7 @@ impl<'a> Round<'a> {
         !self.candidates(index).is_empty()
     }
 
-    /// Pushes the open ones of these series to nodes that stand in for those excluded, as far as numbers or labels are at hand.
+    /// Pushes the undecided ones among `series` to substitute nodes, where a reference or the labels are available.
     fn substitute(&mut self, series: &[u32], hedge: bool) {
         let open: Vec<u32> = series
             .iter()
@@ -486,27 +491,27 @@ impl<'a> Round<'a> {
             .filter(|series| !self.ballot.is_series_settled(*series))
             .collect();
         let mut parts: HashMap<NodeIndex, Part> = HashMap::new();
-        let mut asked = Vec::new();
-        let numbers = open.iter().map(|series| self.ours.numbers[*series as usize]);
-        let mut place = 0;
-        self.shared.catalog.look(&self.batch.tenant, numbers, |entry| {
-            let index = open[place];
-            place += 1;
-            let Some(entry) = entry.or_else(|| self.ours.unregistered(index)) else {
+        let mut contacted = Vec::new();
+        let numbers = open.iter().map(|series| self.identities.numbers[*series as usize]);
+        let mut position = 0;
+        self.shared.catalog.visit(&self.batch.tenant, numbers, |entry| {
+            let index = open[position];
+            position += 1;
+            let Some(entry) = entry.or_else(|| self.identities.unregistered(index)) else {
                 return;
             };
             let labels = labels_of(self.batch, index);
             for node in self.candidates(index) {
-                let number = number_for(self.view, &self.lives, node, &entry);
+                let number = reference_for(self.view, &self.session_epochs, node, &entry);
                 if number.is_some() || labels.is_some() {
                     let part = parts.entry(node).or_insert_with(|| Part::new(node, open.len()));
                     part.add(index, number.unwrap_or(BY_LABELS));
-                    asked.push((index, node));
+                    contacted.push((index, node));
                 }
             }
         });
-        for (index, node) in asked {
-            self.ballot.ask(index);
+        for (index, node) in contacted {
+            self.ballot.add_pending(index);
             self.substitutes.entry(index).or_default().push(node);
         }
         for part in parts.into_values() {
@@ -516,24 +521,24 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Adds our numbers of the series that came with labels.
-    fn with_numbers(&self, mut outcome: WriteOutcome) -> WriteOutcome {
-        outcome.refs = self.ours.refs(&self.shared.catalog);
+    /// Adds the catalog's references for the series that arrived with labels.
+    fn with_references(&self, mut outcome: WriteOutcome) -> WriteOutcome {
+        outcome.refs = self.identities.refs(&self.shared.catalog);
         outcome
     }
 
     fn unavailable(&self) -> PushError {
         self.shared.metrics.quorums_missed.inc();
         let rule = self.view.rule;
-        let away = self.usable.iter().filter(|usable| !**usable).count();
+        let unreachable = self.usable.iter().filter(|usable| !**usable).count();
         let nodes = self.usable.len();
-        let why = match &self.hindrance {
+        let why = match &self.last_failure {
             Some(reason) => format!("; {reason}"),
             None => String::new(),
         };
         let what = match nodes < usize::from(rule.accept_at()) {
             true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
-            false => format!("{away} of {nodes} nodes are unreachable"),
+            false => format!("{unreachable} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {
             reason: format!(
@@ -547,9 +552,9 @@ impl<'a> Round<'a> {
 }
 
 impl Drop for Round<'_> {
-    /// Lets what is still under way go on, whether the request was answered or given up.
+    /// Moves outstanding pushes to a background task, whether the request completed or was cancelled.
     fn drop(&mut self) {
-        let mut rest = mem::take(&mut self.answers);
+        let mut rest = mem::take(&mut self.responses);
         if !rest.is_empty() {
             let rest = async move { while rest.next().await.is_some() {} };
             self.shared.env.spawn.task("replica", Box::pin(rest));
@@ -557,11 +562,11 @@ impl Drop for Round<'_> {
     }
 }
 
-/// Lets other tasks go first, once.
-async fn give_way() {
-    let mut gave = false;
+/// Yields to other tasks once.
+async fn yield_now() {
+    let mut has_yielded = false;
     poll_fn(|context| {
-        if mem::replace(&mut gave, true) {
+        if mem::replace(&mut has_yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();
@@ -570,19 +575,19 @@ async fn give_way() {
     .await;
 }
 
-fn fault() -> PushError {
-    not_now("internal ingester error; see the log".to_owned())
+fn panic_error() -> PushError {
+    retryable_error("internal ingester error; see the log".to_owned())
 }
 
-/// Owners of a series among the nodes that can be asked: without those that are late, if there are enough others.
+/// Returns a series' owners among the usable nodes, avoiding slow ones if there are enough others.
 #[inline]
-fn owners_now(placement: &TenantPlacement<'_>, hash: u64, usable: &[bool], late: &[bool]) -> Owners {
+fn owners_now(placement: &TenantPlacement<'_>, hash: u64, usable: &[bool], is_slow: &[bool]) -> Owners {
     let is_usable = |node: NodeIndex| usable[node as usize];
     let owners = placement.write_owners(hash, is_usable);
-    if !owners.iter().any(|owner| late[*owner as usize]) {
+    if !owners.iter().any(|owner| is_slow[*owner as usize]) {
         return owners;
     }
-    let is_prompt = |node: NodeIndex| usable[node as usize] && !late[node as usize];
+    let is_prompt = |node: NodeIndex| usable[node as usize] && !is_slow[node as usize];
     let prompt = placement.write_owners(hash, is_prompt);
     let usable_owners = owners.iter().filter(|owner| is_usable(**owner)).count();
     match prompt.iter().filter(|owner| is_prompt(**owner)).count() >= usable_owners {
@@ -599,9 +604,9 @@ fn labels_of(batch: &WriteBatch, index: u32) -> Option<&Labels> {
 }
 
 #[inline]
-fn number_for(view: &View, lives: &[u32], node: NodeIndex, entry: &Known<'_>) -> Option<SeriesRef> {
-    match view.takers[node as usize] {
-        Taker::Near => entry.near(),
-        Taker::Far(_) => entry.far(lives[node as usize]),
+fn reference_for(view: &View, session_epochs: &[u32], node: NodeIndex, entry: &EntryRef<'_>) -> Option<SeriesRef> {
+    match view.replicas[node as usize] {
+        Replica::Local => entry.local(),
+        Replica::Remote(_) => entry.remote(session_epochs[node as usize]),
     }
 }

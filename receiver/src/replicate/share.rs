@@ -2,7 +2,7 @@
 //!
 //! Shards, weights, zones and unreachable nodes interact, so the fraction is found by placing evenly spread hashes.
 
-use super::view::{Taker, View};
+use super::view::{Replica, View};
 use crate::ring::{NodeIndex, TenantPlacement};
 use model::tenant::Tenant;
 
@@ -17,17 +17,24 @@ const HASHES_WITHOUT_HIT: u32 = 1 << 13;
 const TENANTS_MAX: usize = 20_000;
 
 pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
-    let own = view.takers.iter().position(|taker| matches!(taker, Taker::Near));
+    let own = view
+        .replicas
+        .iter()
+        .position(|replica| matches!(replica, Replica::Local));
     let (Some(own), Ok(placement)) = (own, view.placement.tenant(tenant)) else {
         return 0.0;
     };
     if placement.everyone().is_some() {
         return 1.0;
     }
-    let is_away = |(_, taker): &(NodeIndex, &Taker)| matches!(taker, Taker::Far(peer) if !peer.is_up());
-    let away: Vec<NodeIndex> = (0..).zip(&view.takers).filter(is_away).map(|(node, _)| node).collect();
+    let is_away = |(_, replica): &(NodeIndex, &Replica)| matches!(replica, Replica::Remote(peer) if !peer.is_up());
+    let away: Vec<NodeIndex> = (0..)
+        .zip(&view.replicas)
+        .filter(is_away)
+        .map(|(node, _)| node)
+        .collect();
     let key = match &placement {
-        TenantPlacement::Document(ring) if ring.nodes().count() == view.takers.len() => None,
+        TenantPlacement::Document(ring) if ring.nodes().count() == view.replicas.len() => None,
         _ => Some(tenant.clone()),
     };
     let mut shares = view.shares.lock();

@@ -1,4 +1,4 @@
-//! What all batches on their way have in common: the near taker, and what was learnt from the answers.
+//! The state shared by all replication rounds: the local ingester and the catalog of references.
 
 use super::catalog::Catalog;
 use crate::metrics::ReplicationMetrics;
@@ -14,52 +14,53 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-/// Samples that the near taker may have under way beyond those that a request waits for.
-const NEAR_SAMPLES_MAX: usize = 8 << 20;
+/// Maximum samples in flight to the local ingester, including those that no request waits for.
+const LOCAL_SAMPLES_MAX: usize = 8 << 20;
 
-/// A sample of a copied part, with its series.
+/// Memory per sample of a copied part, including its series, in bytes.
 const SAMPLE_BYTES: usize = 56;
 
-/// What all rounds of a replicator share.
+/// The state shared by all rounds of a replicator.
 pub(super) struct Shared {
     pub(super) env: Env,
-    pub(super) near: Arc<dyn Push>,
+    pub(super) local: Arc<dyn Push>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: ReplicationMetrics,
-    /// Memory for the parts of the near taker.
-    pub(super) spares: Spares,
-    /// Samples on their way to the near taker.
-    pub(super) near_samples: AtomicUsize,
-    /// What the takers said when they refused series.
+    /// Reusable batches for the local ingester's parts.
+    pub(super) batch_pool: Spares,
+    /// Number of samples in flight to the local ingester.
+    pub(super) local_samples: AtomicUsize,
+    /// The replicas' explanations for refused series.
     pub(super) notes: RefusalNotes,
-    /// The number of this process.
+    /// This process's random id.
     pub(super) process: u64,
     /// Whether a write went to fewer nodes than the replication factor, since this was last cleared.
     pub(super) has_missed: AtomicBool,
-    /// It was logged that two nodes of the ring are one process.
-    pub(super) told_twice: AtomicBool,
+    /// Whether it has been logged that two ring nodes are the same process.
+    pub(super) logged_duplicate_process: AtomicBool,
 }
 
-/// Samples on their way; counted off when dropped.
-struct UnderWay<'a>(&'a AtomicUsize, usize);
+/// A guard that subtracts its samples from the in-flight count when dropped.
+struct InFlightGuard<'a>(&'a AtomicUsize, usize);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
 }
 
 impl Shared {
-    /// Whether the near taker keeps up. One whose disk hangs is not asked again before it has answered.
-    pub(super) fn near_is_free(&self) -> bool {
-        let max = NEAR_SAMPLES_MAX.min(self.env.memory().share(Consumer::Writes) / SAMPLE_BYTES);
-        self.near_samples.load(Ordering::Relaxed) < max
+    /// Returns whether the local ingester's backlog is below the limit. If its disk hangs, it gets no more parts until
+    /// it catches up.
+    pub(super) fn local_has_capacity(&self) -> bool {
+        let max = LOCAL_SAMPLES_MAX.min(self.env.memory().share(Consumer::Writes) / SAMPLE_BYTES);
+        self.local_samples.load(Ordering::Relaxed) < max
     }
 
-    pub(super) async fn push_near(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    pub(super) async fn push_local(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         let samples = batch.floats.len() + batch.histograms.len();
-        self.near_samples.fetch_add(samples, Ordering::Relaxed);
-        let _under_way = UnderWay(&self.near_samples, samples);
-        self.near.push(batch, received).await
+        self.local_samples.fetch_add(samples, Ordering::Relaxed);
+        let _in_flight = InFlightGuard(&self.local_samples, samples);
+        self.local.push(batch, received).await
     }
 }

@@ -1,4 +1,4 @@
-//! A replicator over takers in memory: it keeps the promises of every taker, and it keeps its own with nodes that fail, hang and restart.
+//! Tests the replicator over in-memory nodes: `Push` conformance, and behaviour when nodes fail, hang or restart.
 
 use super::*;
 use crate::ring::placement::Ring;
@@ -14,20 +14,20 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 const NOW: Timestamp = 1_790_000_000_000;
 
-/// How long nodes wait for another before they ask a third.
-const PATIENCE_MS: u64 = 1;
+/// The test peers' hedge delay, in milliseconds.
+const HEDGE_DELAY_MS: u64 = 1;
 
-/// Tasks on the test's runtime, and a clock whose sleeps end at once when told to.
-struct World {
+/// A test environment: tasks run on the test's runtime, and sleeps complete immediately or never.
+struct TestEnv {
     runtime: tokio::runtime::Handle,
     random: AtomicU64,
-    /// Sleeps of up to so many milliseconds end at once; others never do.
-    hurry_ms: AtomicU64,
-    /// Tasks that have not ended.
+    /// Sleeps of up to this many milliseconds complete immediately; longer ones never do.
+    instant_sleep_ms: AtomicU64,
+    /// Number of running tasks.
     tasks: Arc<AtomicUsize>,
 }
 
-impl Clock for World {
+impl Clock for TestEnv {
     fn now(&self) -> Timestamp {
         NOW
     }
@@ -35,7 +35,7 @@ impl Clock for World {
         Duration::ZERO
     }
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        if duration <= Duration::from_millis(self.hurry_ms.load(Ordering::Relaxed)) {
+        if duration <= Duration::from_millis(self.instant_sleep_ms.load(Ordering::Relaxed)) {
             Box::pin(std::future::ready(()))
         } else {
             Box::pin(std::future::pending())
@@ -43,13 +43,13 @@ impl Clock for World {
     }
 }
 
-impl Rng for World {
+impl Rng for TestEnv {
     fn next_u64(&self) -> u64 {
         self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
 }
 
-impl Spawn for World {
+impl Spawn for TestEnv {
     fn task(&self, _name: &str, task: BoxFuture<'static, ()>) {
         let tasks = Arc::clone(&self.tasks);
         tasks.fetch_add(1, Ordering::SeqCst);
@@ -67,21 +67,21 @@ impl Spawn for World {
     }
 }
 
-/// A node in memory. Its numbers carry a life above, as those of a session do.
+/// An in-memory node. Its references carry a session epoch in the upper bits, like those of a real session.
 struct Node {
-    taker: MemoryTaker,
-    life: AtomicU32,
+    replica: MemoryTaker,
+    epoch: AtomicU32,
     up: AtomicBool,
-    /// Never answers.
+    /// Whether pushes never complete.
     hangs: AtomicBool,
-    /// Has a fault in its code.
+    /// Whether pushes panic.
     panics: AtomicBool,
-    /// Keeps others waiting.
-    late: AtomicBool,
-    /// The number of its process; 0 while it is not known.
+    /// Whether the node is reported as slow.
+    slow: AtomicBool,
+    /// The node's process id; 0 while unknown.
     process: AtomicU64,
-    /// What a push makes known of its process.
-    tells: AtomicU64,
+    /// If nonzero, the process id that a push reveals.
+    revealed_process: AtomicU64,
 }
 
 impl Push for Node {
@@ -94,53 +94,53 @@ impl Push for Node {
             if self.hangs.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
-            let tells = self.tells.load(Ordering::Relaxed);
-            if tells != 0 {
-                self.process.store(tells, Ordering::Relaxed);
+            let revealed_process = self.revealed_process.load(Ordering::Relaxed);
+            if revealed_process != 0 {
+                self.process.store(revealed_process, Ordering::Relaxed);
             }
             assert!(!self.panics.load(Ordering::Relaxed), "as the test wants it");
             if !self.up.load(Ordering::Relaxed) {
-                return Err(not_now("away".to_owned()));
+                return Err(retryable_error("away".to_owned()));
             }
-            let life = u64::from(self.life.load(Ordering::Relaxed));
+            let epoch = u64::from(self.epoch.load(Ordering::Relaxed));
             let mut own = batch.clone();
             for series in &mut own.series {
                 if let SeriesId::Known(number) = series.id {
-                    let stale = number.0 >> 32 != life;
+                    let stale = number.0 >> 32 != epoch;
                     series.id = SeriesId::Known(SeriesRef(if stale { u64::MAX } else { number.0 & 0xffff_ffff }));
                 }
             }
-            let mut outcome = self.taker.push(&own, received).await?;
+            let mut outcome = self.replica.push(&own, received).await?;
             for (_, number) in &mut outcome.refs {
-                number.0 |= life << 32;
+                number.0 |= epoch << 32;
             }
             Ok(outcome)
         })
     }
 }
 
-impl Peer for End {
+impl Peer for TestPeer {
     fn is_up(&self) -> bool {
         self.0.up.load(Ordering::Relaxed)
     }
     fn life(&self) -> u32 {
-        self.0.life.load(Ordering::Relaxed)
+        self.0.epoch.load(Ordering::Relaxed)
     }
     fn patience(&self) -> Duration {
-        Duration::from_millis(PATIENCE_MS)
+        Duration::from_millis(HEDGE_DELAY_MS)
     }
     fn is_late(&self) -> bool {
-        self.0.late.load(Ordering::Relaxed)
+        self.0.slow.load(Ordering::Relaxed)
     }
     fn process(&self) -> Option<u64> {
         Some(self.0.process.load(Ordering::Relaxed)).filter(|process| *process != 0)
     }
 }
 
-/// One end of the line to a far node.
-struct End(Arc<Node>);
+/// A `Peer` that pushes to an in-memory node.
+struct TestPeer(Arc<Node>);
 
-impl Push for End {
+impl Push for TestPeer {
     fn push<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -150,9 +150,9 @@ impl Push for End {
     }
 }
 
-struct Ends(Vec<Arc<Node>>);
+struct TestConnect(Vec<Arc<Node>>);
 
-impl Connect for Ends {
+impl Connect for TestConnect {
     fn connect(&self, address: &str) -> Arc<dyn Peer> {
         let number: usize = address
             .trim_start_matches('n')
@@ -161,16 +161,16 @@ impl Connect for Ends {
             .unwrap()
             .parse()
             .unwrap();
-        Arc::new(End(Arc::clone(&self.0[number - 2])))
+        Arc::new(TestPeer(Arc::clone(&self.0[number - 2])))
     }
 }
 
-/// A node with others, of which it is number one.
+/// A replicator on node 1, with its local node and its remote ones.
 struct Cluster {
     replicator: Arc<Replicator>,
-    near: Arc<Node>,
-    far: Vec<Arc<Node>>,
-    world: Arc<World>,
+    local: Arc<Node>,
+    remote: Vec<Arc<Node>>,
+    world: Arc<TestEnv>,
 }
 
 fn placement(nodes: usize, copies: usize) -> Arc<Placement> {
@@ -190,11 +190,11 @@ pub(crate) fn env() -> Env {
     world().1
 }
 
-fn world() -> (Arc<World>, Env) {
-    let world = Arc::new(World {
+fn world() -> (Arc<TestEnv>, Env) {
+    let world = Arc::new(TestEnv {
         runtime: tokio::runtime::Handle::current(),
         random: AtomicU64::new(1),
-        hurry_ms: AtomicU64::new(0),
+        instant_sleep_ms: AtomicU64::new(0),
         tasks: Arc::default(),
     });
     let env = Env {
@@ -210,26 +210,26 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
     let (world, env) = world();
     let node = |number: usize| {
         Arc::new(Node {
-            taker: MemoryTaker::new(),
-            // The numbers of the near node are those of no session.
-            life: AtomicU32::new(if number == 1 { 0 } else { number as u32 }),
+            replica: MemoryTaker::new(),
+            // The local node's references belong to no session.
+            epoch: AtomicU32::new(if number == 1 { 0 } else { number as u32 }),
             up: AtomicBool::new(true),
             hangs: AtomicBool::new(false),
             panics: AtomicBool::new(false),
-            late: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
             process: AtomicU64::new(1000 + number as u64),
-            tells: AtomicU64::new(0),
+            revealed_process: AtomicU64::new(0),
         })
     };
-    let near = node(1);
-    let far: Vec<_> = (2..=nodes).map(node).collect();
-    let connect = Arc::new(Ends(far.clone()));
-    let replicator = Replicator::new(env, near.clone(), connect, 1000, &mut Registry::default());
+    let local = node(1);
+    let remote: Vec<_> = (2..=nodes).map(node).collect();
+    let connect = Arc::new(TestConnect(remote.clone()));
+    let replicator = Replicator::new(env, local.clone(), connect, 1000, &mut Registry::default());
     replicator.follow(placement(nodes, copies), Some(0));
     Cluster {
         replicator,
-        near,
-        far,
+        local,
+        remote,
         world,
     }
 }
@@ -251,7 +251,7 @@ fn batch(series: impl IntoIterator<Item = SeriesId>, at: Timestamp) -> WriteBatc
     batch
 }
 
-fn new_ones(series: usize, at: Timestamp) -> WriteBatch {
+fn new_series(series: usize, at: Timestamp) -> WriteBatch {
     batch((0..series).map(|number| SeriesId::New(labels(number))), at)
 }
 
@@ -260,9 +260,9 @@ impl Cluster {
         self.replicator.push(batch, NOW).await
     }
 
-    /// Numbers of so many new series.
+    /// Pushes `series` new series and returns their references.
     async fn register(&self, series: usize) -> Vec<SeriesRef> {
-        let outcome = self.push(&new_ones(series, NOW)).await.unwrap();
+        let outcome = self.push(&new_series(series, NOW)).await.unwrap();
         let mut refs = outcome.refs;
         refs.sort_unstable();
         assert_eq!(refs.len(), series);
@@ -270,12 +270,17 @@ impl Cluster {
         refs.into_iter().map(|(_, number)| number).collect()
     }
 
-    /// Samples on all nodes, once all that is under way has arrived.
+    /// Returns the total number of samples on all nodes.
     fn copies(&self) -> usize {
-        self.near.taker.sample_count() + self.far.iter().map(|far| far.taker.sample_count()).sum::<usize>()
+        self.local.replica.sample_count()
+            + self
+                .remote
+                .iter()
+                .map(|remote| remote.replica.sample_count())
+                .sum::<usize>()
     }
 
-    /// Waits until no push is under way any more, also none that its caller did not wait for.
+    /// Waits until all pushes have finished, including background ones.
     fn idle(&self) {
         for _ in 0..5000 {
             if self.world.tasks.load(Ordering::SeqCst) == 0 {
@@ -293,10 +298,11 @@ impl Cluster {
     }
 }
 
-/// Answers when the last replica has, not at the quorum: a series that some replica has not named yet is asked for with labels again.
-struct Patient(Cluster);
+/// A `Push` that waits for all replicas instead of a quorum. Otherwise a series whose reference on some replica is
+/// still pending would be reported as unknown.
+struct WaitForAll(Cluster);
 
-impl Push for Patient {
+impl Push for WaitForAll {
     fn push<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -315,10 +321,10 @@ fn known(numbers: &[SeriesRef], at: Timestamp) -> WriteBatch {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_promises_what_its_takers_do() {
-    conformance::check(&Patient(cluster(1, 1)), NOW).await;
-    conformance::check(&Patient(cluster(1, 2)), NOW).await;
-    conformance::check(&Patient(cluster(3, 3)), NOW).await;
+async fn replicator_passes_the_push_conformance_suite() {
+    conformance::check(&WaitForAll(cluster(1, 1)), NOW).await;
+    conformance::check(&WaitForAll(cluster(1, 2)), NOW).await;
+    conformance::check(&WaitForAll(cluster(3, 3)), NOW).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,21 +340,21 @@ async fn every_owner_gets_every_sample_and_labels_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_nodes_only_the_owners_get_a_series() {
+async fn only_owners_receive_a_series() {
     let cluster = cluster(6, 3);
     cluster.register(60).await;
     cluster.settled(180);
-    assert!(cluster.near.taker.sample_count() < 60 && cluster.near.taker.sample_count() > 5);
+    assert!(cluster.local.replica.sample_count() < 60 && cluster.local.replica.sample_count() > 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_dead_node_of_three_costs_nothing() {
+async fn writes_succeed_with_one_of_three_nodes_down() {
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
     cluster.settled(30);
-    // Not noticed yet: the push fails. Noticed: it is not asked at all.
+    // A node that is known to be down is skipped.
     for step in 1..5 {
-        cluster.far[0].up.store(false, Ordering::Relaxed);
+        cluster.remote[0].up.store(false, Ordering::Relaxed);
         let outcome = cluster.push(&known(&numbers, NOW + step)).await.unwrap();
         assert_eq!(outcome, WriteOutcome::default());
     }
@@ -357,26 +363,26 @@ async fn one_dead_node_of_three_costs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_is_acknowledged() {
+async fn write_fails_without_a_quorum() {
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
     cluster
-        .far
+        .remote
         .iter()
-        .for_each(|far| far.up.store(false, Ordering::Relaxed));
+        .for_each(|remote| remote.up.store(false, Ordering::Relaxed));
     let error = cluster.push(&known(&numbers, NOW + 1)).await.unwrap_err();
     assert!(error.to_string().contains("2 of 3 nodes are unreachable"), "{error}");
-    cluster.far[1].up.store(true, Ordering::Relaxed);
+    cluster.remote[1].up.store(true, Ordering::Relaxed);
     cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_node_stands_in_for_a_dead_one() {
+async fn unreachable_owner_is_replaced_by_a_substitute() {
     let cluster = cluster(5, 3);
     let numbers = cluster.register(40).await;
     cluster.settled(120);
-    cluster.far[0].up.store(false, Ordering::Relaxed);
-    // The substitutes have never seen the series: those come again with labels.
+    cluster.remote[0].up.store(false, Ordering::Relaxed);
+    // The substitutes have never seen these series, so they must be resent with labels.
     let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
     assert!(!outcome.unknown.is_empty() && outcome.unknown.len() < 40);
     let again = outcome
@@ -392,49 +398,52 @@ async fn another_node_stands_in_for_a_dead_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_fails_in_the_middle_is_replaced_when_labels_are_at_hand() {
+async fn owner_that_fails_mid_write_is_replaced_if_labels_are_available() {
     let cluster = cluster(5, 3);
     let busy = PushError::Unavailable {
         reason: "disk full".into(),
         retry_after: Duration::from_secs(1),
     };
-    cluster.far[0].taker.fail(Some(busy.clone()));
-    cluster.far[1].taker.fail(Some(busy));
-    let outcome = cluster.push(&new_ones(40, NOW)).await.unwrap();
+    cluster.remote[0].replica.fail(Some(busy.clone()));
+    cluster.remote[1].replica.fail(Some(busy));
+    let outcome = cluster.push(&new_series(40, NOW)).await.unwrap();
     assert_eq!(outcome.refs.len(), 40);
     assert!(outcome.unknown.is_empty() && outcome.exceptions.is_empty());
-    // Two copies of each are certain; a third is not replaced once two are on disk.
+    // Two copies of each series are guaranteed. A failed third is not replaced once two are on disk.
     assert!((80..=120).contains(&cluster.copies()), "{}", cluster.copies());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_own_disk_may_hang_and_is_then_not_waited_for() {
-    let hurry_ms = ANSWER_WITHIN.as_millis() as u64;
+async fn hanging_local_disk_times_out_unless_others_form_a_quorum() {
+    let instant_sleep_ms = LOCAL_TIMEOUT.as_millis() as u64;
     for (nodes, copies) in [(1, 1), (2, 1)] {
         let cluster = cluster(nodes, copies);
         let numbers = cluster.register(10).await;
-        cluster.near.hangs.store(true, Ordering::Relaxed);
-        cluster.world.hurry_ms.store(hurry_ms, Ordering::Relaxed);
+        cluster.local.hangs.store(true, Ordering::Relaxed);
+        cluster
+            .world
+            .instant_sleep_ms
+            .store(instant_sleep_ms, Ordering::Relaxed);
         let error = cluster.push(&known(&numbers, NOW + 1)).await.unwrap_err();
         assert!(error.to_string().contains("whether a disk is hanging"), "{error}");
     }
-    // A quorum without it is one.
+    // The remote nodes can form a quorum without the local one.
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
-    cluster.near.hangs.store(true, Ordering::Relaxed);
+    cluster.local.hangs.store(true, Ordering::Relaxed);
     let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
     assert_eq!(outcome, WriteOutcome::default());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fault_in_a_taker_costs_its_vote_and_nothing_else() {
+async fn panicking_replica_loses_only_its_own_vote() {
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
-    cluster.far[0].panics.store(true, Ordering::Relaxed);
+    cluster.remote[0].panics.store(true, Ordering::Relaxed);
     let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
     assert_eq!(outcome, WriteOutcome::default());
     cluster.settled(30 + 20);
-    cluster.near.panics.store(true, Ordering::Relaxed);
+    cluster.local.panics.store(true, Ordering::Relaxed);
     let error = cluster.push(&known(&numbers, NOW + 2)).await.unwrap_err();
     assert!(error.to_string().contains("internal ingester error"), "{error}");
     cluster.settled(30 + 20 + 10);
@@ -443,113 +452,119 @@ async fn a_fault_in_a_taker_costs_its_vote_and_nothing_else() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_node_is_hedged() {
     let cluster = cluster(4, 1);
-    cluster.world.hurry_ms.store(PATIENCE_MS, Ordering::Relaxed);
-    cluster.far[0].hangs.store(true, Ordering::Relaxed);
-    let outcome = cluster.push(&new_ones(40, NOW)).await.unwrap();
+    cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
+    cluster.remote[0].hangs.store(true, Ordering::Relaxed);
+    let outcome = cluster.push(&new_series(40, NOW)).await.unwrap();
     assert_eq!(outcome.refs.len(), 40);
-    assert_eq!(cluster.far[0].taker.sample_count(), 0);
+    assert_eq!(cluster.remote[0].replica.sample_count(), 0);
     assert!(cluster.copies() >= 40);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_node_is_passed_by_while_there_are_enough_others() {
+async fn slow_node_is_skipped_while_enough_others_are_available() {
     let cluster = cluster(4, 2);
-    let late = &cluster.far[0];
-    late.late.store(true, Ordering::Relaxed);
+    let slow = &cluster.remote[0];
+    slow.slow.store(true, Ordering::Relaxed);
     cluster.register(40).await;
     cluster.settled(80);
-    assert_eq!(late.taker.sample_count(), 0);
-    // Without it there would be too few: it is asked like the others.
-    cluster.far[1].up.store(false, Ordering::Relaxed);
-    cluster.far[2].up.store(false, Ordering::Relaxed);
-    cluster.push(&new_ones(40, NOW + 1)).await.unwrap();
+    assert_eq!(slow.replica.sample_count(), 0);
+    // With too few other nodes, the slow one is used.
+    cluster.remote[1].up.store(false, Ordering::Relaxed);
+    cluster.remote[2].up.store(false, Ordering::Relaxed);
+    cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
-    assert_eq!(late.taker.sample_count(), 40);
+    assert_eq!(slow.replica.sample_count(), 40);
 }
 
-/// An address may lead to a process that is reached under another one as well: it was given anew, or written down twice. That is one disk.
+/// Two addresses may lead to one process, after a reassignment or a duplicate entry. That process has only one disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_addresses_of_one_process_are_one_vote() {
+async fn two_addresses_of_one_process_count_as_one_vote() {
     let cluster = cluster(3, 3);
-    cluster.far[1].up.store(false, Ordering::Relaxed);
+    cluster.remote[1].up.store(false, Ordering::Relaxed);
     let own = cluster.replicator.process();
-    cluster.far[0].process.store(own, Ordering::Relaxed);
-    let error = cluster.push(&new_ones(5, NOW)).await.unwrap_err().to_string();
+    cluster.remote[0].process.store(own, Ordering::Relaxed);
+    let error = cluster.push(&new_series(5, NOW)).await.unwrap_err().to_string();
     assert!(
         error.contains("n1:1") && error.contains("n2:1") && error.contains("same process"),
         "{error}"
     );
-    // It may come out with the push only.
-    cluster.far[0].process.store(0, Ordering::Relaxed);
-    cluster.far[0].tells.store(own, Ordering::Relaxed);
-    let error = cluster.push(&new_ones(5, NOW)).await.unwrap_err().to_string();
+    // The process id may become known only during the push.
+    cluster.remote[0].process.store(0, Ordering::Relaxed);
+    cluster.remote[0].revealed_process.store(own, Ordering::Relaxed);
+    let error = cluster.push(&new_series(5, NOW)).await.unwrap_err().to_string();
     assert!(error.contains("same process"), "{error}");
-    cluster.far[0].tells.store(0, Ordering::Relaxed);
-    // With a third that is another, two disks hold it.
-    cluster.far[1].up.store(true, Ordering::Relaxed);
-    cluster.push(&new_ones(5, NOW)).await.unwrap();
-    // Two far ones that are the same are no quorum either.
-    let far = cluster.far[1].process.load(Ordering::Relaxed);
-    cluster.far[0].process.store(far, Ordering::Relaxed);
-    cluster.near.taker.fail(Some(not_now("disk full".to_owned())));
-    let error = cluster.push(&new_ones(5, NOW + 1)).await.unwrap_err().to_string();
+    cluster.remote[0].revealed_process.store(0, Ordering::Relaxed);
+    // With a distinct third process, two disks hold the samples.
+    cluster.remote[1].up.store(true, Ordering::Relaxed);
+    cluster.push(&new_series(5, NOW)).await.unwrap();
+    // Two remote nodes that are one process are not a quorum either.
+    let remote = cluster.remote[1].process.load(Ordering::Relaxed);
+    cluster.remote[0].process.store(remote, Ordering::Relaxed);
+    cluster
+        .local
+        .replica
+        .fail(Some(retryable_error("disk full".to_owned())));
+    let error = cluster.push(&new_series(5, NOW + 1)).await.unwrap_err().to_string();
     assert!(error.contains("write quorum not reached"), "{error}");
 }
 
-/// Cut off from both others, a node acknowledges nothing: not while they hang, not by asking in their place, not when the detector still
-/// takes them for alive, not when the ring changes meanwhile.
+/// A node partitioned from both peers acknowledges nothing: not while they hang, not after hedging, not while they
+/// still appear up, and not across a ring change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_alone_never_acknowledges() {
+async fn partitioned_node_of_three_never_acknowledges() {
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
     cluster
-        .far
+        .remote
         .iter()
-        .for_each(|far| far.hangs.store(true, Ordering::Relaxed));
-    for hurry_ms in [0, PATIENCE_MS] {
-        cluster.world.hurry_ms.store(hurry_ms, Ordering::Relaxed);
-        for (late, batch) in [(false, known(&numbers, NOW + 1)), (true, new_ones(10, NOW + 2))] {
+        .for_each(|remote| remote.hangs.store(true, Ordering::Relaxed));
+    for instant_sleep_ms in [0, HEDGE_DELAY_MS] {
+        cluster
+            .world
+            .instant_sleep_ms
+            .store(instant_sleep_ms, Ordering::Relaxed);
+        for (slow, batch) in [(false, known(&numbers, NOW + 1)), (true, new_series(10, NOW + 2))] {
             cluster
-                .far
+                .remote
                 .iter()
-                .for_each(|far| far.late.store(late, Ordering::Relaxed));
+                .for_each(|remote| remote.slow.store(slow, Ordering::Relaxed));
             let pushed = tokio::time::timeout(Duration::from_millis(100), cluster.push(&batch)).await;
             assert!(pushed.is_err(), "answered: {pushed:?}");
         }
     }
-    let batch = new_ones(10, NOW + 3);
+    let batch = new_series(10, NOW + 3);
     let pushing = tokio::time::timeout(Duration::from_millis(100), cluster.push(&batch));
-    let (answered, ()) = tokio::join!(pushing, async {
+    let (result, ()) = tokio::join!(pushing, async {
         tokio::task::yield_now().await;
         cluster.replicator.follow(placement(2, 3), Some(0));
         cluster.replicator.follow(placement(3, 3), Some(0));
     });
-    assert!(answered.is_err(), "answered: {answered:?}");
+    assert!(result.is_err(), "answered: {result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_node_gets_labels_again() {
+async fn restarted_node_is_sent_labels_again() {
     let cluster = cluster(3, 3);
     let numbers = cluster.register(10).await;
     cluster.settled(30);
-    cluster.far[0].life.store(77, Ordering::Relaxed);
+    cluster.remote[0].epoch.store(77, Ordering::Relaxed);
     let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
     assert_eq!(outcome.unknown.len(), 10);
-    cluster.push(&new_ones(10, NOW + 1)).await.unwrap();
+    cluster.push(&new_series(10, NOW + 1)).await.unwrap();
     cluster.settled(60);
     let outcome = cluster.push(&known(&numbers, NOW + 2)).await.unwrap();
     assert_eq!(outcome, WriteOutcome::default());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_again_is_a_duplicate_even_where_it_was_half_stored() {
+async fn retry_of_a_partly_stored_batch_succeeds() {
     let cluster = cluster(3, 3);
-    cluster.far[0].up.store(false, Ordering::Relaxed);
+    cluster.remote[0].up.store(false, Ordering::Relaxed);
     cluster.register(5).await;
     cluster.settled(10);
-    cluster.far[0].up.store(true, Ordering::Relaxed);
-    cluster.far[1].up.store(false, Ordering::Relaxed);
-    let outcome = cluster.push(&new_ones(5, NOW)).await.unwrap();
+    cluster.remote[0].up.store(true, Ordering::Relaxed);
+    cluster.remote[1].up.store(false, Ordering::Relaxed);
+    let outcome = cluster.push(&new_series(5, NOW)).await.unwrap();
     assert!(
         outcome
             .exceptions
@@ -560,7 +575,7 @@ async fn the_same_again_is_a_duplicate_even_where_it_was_half_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn numbers_from_before_the_ring_grew_are_unknown() {
+async fn references_become_unknown_when_replication_is_toggled() {
     let cluster = cluster(1, 1);
     let numbers = cluster.register(5).await;
     cluster.replicator.follow(placement(1, 2), Some(0));
@@ -572,7 +587,7 @@ async fn numbers_from_before_the_ring_grew_are_unknown() {
     assert_eq!(outcome.unknown, [0, 1, 2, 3, 4]);
 }
 
-/// Readers do without a whole zone, so its members must never be a quorum by themselves.
+/// Readers tolerate the loss of a whole zone, so one zone's members must never form a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_zone_has_one_vote() {
     let cluster = cluster(6, 3);
@@ -585,24 +600,24 @@ async fn a_zone_has_one_vote() {
         .replicator
         .follow(Arc::new(Placement::Document(Ring::new(document))), Some(0));
     let set_up = |nodes: &[Arc<Node>], is_up| nodes.iter().for_each(|node| node.up.store(is_up, Ordering::Relaxed));
-    set_up(&cluster.far[3..], false);
+    set_up(&cluster.remote[3..], false);
     cluster.register(40).await;
     cluster.settled(80);
     // A member that fails in the middle of a write is replaced within its zone.
-    cluster.far[1].panics.store(true, Ordering::Relaxed);
-    cluster.push(&new_ones(40, NOW + 1)).await.unwrap();
+    cluster.remote[1].panics.store(true, Ordering::Relaxed);
+    cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
     // A slow one is not, since both might vote.
-    cluster.world.hurry_ms.store(PATIENCE_MS, Ordering::Relaxed);
-    cluster.far[1].hangs.store(true, Ordering::Relaxed);
-    let batch = new_ones(40, NOW + 2);
+    cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
+    cluster.remote[1].hangs.store(true, Ordering::Relaxed);
+    let batch = new_series(40, NOW + 2);
     let slow = tokio::select! {
         biased;
         outcome = cluster.push(&batch) => Some(outcome),
         () = async { for _ in 0..1000 { tokio::task::yield_now().await } } => None,
     };
     assert!(slow.is_none(), "{slow:?}");
-    set_up(&cluster.far[1..], false);
-    let refusal = cluster.push(&new_ones(40, NOW + 3)).await.unwrap_err().to_string();
+    set_up(&cluster.remote[1..], false);
+    let refusal = cluster.push(&new_series(40, NOW + 3)).await.unwrap_err().to_string();
     assert!(refusal.contains("write quorum not reached"), "{refusal}");
 }

@@ -30,33 +30,33 @@ use std::{
 };
 use thanos::{MixedPeer, ThanosPeer};
 
-/// Carries the messages of the ring's group.
+/// The gRPC transport for the Raft group's messages.
 #[derive(Debug)]
 pub struct GrpcPeers {
-    asker: Arc<UnaryClient>,
+    client: Arc<UnaryClient>,
 }
 
 impl GrpcPeers {
-    /// Connections are secured as `security` says.
+    /// Creates a transport whose connections use `security`.
     pub fn new(security: Security) -> Self {
         Self {
-            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
+            client: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security)),
         }
     }
 
     /// Like [`Self::new`], and accepts only responses that pass `verifier`.
     pub fn verified(security: Security, verifier: Arc<dyn Verifier>) -> Self {
         Self {
-            asker: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(verifier)),
+            client: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(verifier)),
         }
     }
 }
 
 impl Peers for GrpcPeers {
     fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let asker = Arc::clone(&self.asker);
+        let client = Arc::clone(&self.client);
         Box::pin(async move {
-            asker
+            client
                 .ask(&to.address, Topic::Ring, request)
                 .await
                 .map_err(|error| match error {
@@ -67,30 +67,30 @@ impl Peers for GrpcPeers {
     }
 }
 
-/// Dials nodes that take samples, and tells how that goes.
+/// Opens gRPC push connections to other nodes and exports their metrics.
 pub struct GrpcConnect {
     env: Env,
-    /// What is followed now.
+    /// The current placement.
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
-    lives: Arc<Lives>,
+    session_epochs: Arc<Lives>,
     settings: PushClientSettings,
     verifier: Option<Arc<dyn Verifier>>,
     clients: Arc<Clients>,
 }
 
-/// Clients that are in use.
+/// The live push clients, for the metrics.
 #[derive(Default)]
 struct Clients(Mutex<Vec<Weak<PushClient>>>);
 
 impl GrpcConnect {
-    /// Its clients are secured as `security` says, and show themselves in `registry`.
+    /// Creates a connector whose connections use `security`, and registers their metrics in `registry`.
     pub fn new(env: Env, security: Security, registry: &mut Registry) -> Self {
         let clients = Arc::<Clients>::default();
         registry.register_collector(Box::new(PeerMetrics(Arc::clone(&clients))));
         Self {
             env,
             placement: Arc::default(),
-            lives: Arc::default(),
+            session_epochs: Arc::default(),
             settings: PushClientSettings {
                 security,
                 ..PushClientSettings::default()
@@ -109,7 +109,7 @@ impl GrpcConnect {
 
 impl Connect for GrpcConnect {
     fn connect(&self, address: &str) -> Arc<dyn Peer> {
-        let lives = Arc::clone(&self.lives);
+        let session_epochs = Arc::clone(&self.session_epochs);
         let founder = match self.placement.read().as_deref() {
             Some(Placement::Document(ring)) => ring.document().founder,
             Some(Placement::File(_)) | None => None,
@@ -118,16 +118,23 @@ impl Connect for GrpcConnect {
             ring: founder.map(MemberId::get),
             ..self.settings.clone()
         };
-        let client = PushClient::verified(address.to_owned(), lives, &self.env, settings, self.verifier.clone());
+        let client = PushClient::verified(
+            address.to_owned(),
+            session_epochs,
+            &self.env,
+            settings,
+            self.verifier.clone(),
+        );
         let client = Arc::new(client);
         let mut clients = self.clients.0.lock();
         clients.retain(|client| client.strong_count() > 0);
         clients.push(Arc::downgrade(&client));
         drop(clients);
         let is_file = matches!(self.placement.read().as_deref(), Some(Placement::File(_)));
-        // A ring file may name receivers of Thanos; the members of a ring are all of our kind.
+        // Only a ring file can list Thanos receivers. Members of a consensus ring are always Narthex.
         let security = &self.settings.security;
-        let thanos = is_file.then(|| ThanosPeer::new(address, security, &self.env, &self.lives, &self.placement));
+        let thanos =
+            is_file.then(|| ThanosPeer::new(address, security, &self.env, &self.session_epochs, &self.placement));
         match thanos {
             Some(Ok(thanos)) => Arc::new(MixedPeer { client, thanos }),
             Some(Err(_)) | None => client,

@@ -1,4 +1,4 @@
-//! The ring as the replicator uses it at one moment: the placement, and a taker for each of its nodes.
+//! A snapshot of the ring for the replicator: the placement, and a replica handle for each node.
 
 use super::{part::Part, quorum::Rule};
 use crate::ring::{NodeIndex, Placement};
@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use proto::grpc::push_client::PushClient;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-/// A far node as one who pushes sees it.
+/// A remote node that accepts replicated writes.
 pub trait Peer: Push {
-    /// Whether a push has a chance.
+    /// Returns whether the node is believed to be reachable.
     fn is_up(&self) -> bool;
 
     /// Whether it is known that no process runs at its address.
@@ -22,36 +22,38 @@ pub trait Peer: Push {
         false
     }
 
-    /// What the upper 32 bits of all numbers are that it gives now; 0 while it cannot know. A life never comes back.
+    /// Returns the current session epoch: the upper 32 bits of every reference that the node now issues, or 0 while
+    /// unknown. Epochs are never reused.
     fn life(&self) -> u32;
 
-    /// How long to wait for its answer before somebody else is asked, too.
+    /// Returns how long to wait for a response before hedging to another node.
     fn patience(&self) -> Duration;
 
-    /// Whether it keeps others waiting for longer than it usually does. It is not asked while there are enough others.
+    /// Returns whether the node is responding more slowly than usual. A slow node is skipped while there are enough
+    /// others.
     fn is_late(&self) -> bool {
         false
     }
 
-    /// The number of the process that it leads to, when that is known. Two peers with the same one have one disk, and one vote.
+    /// Returns the remote process's id, if known. Two peers with the same id share one disk and get one vote.
     fn process(&self) -> Option<u64> {
         None
     }
 
-    /// Whether it can take series that are not placed on it, in the place of a node that is away. That may only be
-    /// known once it was reached.
+    /// Returns whether the node can substitute for another, by accepting series that it does not own. This may be known
+    /// only after connecting.
     fn takes_any(&self) -> bool {
         true
     }
 
-    /// Sends a part of a batch without a copy of it, and gives the answer to come, in the terms of the part. `None` when that cannot be
-    /// done: then the part is copied and pushed.
+    /// Sends a part of a batch without copying it. The returned outcome uses the part's indices. Returns `None` if that
+    /// is not possible, in which case the caller copies the part and pushes it.
     fn send(&self, _batch: &WriteBatch, _part: &Part, _received: Timestamp) -> Option<Pushed> {
         None
     }
 }
 
-/// The answer to a part that is on its way.
+/// The pending outcome of a pushed part.
 pub type Pushed = BoxFuture<'static, Result<WriteOutcome, PushError>>;
 
 impl Peer for PushClient {
@@ -84,45 +86,45 @@ impl Peer for PushClient {
     }
 }
 
-/// Reaches far nodes.
+/// A factory for connections to remote nodes.
 pub trait Connect: Send + Sync {
-    /// Begins to dial the node at `address`.
+    /// Starts connecting to the node at `address`.
     fn connect(&self, address: &str) -> Arc<dyn Peer>;
 
-    /// Series are placed by `placement` from now on.
+    /// Reports that `placement` is now in use.
     fn follow(&self, _placement: &Arc<Placement>) {}
 }
 
-/// Who takes what a node of the ring is to have.
-pub(super) enum Taker {
-    Near,
-    Far(Arc<dyn Peer>),
+/// The destination of one ring node's writes.
+pub(super) enum Replica {
+    Local,
+    Remote(Arc<dyn Peer>),
 }
 
-/// The ring at one moment. Immutable; a change of the ring makes a new one.
+/// An immutable snapshot of the ring, replaced on every change.
 pub(super) struct View {
     pub(super) placement: Arc<Placement>,
-    /// By the numbers of the placement.
-    pub(super) takers: Vec<Taker>,
+    /// The replicas, indexed like the placement's nodes.
+    pub(super) replicas: Vec<Replica>,
     pub(super) rule: Rule,
     /// See [`Placement::is_zoned`].
     pub(super) is_zoned: bool,
-    /// This node is all there is.
+    /// Whether this is the only node and the replication factor is 1.
     pub(super) alone: bool,
     pub(super) shares: Mutex<Shares>,
 }
 
-/// This node's fraction of the series of tenants, as far as it was asked for.
+/// A cache of this node's fraction of each tenant's series.
 #[derive(Default)]
 pub(super) struct Shares {
-    /// The nodes that were unreachable when they were computed.
+    /// The nodes that were unreachable when the fractions were computed.
     pub(super) away: Vec<NodeIndex>,
     /// `None` stands for all tenants that use the whole ring.
     pub(super) by_tenant: HashMap<Option<Tenant>, f64>,
 }
 
 impl View {
-    /// A view of `placement`, in which this node is number `own`. Connections to nodes that were in the view before are kept.
+    /// Creates a view of `placement` in which this node has index `own`. Connections from the view `before` are reused.
     pub(super) fn new(
         placement: Arc<Placement>,
         own: Option<NodeIndex>,
@@ -130,20 +132,20 @@ impl View {
         connect: &dyn Connect,
     ) -> Self {
         let known = before.map(View::peers).unwrap_or_default();
-        let takers = placement.nodes().iter().enumerate().map(|(index, node)| {
+        let replicas = placement.nodes().iter().enumerate().map(|(index, node)| {
             if own == Some(index as NodeIndex) {
-                return Taker::Near;
+                return Replica::Local;
             }
             let peer = known.get(node.address.as_str()).cloned();
-            Taker::Far(peer.unwrap_or_else(|| connect.connect(&node.address)))
+            Replica::Remote(peer.unwrap_or_else(|| connect.connect(&node.address)))
         });
-        let takers: Vec<Taker> = takers.collect();
+        let replicas: Vec<Replica> = replicas.collect();
         Self {
             is_zoned: placement.is_zoned(),
             rule: Rule::new(placement.replication_factor()),
-            alone: matches!(takers[..], [Taker::Near]) && placement.replication_factor() == 1,
+            alone: matches!(replicas[..], [Replica::Local]) && placement.replication_factor() == 1,
             shares: Mutex::default(),
-            takers,
+            replicas,
             placement,
         }
     }
@@ -151,21 +153,21 @@ impl View {
     /// A reachable member, if this node is not one: readers of the ring do not query a router.
     pub(super) fn stand_in(&self) -> Option<&Arc<dyn Peer>> {
         let mut found = None;
-        for taker in &self.takers {
-            match taker {
-                Taker::Near => return None,
-                Taker::Far(peer) => found = found.or(peer.is_up().then_some(peer)),
+        for replica in &self.replicas {
+            match replica {
+                Replica::Local => return None,
+                Replica::Remote(peer) => found = found.or(peer.is_up().then_some(peer)),
             }
         }
         found
     }
 
     fn peers(&self) -> HashMap<&str, Arc<dyn Peer>> {
-        let nodes = self.placement.nodes().iter().zip(&self.takers);
-        let far = nodes.filter_map(|(node, taker)| match taker {
-            Taker::Near => None,
-            Taker::Far(peer) => Some((node.address.as_str(), Arc::clone(peer))),
+        let nodes = self.placement.nodes().iter().zip(&self.replicas);
+        let remote = nodes.filter_map(|(node, replica)| match replica {
+            Replica::Local => None,
+            Replica::Remote(peer) => Some((node.address.as_str(), Arc::clone(peer))),
         });
-        far.collect()
+        remote.collect()
     }
 }

@@ -1,25 +1,25 @@
-//! Tokens on a circle of 2^64 places, and the way round it: what every consistent-hashing ring here is made of.
+//! The token circle behind both consistent-hashing rings, over the 2^64 hash values.
 //!
-//! A hash belongs to the first token at or above it, past the last token to the first one. A table over the high bits of the hash leads
-//! to the neighbourhood of the token, so a look-up costs about as much as one miss of the cache, however many tokens there are.
+//! A hash belongs to the first token at or above it, wrapping around at the end. A table indexed by the hash's high
+//! bits points close to that token, so a lookup costs about one CPU cache miss, regardless of the number of tokens.
 
 use super::owners::NodeIndex;
 
-/// Sorted tokens, each with the node that it belongs to.
+/// Sorted tokens, each owned by a node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Circle {
     /// Tokens, ascending.
     tokens: Vec<u64>,
     /// The node of each token.
     nodes: Vec<NodeIndex>,
-    /// For each value of the high bits of a hash, the first token that is not below it.
+    /// For each value of a hash's high bits, the index of the first token that is not below that range.
     starts: Vec<u32>,
-    /// How far a hash is shifted to get its high bits.
+    /// The right shift that extracts a hash's high bits.
     shift: u32,
 }
 
 impl Circle {
-    /// A circle of tokens that are already in order. There must be fewer than 2^32.
+    /// Builds a circle from sorted tokens. There must be fewer than 2^32.
     pub(super) fn new(sorted: impl ExactSizeIterator<Item = (u64, NodeIndex)>) -> Self {
         let (tokens, nodes): (Vec<u64>, Vec<NodeIndex>) = sorted.unzip();
         assert!(tokens.is_sorted(), "hash ring tokens are out of order");
@@ -41,12 +41,12 @@ impl Circle {
         }
     }
 
-    /// Number of tokens.
+    /// Returns the number of tokens.
     pub(super) fn len(&self) -> usize {
         self.tokens.len()
     }
 
-    /// The index of the token that `hash` belongs to; 0 on an empty circle.
+    /// Returns the index of the token that owns `hash`, or 0 if the circle is empty.
     #[inline]
     pub(super) fn find(&self, hash: u64) -> usize {
         let mut index = self.starts[(hash >> self.shift) as usize] as usize;
@@ -56,13 +56,13 @@ impl Circle {
         if index == self.tokens.len() { 0 } else { index }
     }
 
-    /// The nodes of all tokens, once round, beginning with token number `start`.
+    /// Iterates once around the circle from token index `start`, yielding each token's node.
     pub(super) fn walk(&self, start: usize) -> impl Iterator<Item = NodeIndex> + Clone + '_ {
         let (before, behind) = self.nodes.split_at(start.min(self.nodes.len()));
         behind.iter().chain(before).copied()
     }
 
-    /// Tokens and their nodes, ascending.
+    /// Iterates over the tokens and their nodes in ascending order.
     #[cfg(test)]
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (u64, NodeIndex)> + '_ {
         self.tokens.iter().copied().zip(self.nodes.iter().copied())
@@ -75,7 +75,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_hash_belongs_to_the_first_token_at_or_above_it() {
+    fn hash_maps_to_the_first_token_at_or_above_it() {
         let circle = Circle::new([(10, 0), (20, 1), (20, 2), (u64::MAX - 1, 3)].into_iter());
         for (hash, index) in [
             (0, 0),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_circle_leads_nowhere() {
+    fn empty_circle_has_no_nodes() {
         let circle = Circle::new([].into_iter());
         assert_eq!(circle.find(7), 0);
         assert_eq!(circle.walk(0).count(), 0);
@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_table_finds_what_a_search_finds(mut tokens in prop::collection::vec(any::<u64>(), 0..300), hashes in prop::collection::vec(any::<u64>(), 50)) {
+        fn table_lookup_matches_binary_search(mut tokens in prop::collection::vec(any::<u64>(), 0..300), hashes in prop::collection::vec(any::<u64>(), 50)) {
             tokens.sort_unstable();
             let circle = Circle::new(tokens.iter().map(|&token| (token, 0)));
             for hash in hashes.iter().chain(&tokens) {

@@ -1,26 +1,26 @@
-//! Nodes that take series, and the short list of those that own one.
+//! The nodes of a placement, and the owner list of one series.
 
 use cluster::{document::REPLICATION_FACTOR_MAX, member::MemberId};
 use std::{fmt, ops::Deref};
 
-/// Most copies of a series, and so most owners.
+/// Maximum number of owners of a series: the highest replication factor.
 pub const OWNERS_MAX: usize = REPLICATION_FACTOR_MAX as usize;
 
-/// The place of a node in the list of nodes of one placement; another placement may number them otherwise.
+/// An index into one placement's node list. It is not stable across placements.
 pub type NodeIndex = u16;
 
-/// A node that takes series.
+/// A node that owns series.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Who it is; a ring file knows only addresses.
+    /// The member id. `None` with a ring file, which lists only addresses.
     pub id: Option<MemberId>,
-    /// Where its gRPC listener is reached.
+    /// The gRPC address.
     pub address: String,
-    /// Its zone, or empty.
+    /// The availability zone, or empty.
     pub zone: String,
 }
 
-/// The owners of a series, the first one first; distinct. Small enough to be kept beside each known series.
+/// The distinct owners of a series, primary first. Small enough to store per series.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Owners {
     len: u8,
@@ -28,7 +28,7 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Owners from a list of at most [`OWNERS_MAX`] nodes.
+    /// Creates an owner list from at most [`OWNERS_MAX`] nodes.
     #[inline]
     pub fn new(nodes: &[NodeIndex]) -> Self {
         let mut owners = Self {
@@ -39,9 +39,9 @@ impl Owners {
         owners
     }
 
-    /// Puts `node` in the place of another owner.
-    pub(super) fn set(&mut self, place: usize, node: NodeIndex) {
-        self.nodes[..self.len as usize][place] = node;
+    /// Replaces the owner at `position` with `node`.
+    pub(super) fn set(&mut self, position: usize, node: NodeIndex) {
+        self.nodes[..self.len as usize][position] = node;
     }
 }
 

@@ -1,11 +1,12 @@
 //! Placement by the ring document: which members own a series.
 //!
-//! Every active member puts tokens on a circle, as many as its weight says, at places that depend on nothing but its id. The owners of a
-//! series are found on the way round from its hash: **each copy goes to the first member on the way whose zone has the fewest copies so
-//! far**. So copies lie on distinct members always, in distinct zones as far as there are zones, and a member that comes or goes moves
-//! only what it takes or leaves. A tenant with a shard size sees only the first members on the way from its own hash.
+//! Each active member puts tokens on a circle, in proportion to its weight and at positions that depend only on its id.
+//! Owners are found by walking the circle from the series' hash: **each replica goes to the first member whose zone has
+//! the fewest replicas so far**. Replicas are therefore always on distinct members, and in distinct zones where
+//! possible. A join or leave moves only that member's share. A tenant with a shard size uses only the first members on
+//! the walk from the tenant's own hash.
 //!
-//! Everything here is a pure function of the document and the same on every machine; the vectors in the tests must never change.
+//! Placement is a pure function of the document and identical on every machine. The test vectors must never change.
 
 use super::{
     circle::Circle,
@@ -26,29 +27,30 @@ use std::{
 };
 use xxhash_rust::xxh64::Xxh64;
 
-/// Tokens of a member of usual weight. The load of a member strays from its share by about one in the root of this, 2 %, so that the
-/// fullest of a hundred has less than a tenth too much even with one copy.
+/// Tokens of a member with the default weight. A member's load deviates from its share by about 1/sqrt(tokens), or 2 %,
+/// so the fullest of 100 members is under 10 % above its share even with one replica.
 pub const TOKENS_NORMAL: u32 = 2048;
 
-/// Key of the token hash, so that tokens have nothing to do with the hashes of series. Changing it moves every series.
+/// Seed of the token hash, which makes tokens independent of series hashes. Changing it moves every series.
 const TOKEN_KEY: u64 = 0x6e61_7274_6865_7831;
 
-/// Where series go, by one ring document. Immutable; a new document makes a new one.
+/// The immutable placement table for one ring document.
 #[derive(Debug, Clone)]
 pub struct Ring {
     document: Arc<Document>,
-    /// Active members, ascending by id.
+    /// Active members, sorted by id.
     nodes: Vec<Node>,
     zones: Zones,
     circle: Circle,
-    /// Owners for each token of the circle, `stride` of them.
+    /// The precomputed owners, `stride` per token.
     owners: Vec<NodeIndex>,
-    /// Copies that can be placed: the replication factor, or all nodes when there are fewer.
+    /// Replicas per series: the replication factor, or the number of nodes if that is lower.
     stride: usize,
 }
 
 impl Ring {
-    /// Builds the look-up table. It takes some 100 ms for a hundred members, so it does not belong on a thread that serves requests.
+    /// Builds the lookup table. This takes about 100 ms for 100 members, so do not call it on a thread that serves
+    /// requests.
     pub fn new(document: impl Into<Arc<Document>>) -> Self {
         let document = document.into();
         let node = |member: &cluster::member::Member| Node {
@@ -59,7 +61,7 @@ impl Ring {
         let nodes: Vec<Node> = document.active().map(node).collect();
         let mut ring = Self {
             zones: Zones::of(&nodes),
-            circle: place_tokens(&document),
+            circle: build_circle(&document),
             owners: Vec::new(),
             stride: nodes.len().min(document.replication_factor as usize),
             nodes,
@@ -74,12 +76,12 @@ impl Ring {
         ring
     }
 
-    /// The document that this was made of.
+    /// Returns the document that this ring was built from.
     pub fn document(&self) -> &Arc<Document> {
         &self.document
     }
 
-    /// Members that take series, ascending by id.
+    /// Returns the members that own series, sorted by id.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -89,7 +91,7 @@ impl Ring {
         self.zones.count_among(0..self.nodes.len() as NodeIndex) >= self.stride
     }
 
-    /// Placement for one tenant.
+    /// Returns the placement of one tenant's series.
     pub fn tenant(&self, tenant: &Tenant) -> TenantRing<'_> {
         let size = self.document.limits_of(tenant).shard_size.unwrap_or(0) as usize;
         if size == 0 || size.max(self.stride) >= self.nodes.len() {
@@ -112,16 +114,16 @@ impl Ring {
     }
 }
 
-/// Placement for one tenant. Cheap to make, so it is made for each request.
+/// The placement of one tenant's series. Cheap enough to create per request.
 #[derive(Debug, Clone)]
 pub struct TenantRing<'a> {
     ring: &'a Ring,
-    /// The members that the tenant may use, when not all.
+    /// The tenant's shard, or `None` if it uses all members.
     shard: Option<Subset>,
 }
 
 impl TenantRing<'_> {
-    /// The owners of the series with this hash: as many as the replication factor says, or all members when there are fewer.
+    /// Returns the owners of the series with this hash: one per replica, or all members if there are fewer.
     #[inline]
     pub fn owners(&self, hash: u64) -> Owners {
         let start = self.ring.circle.find(hash);
@@ -140,16 +142,17 @@ impl TenantRing<'_> {
         }
     }
 
-    /// The owners of every series, in no particular order, when all have the same: there are no more members than copies.
+    /// Returns all members, in no particular order, if each owns every series because there are no more members than
+    /// replicas.
     pub fn everyone(&self) -> Option<Owners> {
         let all = self.ring.nodes.len();
         let nodes: SmallVec<[NodeIndex; OWNERS_MAX]> = (0..all as NodeIndex).take(OWNERS_MAX).collect();
         (all == self.ring.stride && all > 0).then(|| Owners::new(&nodes))
     }
 
-    /// The owners for a write while some members are not `usable`: each of those is replaced, at its place in the list, by the next usable
-    /// member on the way whose zone has the fewest copies. It may lie outside the tenant's shard when nobody inside is left, since a
-    /// reader asks every member. A place that nobody can take keeps its owner.
+    /// Returns the owners with each one that is not `usable` replaced, in the same position, by the next usable member
+    /// whose zone has the fewest replicas. If the tenant's shard has none left, the substitute may be outside it, since
+    /// readers query every member. An owner without a replacement stays in the list.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         self.substituted(hash, Zoning::Prefer, usable)
     }
@@ -157,15 +160,15 @@ impl TenantRing<'_> {
     pub(super) fn substituted(&self, hash: u64, zoning: Zoning, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         let mut owners = self.owners(hash);
         if !owners.iter().all(|&owner| usable(owner)) {
-            let way = self.ring.circle.walk(self.ring.circle.find(hash));
+            let walk = self.ring.circle.walk(self.ring.circle.find(hash));
             self.ring
                 .zones
-                .replace(&mut owners, zoning, way, usable, |node| self.contains(node));
+                .replace(&mut owners, zoning, walk, usable, |node| self.contains(node));
         }
         owners
     }
 
-    /// The members that the tenant's series spread over.
+    /// Iterates over the members that the tenant's series are spread over.
     pub fn nodes(&self) -> impl Iterator<Item = NodeIndex> + '_ {
         (0..self.ring.nodes.len())
             .map(|node| node as NodeIndex)
@@ -177,7 +180,7 @@ impl TenantRing<'_> {
     }
 }
 
-/// A token before it has its place: the ring orders them by the hash of member and number.
+/// A token before it is positioned. Its position is the hash of the member id and the token number.
 #[derive(Debug, Clone)]
 struct Slot {
     id: MemberId,
@@ -194,14 +197,14 @@ impl Hash for Slot {
     }
 }
 
-/// The place 0 of the circle: hashing it writes nothing.
+/// Position 0 on the circle. Hashing it writes no bytes.
 struct Origin;
 
 impl Hash for Origin {
     fn hash<H: Hasher>(&self, _state: &mut H) {}
 }
 
-/// Hashes with keyed xxh64, whose result is the same on every machine and in every version. Nothing written is 0.
+/// A seeded xxh64 hasher, stable across machines and versions. Returns 0 if nothing was written.
 struct TokenHasher {
     state: Xxh64,
     written: bool,
@@ -231,9 +234,9 @@ impl BuildHasher for TokenHash {
     }
 }
 
-/// Tokens of all active members in order. `hashring` orders them; its own look-ups copy the whole ring and may name a member twice, so
-/// they are not used but to read the order, once round from the origin.
-fn place_tokens(document: &Document) -> Circle {
+/// Builds the circle from the tokens of all active members. `hashring` is used only to sort them, by one walk from the
+/// origin, because its own lookups copy the whole ring and may return a member twice.
+fn build_circle(document: &Document) -> Circle {
     let mut slots = Vec::new();
     for (node, member) in document.active().enumerate() {
         let count = (u64::from(TOKENS_NORMAL) * u64::from(member.weight) / u64::from(WEIGHT_NORMAL)).max(1) as u32;

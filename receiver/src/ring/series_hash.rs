@@ -1,8 +1,9 @@
-//! The number that decides where a series goes.
+//! The hash that determines a series' placement.
 //!
-//! It is xxh64 with seed 0 over the tenant, the byte 0xff, and each label's name and value, each followed by 0xff: what Thanos Receive
-//! hashes, so that one number serves our ring and a ring file of a mixed fleet. 0xff never stands in UTF-8, so no two series share their
-//! input. Labels are hashed in the order given; whoever wants one place for a series hands them over sorted.
+//! It is xxh64 with seed 0 over the tenant and each label's name and value, each followed by 0xff. Thanos Receive uses
+//! the same hash, so it serves both Narthex rings and the ring files of mixed fleets. 0xff never occurs in UTF-8, so
+//! distinct series have distinct inputs. Labels are hashed in the order given, so callers must sort them to get a
+//! consistent placement.
 
 use model::label::Labels;
 use xxhash_rust::xxh64::xxh64;
@@ -10,16 +11,16 @@ use xxhash_rust::xxh64::xxh64;
 /// Separates the parts of the input.
 const SEPARATOR: u8 = 0xff;
 
-/// Hashes the series of one tenant. It keeps its buffer, so that hashing does not allocate.
+/// Hashes the series of one tenant, reusing its buffer to avoid allocations.
 #[derive(Debug, Clone)]
 pub struct SeriesHasher {
     input: Vec<u8>,
-    /// Bytes of `input` that hold the tenant.
+    /// Length of the tenant prefix in `input`.
     tenant_end: usize,
 }
 
 impl SeriesHasher {
-    /// A hasher for series of `tenant`.
+    /// Creates a hasher for the series of `tenant`.
     pub fn new(tenant: &str) -> Self {
         let mut input = Vec::with_capacity(512);
         input.extend_from_slice(tenant.as_bytes());
@@ -30,7 +31,7 @@ impl SeriesHasher {
         }
     }
 
-    /// The hash of a series with these labels.
+    /// Returns the hash of the series with these labels.
     #[inline]
     pub fn hash<N: AsRef<[u8]>, V: AsRef<[u8]>>(&mut self, labels: impl IntoIterator<Item = (N, V)>) -> u64 {
         self.input.truncate(self.tenant_end);
@@ -44,7 +45,7 @@ impl SeriesHasher {
     }
 }
 
-/// The hash of one series.
+/// Returns the placement hash of one series.
 pub fn series_hash(tenant: &str, labels: &Labels) -> u64 {
     SeriesHasher::new(tenant).hash(labels.iter())
 }
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_stay_what_they_were() {
+    fn hashes_match_the_golden_vectors() {
         let labels = Labels::new([("job", "node"), ("__name__", "up")]).unwrap();
         assert_eq!(series_hash("default-tenant", &labels), 0x6010_3fd3_6f09_adeb);
         assert_eq!(
@@ -66,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hasher_can_be_used_again() {
+    fn reused_hasher_matches_a_fresh_one() {
         let mut hasher = SeriesHasher::new("a");
         let long = hasher.hash([("name", "value"), ("another", "value")]);
         let short = hasher.hash([("name", "value")]);

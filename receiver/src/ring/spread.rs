@@ -1,13 +1,15 @@
-//! The rule by which copies spread over nodes and zones, given a way round a circle.
+//! Spreads replicas over nodes and zones, given a walk around the token circle.
 //!
-//! Each copy goes to the first node on the way whose zone has the fewest copies so far. The rule does not look at the number of copies, so
-//! the first of many are the same as few; and a node taken out of the way changes only the places that it held.
+//! Each replica goes to the first node on the walk whose zone has the fewest replicas so far. The rule is independent
+//! of the replica count, so a shorter owner list is a prefix of a longer one, and removing a node changes only the
+//! positions that it held.
 
 use super::owners::{Node, NodeIndex, OWNERS_MAX, Owners};
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeSet;
 
-/// With fewer copies a write quorum is one member, so no zone can be spared.
+/// Minimum replicas for zone-aware quorums. With fewer, a write quorum is one member, so no zone failure can be
+/// tolerated.
 pub(super) const ZONED_COPIES_MIN: usize = 3;
 
 /// Whether a substitute may share a zone with another owner.
@@ -15,14 +17,14 @@ pub(super) const ZONED_COPIES_MIN: usize = 3;
 pub(super) enum Zoning {
     /// It may, if no other zone has a usable node.
     Prefer,
-    /// It may not, which lets readers do without a whole zone.
+    /// It may not, which lets readers tolerate the loss of a whole zone.
     Keep,
 }
 
-/// Counts by zone; a ring seldom has more zones than fit without allocating.
+/// A count per zone. Most rings have few enough zones to avoid allocating.
 type ZoneCounts = SmallVec<[u32; 16]>;
 
-/// The zones of the nodes of a placement, numbered.
+/// The zone index of each node of a placement.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Zones {
     of_node: Vec<u16>,
@@ -52,8 +54,8 @@ impl Zones {
 
     /// Whether there are three or more `owners`, each in another zone.
     pub(super) fn are_apart(&self, owners: &[NodeIndex]) -> bool {
-        let is_alone = |(place, owner): (usize, &NodeIndex)| {
-            let earlier = &owners[..place];
+        let is_alone = |(position, owner): (usize, &NodeIndex)| {
+            let earlier = &owners[..position];
             earlier.iter().all(|other| self.zone(*other) != self.zone(*owner))
         };
         owners.len() >= ZONED_COPIES_MIN && owners.iter().enumerate().all(is_alone)
@@ -64,7 +66,7 @@ impl Zones {
         nodes.map(|node| self.zone(node)).collect::<BTreeSet<_>>().len()
     }
 
-    /// All nodes for which `usable` says yes.
+    /// Returns the subset of nodes for which `usable` is true.
     pub(super) fn subset(&self, usable: impl Fn(NodeIndex) -> bool) -> Subset {
         let usable: Vec<bool> = (0..self.of_node.len()).map(|node| usable(node as NodeIndex)).collect();
         let mut zone_sizes = vec![0; self.count];
@@ -74,10 +76,10 @@ impl Zones {
         Subset { usable, zone_sizes }
     }
 
-    /// Up to `want` nodes of `subset` on the `way`.
+    /// Chooses up to `want` nodes of `subset` along `walk`, balanced across zones.
     pub(super) fn spread(
         &self,
-        way: impl Iterator<Item = NodeIndex> + Clone,
+        walk: impl Iterator<Item = NodeIndex> + Clone,
         want: usize,
         subset: &Subset,
     ) -> SmallVec<[NodeIndex; OWNERS_MAX]> {
@@ -85,13 +87,13 @@ impl Zones {
         let mut copies: ZoneCounts = smallvec![0; self.count];
         let mut left: ZoneCounts = subset.zone_sizes.iter().copied().collect();
         let mut level = 0;
-        let mut rest = way.clone();
+        let mut rest = walk.clone();
         while chosen.len() < want {
             let Some(lowest) = lowest(&copies, &left) else { break };
             if lowest != level {
-                // Nodes that were passed over because their zone was full may fit now.
+                // Restart the walk: nodes skipped because their zone was full may qualify now.
                 level = lowest;
-                rest = way.clone();
+                rest = walk.clone();
             }
             let fits = |&node: &NodeIndex| {
                 subset.contains(node) && copies[self.zone(node)] == level && !chosen.contains(&node)
@@ -104,14 +106,14 @@ impl Zones {
         chosen
     }
 
-    /// Replaces each owner that is not `usable`, at its place, by the first usable node on the `way` that is no owner and whose zone has
-    /// the fewest copies on usable owners; by one that is `preferred` as long as there is one. A place that nobody can take keeps its
-    /// owner. With [`Zoning::Keep`], owners that are [apart](Self::are_apart) stay so.
+    /// Replaces each owner that is not `usable` with the first usable non-owner on `walk` whose zone has the fewest
+    /// usable owners, choosing a `preferred` node if there is one. An owner without a replacement stays. With
+    /// [`Zoning::Keep`], owners [in distinct zones](Self::are_apart) remain so.
     pub(super) fn replace(
         &self,
         owners: &mut Owners,
         zoning: Zoning,
-        way: impl Iterator<Item = NodeIndex> + Clone,
+        walk: impl Iterator<Item = NodeIndex> + Clone,
         usable: impl Fn(NodeIndex) -> bool,
         preferred: impl Fn(NodeIndex) -> bool,
     ) {
@@ -126,7 +128,7 @@ impl Zones {
             }
             let next = |free: Subset| {
                 let level = lowest(&copies, &free.zone_sizes).filter(|level| *level == 0 || !stay_apart)?;
-                way.clone()
+                walk.clone()
                     .find(|&node| free.contains(node) && copies[self.zone(node)] == level)
             };
             let free = |node| usable(node) && !owners.contains(&node);
@@ -138,11 +140,11 @@ impl Zones {
     }
 }
 
-/// A choice among the nodes of a placement.
+/// A subset of a placement's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subset {
     usable: Vec<bool>,
-    /// How many of its nodes each zone has.
+    /// The number of selected nodes in each zone.
     zone_sizes: Vec<u32>,
 }
 
@@ -152,7 +154,7 @@ impl Subset {
     }
 }
 
-/// The fewest copies in any zone that still has nodes left.
+/// Returns the lowest replica count among the zones that still have nodes left.
 fn lowest(copies: &[u32], left: &[u32]) -> Option<u32> {
     copies
         .iter()

@@ -1,8 +1,9 @@
-//! A static ring file in Thanos Receive's schema, for fleets in which Thanos and Narthex receive side by side.
+//! Placement by a static ring file in Thanos Receive's schema, for fleets that mix Thanos and Narthex receivers.
 //!
-//! Ring choice, shards, hashes and placement agree with Thanos bit by bit: hashmod, ketama, zones, tenants exact and by glob, shuffle
-//! sharding. One thing differs by intent: a Thanos router hashes labels in the order received, we hash them sorted; senders that sort,
-//! as Prometheus does, see no difference, and for others any node takes any series.
+//! Ring selection, shards, hashes and placement match Thanos exactly: hashmod, ketama, zones, exact and glob tenants,
+//! and shuffle sharding. One difference is deliberate: a Thanos router hashes labels in the order received, while
+//! Narthex sorts them first. Senders that sort, such as Prometheus, see no difference; for others it is harmless, since
+//! any node accepts any series.
 
 mod build;
 pub mod file;
@@ -27,7 +28,7 @@ use std::{
     sync::Arc,
 };
 
-/// How a ring places series.
+/// A hashring's placement algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Algorithm {
     /// The hash modulo the number of nodes. Thanos's default.
@@ -49,101 +50,101 @@ impl FromStr for Algorithm {
     }
 }
 
-/// Why a ring cannot work.
+/// The reason why a hashring's configuration is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// Fewer endpoints than copies.
+    /// There are fewer endpoints than replicas.
     #[error("{have} endpoints cannot hold {want} copies: add endpoints or lower the replication factor")]
     TooFewEndpoints {
-        /// Endpoints of the ring.
+        /// Number of endpoints in the ring.
         have: usize,
-        /// Copies of each series.
+        /// The replication factor.
         want: usize,
     },
-    /// Zones too uneven for the copies.
+    /// The zones are too uneven for the replication factor.
     #[error(
         "the zones are too uneven: they can hold {most} copies, not {want}; balance them or lower the replication \
          factor"
     )]
     UnevenZones {
-        /// Copies that can be placed.
+        /// Maximum number of replicas that can be placed.
         most: usize,
-        /// Copies of each series.
+        /// The replication factor.
         want: usize,
     },
-    /// Too many nodes altogether.
+    /// The hashrings together have too many nodes.
     #[error("more than {0} nodes in all hashrings")]
     TooManyNodes(usize),
-    /// An address twice in one ring.
+    /// An address is listed twice in one ring.
     #[error("endpoint {0:?} is listed twice, so one node could get two copies of a series")]
     Duplicate(String),
-    /// An algorithm that nobody knows.
+    /// The algorithm is unknown.
     #[error("unknown algorithm {0:?}: hashmod or ketama")]
     Algorithm(String),
-    /// Zones with hashmod.
+    /// Zones are configured with hashmod.
     #[error("hashmod does not support zones (az): use ketama")]
     HashmodZones,
-    /// Shuffle sharding with hashmod.
+    /// Shuffle sharding is configured with hashmod.
     #[error("hashmod does not support shuffle sharding: use ketama")]
     HashmodShards,
-    /// A matcher type that nobody knows.
+    /// The tenant matcher type is unknown.
     #[error("unknown tenant_matcher_type {0:?}: exact or glob")]
     Matcher(String),
-    /// An override that fits nobody.
+    /// A shard size override has no matcher type, so it matches no tenant.
     #[error("a shard size override without tenant_matcher_type matches no tenant: set it to exact or glob")]
     MatcherUnset,
     /// A malformed glob.
     #[error("malformed tenant pattern {0:?}")]
     Pattern(String),
-    /// A shard of nobody.
+    /// The shard size is zero or negative.
     #[error("shard_size {0} is not positive")]
     ShardSize(i64),
-    /// More nodes for a tenant than there are.
+    /// The shard size exceeds the number of endpoints.
     #[error("shard_size {size} is larger than the ring of {endpoints} endpoints")]
     ShardAboveRing {
-        /// Nodes of a tenant.
+        /// The shard size.
         size: usize,
-        /// Endpoints of the ring.
+        /// Number of endpoints in the ring.
         endpoints: usize,
     },
-    /// More nodes of a zone for a tenant than there are.
+    /// A shard needs more nodes from a zone than the zone has.
     #[error("a shard needs {want} endpoints in each zone, but one zone has {smallest}")]
     ShardAboveZone {
-        /// Nodes from each zone.
+        /// Number of nodes needed from each zone.
         want: usize,
-        /// Endpoints of the smallest zone.
+        /// Number of endpoints in the smallest zone.
         smallest: usize,
     },
-    /// Fewer nodes for a tenant than copies.
+    /// The shard is smaller than the replication factor.
     #[error("a shard of {size} endpoints cannot hold {copies} copies")]
     ShardBelowFactor {
-        /// Nodes of a tenant.
+        /// The shard size.
         size: usize,
-        /// Copies of each series.
+        /// The replication factor.
         copies: usize,
     },
-    /// Shards whose zones may come out too uneven for the copies.
+    /// Without zone awareness, a shard's zones may be too uneven for the replication factor.
     #[error(
         "with zone_awareness_disabled a shard's zones may be too uneven for {copies} copies: enable zone awareness"
     )]
     UnevenShards {
-        /// Copies of each series.
+        /// The replication factor.
         copies: usize,
     },
 }
 
-/// Why a ring file cannot be used.
+/// An error that makes a ring file unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RingsError {
-    /// The text is no ring file.
+    /// The file cannot be parsed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A ring cannot work.
+    /// One hashring is invalid.
     #[error("{name}: {fault}")]
     Ring {
-        /// Which ring.
+        /// The hashring's index and name.
         name: String,
-        /// Why.
+        /// What is wrong with the hashring.
         fault: Fault,
     },
     /// The replication factor is out of range.
@@ -151,21 +152,21 @@ pub enum RingsError {
     ReplicationFactor(usize),
 }
 
-/// The rings of a file.
+/// The hashrings of one ring file.
 #[derive(Debug)]
 pub struct Rings {
     nodes: Vec<Node>,
     zones: Zones,
-    rings: Vec<OneRing>,
+    rings: Vec<Hashring>,
     replication_factor: usize,
     warnings: Vec<String>,
 }
 
-/// One ring of a file.
+/// One hashring of a ring file.
 #[derive(Debug)]
-struct OneRing {
+struct Hashring {
     tenants: Tenants,
-    /// The list of tenants as it is written.
+    /// The tenant list as written in the file.
     named: Vec<String>,
     external_labels: BTreeMap<String, String>,
     /// The replication factor, or the number of endpoints if that is lower.
@@ -177,12 +178,12 @@ struct OneRing {
 
 #[derive(Debug)]
 enum Method {
-    /// Nodes in the order in which they are counted.
+    /// The nodes in hashmod order.
     Hashmod(Vec<NodeIndex>),
     Ketama(Ketama),
 }
 
-/// Tenants that a ring or an override is for.
+/// The tenants that a hashring or an override applies to.
 #[derive(Debug)]
 enum Tenants {
     Everyone,
@@ -212,7 +213,7 @@ struct Shuffle {
 }
 
 impl Rings {
-    /// Reads a ring file and builds its rings; `algorithm` is that of rings which name none.
+    /// Parses a ring file and builds its hashrings. `algorithm` is the default for those that specify none.
     pub fn from_json(text: &str, algorithm: Algorithm, replication_factor: usize) -> Result<Self, RingsError> {
         build::build(&file::parse(text)?, algorithm, replication_factor, false)
     }
@@ -234,12 +235,12 @@ impl Rings {
         ring.is_some_and(|ring| ring.copies == 0)
     }
 
-    /// All nodes of all rings, each once.
+    /// Returns the distinct nodes of all hashrings.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// Copies of each series.
+    /// Returns the replication factor.
     pub fn replication_factor(&self) -> usize {
         self.replication_factor
     }
@@ -256,12 +257,12 @@ impl Rings {
             })
     }
 
-    /// What stands in the file without effect, in words for an operator.
+    /// Returns operator-facing warnings, such as for settings that have no effect.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// Placement for one tenant; `None` when no ring with endpoints is for it.
+    /// Returns the placement of one tenant's series, or `None` if no hashring with endpoints matches the tenant.
     pub fn tenant(&self, tenant: &str) -> Option<TenantRing<'_>> {
         let ring = self.rings.iter().find(|ring| ring.tenants.contains(tenant));
         let ring = ring.filter(|ring| ring.copies > 0)?;
@@ -281,8 +282,8 @@ impl Rings {
             .collect()
     }
 
-    /// Labels for the blocks of a tenant: those of the first ring whose list of tenants names it literally. Labels of the process go
-    /// before them.
+    /// Returns the external labels for a tenant's blocks, from the first hashring that lists the tenant literally. The
+    /// process's own labels take precedence.
     pub fn external_labels(&self, tenant: &str) -> impl Iterator<Item = (&str, &str)> {
         let ring = self
             .rings
@@ -293,8 +294,8 @@ impl Rings {
     }
 }
 
-impl OneRing {
-    /// The ring of the nodes that `tenant` gets; `None` when it gets all.
+impl Hashring {
+    /// Returns the ring of the tenant's shard, or `None` if the tenant uses all nodes.
     fn shard(&self, tenant: &str, copies: usize) -> Option<Arc<Ketama>> {
         let (Some(shuffle), Method::Ketama(ring)) = (&self.shuffle, &self.method) else {
             return None;
@@ -323,16 +324,16 @@ impl Shuffle {
     }
 }
 
-/// Placement for one tenant. Made for each request; the shard of a tenant is kept in memory.
+/// The placement of one tenant's series. Created per request; the tenant's shard is cached.
 #[derive(Debug, Clone)]
 pub struct TenantRing<'a> {
     rings: &'a Rings,
-    ring: &'a OneRing,
+    ring: &'a Hashring,
     shard: Option<Arc<Ketama>>,
 }
 
 impl TenantRing<'_> {
-    /// The nodes of the tenant's shard, if the ring has shards.
+    /// Iterates over the nodes of the tenant's shard, if the ring is sharded.
     #[cfg(test)]
     fn shard_members(&self) -> Option<impl Iterator<Item = NodeIndex> + '_> {
         let shard = self.shard.as_ref()?;
@@ -340,7 +341,7 @@ impl TenantRing<'_> {
         Some(all.filter(|node| shard.contains(*node)))
     }
 
-    /// The owners of the series with this hash, as many as the replication factor says.
+    /// Returns the owners of the series with this hash, one per replica.
     #[inline]
     pub fn owners(&self, hash: u64) -> Owners {
         match (&self.shard, &self.ring.method) {
@@ -356,9 +357,9 @@ impl TenantRing<'_> {
         }
     }
 
-    /// The owners for a write while some nodes are not `usable`: each of those is replaced, at its place in the list, by the next usable
-    /// node of the ring whose zone has the fewest copies, one of the tenant's shard if there is one. A place that nobody can take keeps
-    /// its owner.
+    /// Returns the owners with each one that is not `usable` replaced, in the same position, by the next usable node of
+    /// the ring whose zone has the fewest replicas, preferring the tenant's shard. An owner without a replacement stays
+    /// in the list.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         self.substituted(hash, Zoning::Prefer, usable)
     }
@@ -377,25 +378,25 @@ impl TenantRing<'_> {
                 .replace(&mut owners, zoning, ring.walk(hash), in_ring, in_shard),
             Method::Hashmod(nodes) => {
                 let (before, behind) = nodes.split_at((hash % nodes.len() as u64) as usize);
-                let way = behind.iter().chain(before).copied();
-                self.rings.zones.replace(&mut owners, zoning, way, in_ring, in_shard);
+                let walk = behind.iter().chain(before).copied();
+                self.rings.zones.replace(&mut owners, zoning, walk, in_ring, in_shard);
             }
         }
         owners
     }
 }
 
-/// Shards of the tenants seen last; the oldest makes room. A shard that is not kept costs about a millisecond to work out again.
+/// A FIFO cache of tenants' shards. Recomputing one takes about a millisecond.
 #[derive(Debug)]
 struct Cache {
-    kept: Mutex<Kept>,
+    kept: Mutex<CacheState>,
     max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct CacheState {
     shards: HashMap<String, Arc<Ketama>>,
-    /// Tenants in the order in which they came.
+    /// The tenants in insertion order.
     order: VecDeque<String>,
 }
 

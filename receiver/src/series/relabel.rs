@@ -3,23 +3,23 @@
 use model::{label::Labels, relabel};
 use serde::Deserialize;
 
-/// One rule as a file writes it. What is left out has Prometheus's defaults.
+/// One relabelling rule as written in a file. Omitted fields have Prometheus's defaults.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RelabelRule {
-    /// Labels whose values are put together and matched.
+    /// The labels whose values are concatenated and matched.
     pub source_labels: Vec<String>,
-    /// What stands between them.
+    /// The separator between the concatenated values.
     pub separator: String,
-    /// What is matched with them, over the whole length.
+    /// The regular expression, which must match the whole concatenated value.
     pub regex: String,
-    /// For `hashmod`.
+    /// The modulus for `hashmod`.
     pub modulus: u64,
-    /// The label that is written.
+    /// The label to write.
     pub target_label: String,
-    /// What is written, with `$1` for what a group matched.
+    /// The value to write. `$1` and the like expand to capture groups.
     pub replacement: String,
-    /// What is done.
+    /// The action, such as `replace`, `keep` or `drop`.
     pub action: String,
 }
 
@@ -56,7 +56,7 @@ impl Relabel {
         relabel::Relabel::new(rules.into_iter().map(config).collect()).map(Self)
     }
 
-    /// Whether there is no rule.
+    /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -81,7 +81,7 @@ mod tests {
         serde_json::from_str(json).unwrap()
     }
 
-    /// Labels as `a=1 b=2`, before and after; `-` is dropped.
+    /// Applies `rules` to `before` and expects `after`. Labels are written as `a=1 b=2`, and `-` means dropped.
     #[track_caller]
     fn check(rules: &[&str], before: &str, after: &str) {
         let relabel = Relabel::new(rules.iter().map(|json| rule(json)).collect()).unwrap();
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing() {
+    fn replace_and_case_actions_write_the_target_label() {
         let join = r#"{"source_labels":["a","b"],"regex":"(.+);(.*)","target_label":"c","replacement":"$2-${1}x"}"#;
         check(&[join], "a=1 b=2", "a=1 b=2 c=2-1x");
         check(&[join], "b=2", "b=2");
@@ -116,13 +116,13 @@ mod tests {
     }
 
     #[test]
-    fn keeping_and_dropping() {
+    fn keep_and_drop_actions_filter_series() {
         check(
             &[r#"{"source_labels":["a"],"regex":"1|2","action":"keep"}"#],
             "a=2",
             "a=2",
         );
-        // A regex covers the whole value.
+        // The regex is anchored at both ends.
         check(
             &[r#"{"source_labels":["a"],"regex":"1|2","action":"keep"}"#],
             "a=22",
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_labels() {
+    fn labeldrop_labelkeep_and_labelmap_match_label_names() {
         check(&[r#"{"regex":"tmp_.*","action":"labeldrop"}"#], "a=1 tmp_x=2", "a=1");
         check(&[r#"{"regex":"a","action":"labelkeep"}"#], "a=1 tmp_x=2", "a=1");
         check(
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_can_be_the_name_of_a_label() {
+    fn target_label_may_contain_any_characters() {
         let named = r#"{"source_labels":["a"],"target_label":"k8s.$1"}"#;
         check(&[named], "a=b-c", "a=b-c k8s.b-c=b-c");
         let lower = r#"{"source_labels":["a"],"target_label":"k8s.low","action":"lowercase"}"#;
@@ -170,13 +170,13 @@ mod tests {
     }
 
     #[test]
-    fn sharding_as_prometheus_does() {
+    fn hashmod_matches_prometheus() {
         let shard = r#"{"source_labels":["a"],"target_label":"shard","modulus":1000,"action":"hashmod"}"#;
         check(&[shard], "a=foo", "a=foo shard=696");
     }
 
     #[test]
-    fn what_cannot_work_is_refused() {
+    fn invalid_rules_are_rejected_with_their_position() {
         for (json, phrase) in [
             (r#"{"action":"burn"}"#, "unknown action"),
             (r#"{"action":"keep","regex":"("}"#, "regex"),

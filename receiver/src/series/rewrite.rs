@@ -10,71 +10,75 @@ use model::{
     verdict::Reason,
 };
 
-/// Rules for the series of all tenants.
+/// The rewrite rules applied to the series of all tenants.
 #[derive(Debug, Default)]
-pub struct Shaping {
-    /// Applied first.
+pub struct RewriteRules {
+    /// The relabelling rules, applied first.
     pub relabel: Relabel,
-    /// A series with this label belongs to the tenant that it names.
+    /// The name of a label whose value overrides the series' tenant.
     pub tenant_label: Option<String>,
 }
 
-/// What became of a series.
+/// The result of rewriting a series.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Shaped {
-    /// It is stored with these labels.
+pub(crate) enum Rewritten {
+    /// The series is stored with these labels.
     Kept(Labels),
-    /// It belongs to another tenant than that of its batch.
+    /// The series belongs to another tenant than its batch.
     Elsewhere(Tenant, Labels),
-    /// A rule drops it, which is a success.
+    /// A rule dropped the series, which counts as success.
     Dropped,
-    /// It can never be stored.
+    /// The series is rejected permanently.
     Refused(Reason, String),
 }
 
-impl Shaping {
-    /// Whether every series stays what it is.
+impl RewriteRules {
+    /// Returns whether there are no rules.
     pub(crate) fn is_empty(&self) -> bool {
         self.relabel.is_empty() && self.tenant_label.is_none()
     }
 
-    /// What becomes of a series that came for `tenant`. When the tenant is `bound`, by credentials, a label cannot name another one.
-    pub(crate) fn shape(&self, labels: Labels, tenant: &Tenant, bound: bool) -> Shaped {
+    /// Rewrites a series sent for `tenant`. If the tenant is `bound` by credentials, a label cannot override it.
+    pub(crate) fn rewrite(&self, labels: Labels, tenant: &Tenant, bound: bool) -> Rewritten {
         let Some(labels) = self.relabel.apply(labels) else {
-            return Shaped::Dropped;
+            return Rewritten::Dropped;
         };
         if labels.get(METRIC_NAME).is_none() {
             let text = format!("after relabelling {} has no {METRIC_NAME}", show(&labels));
-            return Shaped::Refused(Reason::MissingMetricName, text);
+            return Rewritten::Refused(Reason::MissingMetricName, text);
         }
         let named = self
             .tenant_label
             .as_deref()
             .and_then(|name| Some((name, labels.get(name)?)));
         let Some((name, id)) = named else {
-            return Shaped::Kept(labels);
+            return Rewritten::Kept(labels);
         };
         let owner = match Tenant::new(id) {
             Ok(owner) => owner,
             Err(error) => {
                 let text = format!("label {name} of {} is not a valid tenant: {error}", show(&labels));
-                return Shaped::Refused(Reason::InvalidLabel, text);
+                return Rewritten::Refused(Reason::InvalidLabel, text);
             }
         };
         let stripped = labels.without(|label| label == name);
         if owner == *tenant {
-            return Shaped::Kept(stripped);
+            return Rewritten::Kept(stripped);
         }
         if bound {
             let text = format!(
                 "label {name} of {} names tenant {owner}, but the request is authenticated for {tenant}",
                 show(&labels)
             );
-            return Shaped::Refused(Reason::InvalidLabel, text);
+            return Rewritten::Refused(Reason::InvalidLabel, text);
         }
-        Shaped::Elsewhere(owner, stripped)
+        Rewritten::Elsewhere(owner, stripped)
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use RewriteRules as Shaping;
 
 #[cfg(test)]
 mod tests {
@@ -85,21 +89,30 @@ mod tests {
     }
 
     #[test]
-    fn a_label_names_the_tenant_and_is_taken_out() {
-        let shaping = Shaping {
+    fn tenant_label_sets_the_tenant_and_is_removed() {
+        let rules = RewriteRules {
             tenant_label: Some("team".to_owned()),
-            ..Shaping::default()
+            ..RewriteRules::default()
         };
         let tenant = Tenant::new("a").unwrap();
         let with = |team: &str| labels(&[("__name__", "up"), ("team", team)]);
         let bare = labels(&[("__name__", "up")]);
-        assert_eq!(shaping.shape(bare.clone(), &tenant, true), Shaped::Kept(bare.clone()));
-        assert_eq!(shaping.shape(with("a"), &tenant, true), Shaped::Kept(bare.clone()));
+        assert_eq!(
+            rules.rewrite(bare.clone(), &tenant, true),
+            Rewritten::Kept(bare.clone())
+        );
+        assert_eq!(rules.rewrite(with("a"), &tenant, true), Rewritten::Kept(bare.clone()));
         let other = Tenant::new("b").unwrap();
-        assert_eq!(shaping.shape(with("b"), &tenant, false), Shaped::Elsewhere(other, bare));
+        assert_eq!(
+            rules.rewrite(with("b"), &tenant, false),
+            Rewritten::Elsewhere(other, bare)
+        );
         for (team, bound) in [("b", true), ("..", false), ("x/y", false), ("\0", true)] {
-            let shaped = shaping.shape(with(team), &tenant, bound);
-            assert!(matches!(shaped, Shaped::Refused(Reason::InvalidLabel, _)), "{shaped:?}");
+            let rewritten = rules.rewrite(with(team), &tenant, bound);
+            assert!(
+                matches!(rewritten, Rewritten::Refused(Reason::InvalidLabel, _)),
+                "{rewritten:?}"
+            );
         }
     }
 }

@@ -11,22 +11,22 @@ use proto::remote_write::v1::RawPair;
 use smallvec::SmallVec;
 use std::fmt::Write;
 
-/// Most characters of the labels of an exemplar, names and values together (OpenMetrics).
+/// Maximum total characters in an exemplar's label names and values, as in OpenMetrics.
 const EXEMPLAR_RUNES_MAX: usize = 128;
 
-/// How many labels, and bytes of each, a description shows.
+/// Maximum number of labels, and bytes per name or value, shown in an error message.
 const SHOWN_LABELS_MAX: usize = 20;
 const SHOWN_BYTES_MAX: usize = 100;
 
-/// Why a series cannot be admitted.
+/// The reason why a series failed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The request is broken as a whole.
+    /// The whole request is malformed.
     Wire(WireError),
-    /// This series can never be stored.
+    /// This series is rejected permanently.
     Invalid {
         reason: Reason,
-        /// In words, with the labels.
+        /// The error message, which includes the labels.
         text: String,
     },
 }
@@ -41,7 +41,7 @@ fn invalid(reason: Reason, text: String) -> Refusal {
     Refusal::Invalid { reason, text }
 }
 
-/// Makes the label set of a series of the labels as sent.
+/// Validates and normalises a series' raw labels.
 pub(crate) fn admit<'a, E>(
     pairs: impl Iterator<Item = Result<RawPair<'a>, E>>,
     limits: &LabelLimits,
@@ -60,7 +60,7 @@ where
     Ok(labels)
 }
 
-/// Makes the label set of an exemplar, which needs no name and is short.
+/// Validates and normalises an exemplar's raw labels, which need no metric name but must be short.
 pub(crate) fn admit_exemplar<'a, E>(
     pairs: impl Iterator<Item = Result<RawPair<'a>, E>>,
     limits: &LabelLimits,
@@ -100,7 +100,7 @@ where
             continue;
         }
         if name.is_empty() || name.len() > limits.name_bytes_max || value.len() > limits.value_bytes_max {
-            return Err(misfit((name, value), limits, &checked));
+            return Err(length_error((name, value), limits, &checked));
         }
         bytes += name.len() + value.len();
         if checked.len() == limits.labels_max {
@@ -121,7 +121,7 @@ where
         }
         checked.push((name, value));
     }
-    // Nearly all senders sort: then each name is compared once, for its order and for being there twice.
+    // Nearly all senders sort their labels. Then one strict comparison per name checks both order and uniqueness.
     if !checked.is_sorted_by(|(one, _), (other, _)| one < other) {
         checked.sort_unstable();
         if let Some(twice) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
@@ -136,9 +136,9 @@ where
     Labels::from_pairs(&checked).ok_or_else(|| not_utf8(&checked))
 }
 
-/// Why a label is not within the limits.
+/// Returns the error for a label whose name is empty or whose name or value is too long.
 #[cold]
-fn misfit((name, value): RawPair<'_>, limits: &LabelLimits, before: &[RawPair<'_>]) -> Refusal {
+fn length_error((name, value): RawPair<'_>, limits: &LabelLimits, before: &[RawPair<'_>]) -> Refusal {
     let why = if name.is_empty() {
         "a label name is empty".to_owned()
     } else if name.len() > limits.name_bytes_max {
@@ -151,7 +151,7 @@ fn misfit((name, value): RawPair<'_>, limits: &LabelLimits, before: &[RawPair<'_
     invalid_label((name, value), before, &why)
 }
 
-/// Which label is not UTF-8.
+/// Returns the error for the first label that is not UTF-8.
 #[cold]
 fn not_utf8(pairs: &[RawPair<'_>]) -> Refusal {
     let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
@@ -175,7 +175,7 @@ fn lossy(bytes: &[u8]) -> String {
     text.escape_debug().collect()
 }
 
-/// The labels in Prometheus's notation, long values and long lists cut.
+/// Formats labels in Prometheus's notation, truncating long values and long lists.
 pub(crate) fn show(labels: &Labels) -> String {
     let pairs = labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
     show_pairs(&pairs.take(SHOWN_LABELS_MAX + 1).collect::<Pairs<'_>>())
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_is_wrong_with_which_series() {
+    fn errors_name_the_problem_and_the_series() {
         check(
             &[("job", "x")],
             Err((Reason::MissingMetricName, r#"got {job="x"}: __name__ is missing"#)),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_not_utf8_is_refused_and_shown_escaped() {
+    fn invalid_utf8_is_rejected_and_escaped_in_the_error() {
         let raw = [(&b"__name__"[..], &b"up"[..]), (b"a", b"\xff\x1b[31m<b>")];
         let refusal = admit(raw.into_iter().map(Ok::<_, WireError>), &LabelLimits::default()).unwrap_err();
         let Refusal::Invalid {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn exemplars_are_short_and_need_no_name() {
+    fn exemplar_labels_are_limited_to_128_chars_and_need_no_name() {
         let exemplar = |value: &str| {
             let pairs = [Ok::<_, WireError>((&b"trace_id"[..], value.as_bytes()))];
             admit_exemplar(pairs.into_iter(), &LabelLimits::default())

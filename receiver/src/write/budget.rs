@@ -71,7 +71,7 @@ impl Budget {
         self.pool.max()
     }
 
-    /// An empty reservation. A request with an invalid tenant has none.
+    /// Returns an empty reservation. `tenant` is `None` for a request with an invalid tenant.
     pub(crate) fn reserve(&self, tenant: Option<&Tenant>) -> Reservation<'_> {
         let slot = tenant.map_or(0, tenant_slot);
         Reservation {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn reservations_fit_or_fail_and_are_given_back() {
+    fn reservations_respect_the_limit_and_are_released_on_drop() {
         let budget = budget(100, usize::MAX);
         let (mut first, mut second) = (budget.reserve(None), budget.reserve(None));
         assert!(first.grow(60).is_ok() && second.grow(40).is_ok());

@@ -1,15 +1,15 @@
 //! For requests that are read as a whole before any sample is written.
 
 use super::{
-    Receiver, Stop, WriteRequest, budget::Reservation, outcome::Tally, protocol::Protocol, response::WriteAnswer,
+    Receiver, Stop, WriteRequest, budget::Reservation, outcome::Tally, protocol::Protocol, response::WriteResponse,
 };
-use crate::limits::Allowance;
+use crate::limits::RequestLimits;
 use model::tenant::Tenant;
 use proto::compression::Decompressor;
 
 impl Receiver {
     /// What a request of `tenant` may contain.
-    pub(crate) fn allowance_of(&self, tenant: &Tenant) -> Allowance {
+    pub(crate) fn allowance_of(&self, tenant: &Tenant) -> RequestLimits {
         self.limits.allowance(tenant, &self.settings.labels)
     }
 
@@ -20,8 +20,8 @@ impl Receiver {
         request: &'a WriteRequest,
         decompressor: &'a mut Decompressor,
         reservation: &mut Reservation<'_>,
-    ) -> Result<&'a [u8], Box<WriteAnswer>> {
-        let refuse = |stop: Stop| Box::new(self.answer(Err(stop), &Tally::default()));
+    ) -> Result<&'a [u8], Box<WriteResponse>> {
+        let refuse = |stop: Stop| Box::new(self.build_response(Err(stop), &Tally::default()));
         let encoding = Protocol::Text { query: "" }.encoding(&request.headers, &request.body);
         let encoding = encoding.map_err(|refusal| refuse(refusal.into()))?;
         self.admit_request(tenant, &self.allowance_of(tenant), request.body.len())

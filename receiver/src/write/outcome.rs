@@ -8,7 +8,7 @@ use model::push::{SampleKind, WriteOutcome};
 use model::time::{SECONDS, Timestamp};
 use model::verdict::{Reason, Verdict};
 
-/// Samples stored, by kind. A duplicate is stored, too.
+/// Stored samples by kind, including duplicates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Written {
     pub(crate) floats: u64,
@@ -16,28 +16,28 @@ pub(crate) struct Written {
     pub(crate) exemplars: u64,
 }
 
-/// The sums of a request.
+/// The running totals of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) written: Written,
     pub(crate) rejections: Rejections,
     pub(crate) counts: Counts,
-    pub(crate) refused_routes: u64,
+    pub(crate) stale_references: u64,
     /// The tenant of the request, if it was processed to its end.
     pub(crate) tenant: Option<model::tenant::Tenant>,
     /// The timestamp of its last sample.
     pub(crate) last_sample: Option<Timestamp>,
-    /// When it arrived.
+    /// When the request arrived.
     pub(crate) received: Timestamp,
-    /// Its OTLP data points.
+    /// Number of OTLP data points in the request.
     pub(crate) points: u64,
     /// What the sender should know although its samples are stored.
     pub(crate) warning: Option<String>,
 }
 
 impl Tally {
-    /// Adds what the walk met.
-    pub(crate) fn met(&mut self, counts: Counts) {
+    /// Adds a slice's decoding counters.
+    pub(crate) fn add_counts(&mut self, counts: Counts) {
         let sum = &mut self.counts;
         sum.seen += counts.seen;
         sum.dropped_exemplars += counts.dropped_exemplars;
@@ -53,9 +53,9 @@ impl Tally {
         sum.elsewhere += counts.elsewhere;
     }
 
-    /// What the sender is told to be written. What rules dropped is: it is as its receiver wants it, and a sender that misses samples raises
-    /// an alarm.
-    pub(crate) fn told(&self) -> Written {
+    /// Returns the written counts to report to the sender. They include samples dropped by relabelling, since the drop
+    /// is intentional and a sender would alert on missing samples.
+    pub(crate) fn reported_counts(&self) -> Written {
         let [floats, histograms, exemplars] = self.counts.dropped;
         Written {
             floats: self.written.floats + floats,
@@ -64,7 +64,7 @@ impl Tally {
         }
     }
 
-    /// Adds the verdicts on a slice. Series whose number was not known are left to the slice that repeats them.
+    /// Adds the verdicts on a slice. Series with unknown references are excluded; they are counted when resent.
     pub(crate) fn settle(&mut self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>) {
         let batch = &slice.batch;
         let last = batch.floats.last().map(|sample| sample.at);
@@ -123,7 +123,7 @@ impl Tally {
     }
 }
 
-/// What to do about a refusal that nobody understands who has not read the settings.
+/// Returns a hint to append to a rejection whose cause is not obvious without knowing the settings.
 fn advice(reason: Reason, at: Option<Timestamp>) -> &'static str {
     match reason {
         Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {

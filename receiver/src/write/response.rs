@@ -5,33 +5,33 @@
 //! codes are avoided, because some senders drop data on them and others retry for ever.
 
 use super::{outcome::Written, protocol::Protocol};
-use crate::decode::headers::{Version, gives_up_zstd};
+use crate::decode::headers::{Version, is_vmagent_zstd};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use model::env::Rng;
 use std::time::Duration;
 
-/// Longest text of an answer. Prometheus reads 1,024 bytes of it.
+/// Maximum length of a response body, in bytes. Prometheus reads the first 1,024.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
 const SAMPLES_WRITTEN: HeaderName = HeaderName::from_static("x-prometheus-remote-write-samples-written");
 const HISTOGRAMS_WRITTEN: HeaderName = HeaderName::from_static("x-prometheus-remote-write-histograms-written");
 const EXEMPLARS_WRITTEN: HeaderName = HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
 
-/// The answer to a write, before it becomes HTTP.
+/// The response to a write, before conversion to HTTP.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WriteAnswer {
+pub struct WriteResponse {
     /// The status code.
     pub status: StatusCode,
-    /// Headers of the answer.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Plain text; empty on success.
+    /// The plain-text body; empty on success.
     pub body: String,
-    /// Whether what is not named as refused is stored.
+    /// Whether this is a partial write: all samples not reported as rejected are stored.
     pub is_partial: bool,
 }
 
-impl WriteAnswer {
-    /// Everything is stored.
+impl WriteResponse {
+    /// Returns the 204 response: all samples are stored.
     pub(crate) fn stored() -> Self {
         Self {
             status: StatusCode::NO_CONTENT,
@@ -41,7 +41,7 @@ impl WriteAnswer {
         }
     }
 
-    /// Something is wrong with the request, in words.
+    /// Returns an error response with a plain-text message.
     pub(crate) fn refused(status: StatusCode, mut text: String) -> Self {
         if text.len() > TEXT_BYTES_MAX {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
@@ -51,7 +51,7 @@ impl WriteAnswer {
             header::CONTENT_TYPE,
             HeaderValue::from_static("text/plain; charset=utf-8"),
         );
-        // The text shows labels as sent; no browser is to take them for a page.
+        // The text echoes labels from the request, so browsers must not interpret it as HTML.
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         text.push('\n');
         Self {
@@ -62,33 +62,34 @@ impl WriteAnswer {
         }
     }
 
-    /// Not now. `retry_after` is stretched at random to up to twice, so that senders do not come back all at once.
+    /// Returns a 503. `retry_after` is jittered by up to a factor of two, so that senders do not all retry at once.
     pub(crate) fn unavailable(text: String, retry_after: Duration, rng: &dyn Rng) -> Self {
-        let mut answer = Self::refused(StatusCode::SERVICE_UNAVAILABLE, text);
+        let mut reply = Self::refused(StatusCode::SERVICE_UNAVAILABLE, text);
         let least = retry_after.as_secs_f64().ceil().clamp(1.0, 3_600.0) as u64;
         let seconds = least + rng.next_u64() % (least + 1);
-        answer.headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-        answer
+        reply.headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        reply
     }
 
-    /// Remote write has no 413: some of its senders retry it for ever.
+    /// Maps 413 to 400 for remote write, since some of its senders retry a 413 forever.
     #[inline]
-    pub(crate) fn in_terms_of(mut self, protocol: Protocol<'_>) -> Self {
+    pub(crate) fn for_protocol(mut self, protocol: Protocol<'_>) -> Self {
         if self.status == StatusCode::PAYLOAD_TOO_LARGE && protocol == Protocol::RemoteWrite {
             self.status = StatusCode::BAD_REQUEST;
         }
         self
     }
 
-    /// Puts another code in the place of 400 for who would misunderstand it.
-    pub(crate) fn understood_by(mut self, sender: &HeaderMap) -> Self {
-        if self.status == StatusCode::BAD_REQUEST && gives_up_zstd(sender) {
+    /// Maps 400 to 409 for senders that would misinterpret a 400.
+    pub(crate) fn for_sender(mut self, sender: &HeaderMap) -> Self {
+        if self.status == StatusCode::BAD_REQUEST && is_vmagent_zstd(sender) {
             self.status = StatusCode::CONFLICT;
         }
         self
     }
 
-    /// Adds how much was written, which 2.0 wants on every answer, and which on a 1.0 answer would be taken for 2.0.
+    /// Adds the written-count headers. Remote write 2.0 requires them on every response, and on a 1.0 response they
+    /// would signal 2.0.
     pub(crate) fn with_written(mut self, version: Version, written: Written) -> Self {
         if version == Version::V2 {
             self.headers.insert(SAMPLES_WRITTEN, HeaderValue::from(written.floats));

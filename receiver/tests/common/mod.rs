@@ -1,4 +1,4 @@
-//! What the receiver's tests share: a receiver over an in-memory taker, requests to send it, and a world without sockets.
+//! Shared test helpers: a receiver over an in-memory sink, request builders, and an environment without I/O.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 use bytes::Bytes;
@@ -14,19 +14,19 @@ use model::time::Timestamp;
 use prometheus_client::registry::Registry;
 use proto::compression::snappy;
 use proto::remote_write::encode::{Points, V1Encoder};
-use receiver::{Receiver, ReceiverSettings, WriteAnswer, WriteRequest};
+use receiver::{Receiver, ReceiverSettings, WriteRequest, WriteResponse};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{io, path::Path};
 
-/// The time at which all tests take place.
+/// The fixed current time of all tests.
 pub(crate) const NOW: Timestamp = 1_700_000_000_000;
 
 pub(crate) const V1: &str = "application/x-protobuf;proto=prometheus.WriteRequest";
 pub(crate) const V2: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 
 pub(crate) fn env() -> Env {
-    let world = Arc::new(World {
+    let world = Arc::new(TestEnv {
         random: AtomicU64::new(0x1234_5678_9abc_def1),
     });
     Env {
@@ -38,11 +38,11 @@ pub(crate) fn env() -> Env {
 }
 
 /// Seeded random numbers, and neither files nor tasks, which the receiver does not need.
-struct World {
+struct TestEnv {
     random: AtomicU64,
 }
 
-impl Rng for World {
+impl Rng for TestEnv {
     fn next_u64(&self) -> u64 {
         let mut x = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -55,7 +55,7 @@ fn no_files<T>() -> io::Result<T> {
     Err(io::Error::from(io::ErrorKind::Unsupported))
 }
 
-impl Fs for World {
+impl Fs for TestEnv {
     fn create(&self, _: &Path) -> io::Result<Box<dyn File>> {
         no_files()
     }
@@ -97,7 +97,7 @@ impl Fs for World {
     }
 }
 
-impl Spawn for World {
+impl Spawn for TestEnv {
     fn task(&self, name: &str, _: BoxFuture<'static, ()>) {
         panic!("the receiver started the task {name}");
     }
@@ -111,53 +111,53 @@ impl Spawn for World {
     }
 }
 
-/// A receiver, the taker behind it and its metrics.
-pub(crate) struct Stand {
+/// A receiver with its in-memory sink and its metrics.
+pub(crate) struct Fixture {
     pub(crate) receiver: Arc<Receiver>,
-    pub(crate) taker: Arc<MemoryTaker>,
+    pub(crate) sink: Arc<MemoryTaker>,
     pub(crate) registry: Registry,
 }
 
-impl Default for Stand {
+impl Default for Fixture {
     fn default() -> Self {
         Self::new(ReceiverSettings::default(), MemoryTaker::new())
     }
 }
 
-impl Stand {
-    pub(crate) fn new(settings: ReceiverSettings, taker: MemoryTaker) -> Self {
-        let taker = Arc::new(taker);
+impl Fixture {
+    pub(crate) fn new(settings: ReceiverSettings, sink: MemoryTaker) -> Self {
+        let sink = Arc::new(sink);
         let mut registry = Registry::default();
-        let receiver = Receiver::new(env(), settings, taker.clone(), &mut registry);
+        let receiver = Receiver::new(env(), settings, sink.clone(), &mut registry);
         Self {
             receiver,
-            taker,
+            sink,
             registry,
         }
     }
 
-    pub(crate) fn write(&self, request: WriteRequest) -> WriteAnswer {
+    pub(crate) fn write(&self, request: WriteRequest) -> WriteResponse {
         block_on(self.receiver.write(request))
     }
 
     /// Sends `message`, compressed with snappy, as remote write 1.0.
-    pub(crate) fn v1(&self, message: &[u8]) -> WriteAnswer {
+    pub(crate) fn v1(&self, message: &[u8]) -> WriteResponse {
         self.write(request(V1, "snappy", snappy(message)))
     }
 
     /// Sends `message`, compressed with snappy, as remote write 2.0.
-    pub(crate) fn v2(&self, message: &[u8]) -> WriteAnswer {
+    pub(crate) fn v2(&self, message: &[u8]) -> WriteResponse {
         self.write(request(V2, "snappy", snappy(message)))
     }
 
-    /// Timestamps and values of the floats of a series of the default tenant.
+    /// Returns the float samples of a series of the default tenant.
     pub(crate) fn floats(&self, pairs: &[(&str, &str)]) -> Vec<(Timestamp, f64)> {
         self.floats_of("default-tenant", pairs)
     }
 
     pub(crate) fn floats_of(&self, tenant: &str, pairs: &[(&str, &str)]) -> Vec<(Timestamp, f64)> {
         let labels = Labels::new(pairs.iter().copied()).unwrap();
-        let Some(series) = self.taker.series(&Tenant::new(tenant).unwrap(), &labels) else {
+        let Some(series) = self.sink.series(&Tenant::new(tenant).unwrap(), &labels) else {
             return Vec::new();
         };
         let value = |stored: &model::push::memory::Stored| match stored {
@@ -167,7 +167,7 @@ impl Stand {
         series.samples.iter().map(|(at, stored)| (*at, value(stored))).collect()
     }
 
-    /// The value of a metric line of the exposition that begins with `prefix`, 0 when there is none.
+    /// Returns the value of the first metric line that starts with `prefix`, or 0 if there is none.
     pub(crate) fn metric(&self, prefix: &str) -> f64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
@@ -176,7 +176,7 @@ impl Stand {
     }
 }
 
-/// A request of content type and encoding, either left out when empty.
+/// Builds a request with the given content type and encoding. An empty string omits the header.
 pub(crate) fn request(content_type: &str, encoding: &str, body: impl Into<Bytes>) -> WriteRequest {
     let mut headers = HeaderMap::new();
     for (name, value) in [("content-type", content_type), ("content-encoding", encoding)] {
@@ -195,10 +195,10 @@ pub(crate) fn float(at: Timestamp, value: f64) -> FloatSample {
     FloatSample { at, value, start: 0 }
 }
 
-/// Labels of a series and its float samples.
+/// The labels of a series and its float samples.
 pub(crate) type FloatSeries<'a> = (&'a [(&'a str, &'a str)], &'a [(Timestamp, f64)]);
 
-/// A 1.0 message of series with float samples.
+/// Encodes series with float samples as a remote write 1.0 message.
 pub(crate) fn v1_floats(series: &[FloatSeries<'_>]) -> Vec<u8> {
     let mut encoder = V1Encoder::default();
     for (labels, samples) in series {
@@ -214,10 +214,10 @@ pub(crate) fn v1_floats(series: &[FloatSeries<'_>]) -> Vec<u8> {
     encoder.finish()
 }
 
-/// The written counts of an answer: samples, histograms, exemplars; `None` when a header is absent.
-pub(crate) fn written(answer: &WriteAnswer) -> [Option<u64>; 3] {
+/// Returns a response's written counts of samples, histograms and exemplars. `None` means that the header is absent.
+pub(crate) fn written(response: &WriteResponse) -> [Option<u64>; 3] {
     ["samples", "histograms", "exemplars"].map(|kind| {
-        let value = answer
+        let value = response
             .headers
             .get(format!("x-prometheus-remote-write-{kind}-written"))?;
         Some(value.to_str().unwrap().parse().unwrap())

@@ -4,7 +4,7 @@
 #[path = "../../../proto/tests/support/encodings.rs"]
 mod encodings;
 
-use crate::common::{NOW, Stand, float};
+use crate::common::{Fixture, NOW, float};
 use encodings::Generator;
 use model::{
     label::Labels,
@@ -26,7 +26,7 @@ fn every_encoding_stores_the_same_data() {
 }
 
 fn check(schema: &MessageDescriptor, seed: u64) {
-    let (stand, mut generator, tenant) = (Stand::default(), Generator(seed), Tenant::default());
+    let (fixture, mut generator, tenant) = (Fixture::default(), Generator(seed), Tenant::default());
     let context = format!("{}, seed {seed}", schema.name());
     let ids: Vec<_> = (0..SERIES).map(|index| (index / 3).to_string()).collect();
     // Label sets are prefixes of each other, so a missed label selects another known series.
@@ -67,22 +67,26 @@ fn check(schema: &MessageDescriptor, seed: u64) {
         }
         v1.metadata(&metadata);
         let response = match schema.name() {
-            "WriteRequest" => stand.v1(&generator.reencode(schema, &v1.finish())),
-            _ => stand.v2(&generator.reencode(schema, &v2.finish())),
+            "WriteRequest" => fixture.v1(&generator.reencode(schema, &v1.finish())),
+            _ => fixture.v2(&generator.reencode(schema, &v2.finish())),
         };
         assert_eq!(response.status, 204, "{context}: {}", response.body);
         assert_eq!(
-            stand.taker.metadata(&tenant, "m").as_ref(),
+            fixture.sink.metadata(&tenant, "m").as_ref(),
             Some(&metadata),
             "{context}"
         );
     }
-    assert_eq!(stand.taker.all_labels(&tenant).len(), SERIES, "{context}");
+    assert_eq!(fixture.sink.all_labels(&tenant).len(), SERIES, "{context}");
     for (index, expected) in expected.into_iter().enumerate() {
-        let stored = stand
-            .taker
+        let stored = fixture
+            .sink
             .series(&tenant, &Labels::new(labels(index)).unwrap())
             .unwrap();
-        assert_eq!((stand.floats(&labels(index)), stored.exemplars), expected, "{context}");
+        assert_eq!(
+            (fixture.floats(&labels(index)), stored.exemplars),
+            expected,
+            "{context}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Bodies that no honest sender makes: each gets its code and a clear text, none panics, and the good part is stored.
+//! Tests malformed and hostile bodies: each gets the right status and a clear message, none panics, and valid samples
+//! are stored.
 
 use crate::common::*;
 use model::label::Labels;
@@ -8,7 +9,7 @@ use proptest::prelude::*;
 use proto::compression::snappy;
 use proto::protobuf::{put_bytes, put_double, put_integer, put_tag, put_varint};
 use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
-use receiver::{LabelLimits, ReceiverSettings, WriteAnswer};
+use receiver::{LabelLimits, ReceiverSettings, WriteResponse};
 
 const UP: &[(&str, &str)] = &[("__name__", "up"), ("job", "a")];
 
@@ -44,16 +45,16 @@ fn good_v2() -> Vec<u8> {
 }
 
 #[track_caller]
-fn refused(answer: &WriteAnswer, status: u16, phrase: &str) {
-    assert_eq!(answer.status.as_u16(), status, "{}", answer.body);
-    assert!(answer.body.contains(phrase), "{:?} lacks {phrase:?}", answer.body);
-    assert!(answer.body.len() < 9_000 && answer.body.ends_with('\n'));
+fn refused(response: &WriteResponse, status: u16, phrase: &str) {
+    assert_eq!(response.status.as_u16(), status, "{}", response.body);
+    assert!(response.body.contains(phrase), "{:?} lacks {phrase:?}", response.body);
+    assert!(response.body.len() < 9_000 && response.body.ends_with('\n'));
 }
 
 #[test]
-fn compression_faults_are_named() {
-    let stand = Stand::default();
-    let send = |encoding: &str, body: &[u8]| stand.write(request(V1, encoding, body.to_vec()));
+fn compression_errors_get_the_right_status_and_message() {
+    let fixture = Fixture::default();
+    let send = |encoding: &str, body: &[u8]| fixture.write(request(V1, encoding, body.to_vec()));
     let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 1, 2, 3];
     refused(&send("snappy", &four_gib), 400, "limit of 33554432 bytes");
     let mut large = Vec::new();
@@ -74,20 +75,20 @@ fn compression_faults_are_named() {
     refused(&send("deflate", &good_v1()), 415, "not supported");
     refused(&send("gzip", b"\x1f\x8b\x08\x00broken"), 400, "not valid gzip data");
     refused(&send("zstd", b"\x28\xb5\x2f\xfdbroken"), 400, "not valid zstd data");
-    // Compressed once too often: the layer below is no protobuf.
+    // Compressed twice: the result of one decompression is not protobuf.
     refused(&send("snappy", &snappy(&snappy(&good_v1()))), 400, "invalid protobuf");
-    assert_eq!(stand.taker.sample_count(), 0);
+    assert_eq!(fixture.sink.sample_count(), 0);
     assert_eq!(send("snappy", &snappy(b"")).status, 204);
 }
 
 #[test]
-fn bombs_end_at_the_limit() {
+fn decompression_bombs_stop_at_the_size_limit() {
     use std::io::Write;
     let settings = ReceiverSettings {
         decoded_bytes_max: 1 << 20,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     let zeros = vec![0u8; 64 << 20];
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&zeros).unwrap();
@@ -100,31 +101,35 @@ fn bombs_end_at_the_limit() {
         ("snappy", snappy(&zeros)),
         ("identity", zeros[..(1 << 20) + 1].to_vec()),
     ] {
-        refused(&stand.write(request(V1, encoding, body)), 400, "limit of 1048576 bytes");
+        refused(
+            &fixture.write(request(V1, encoding, body)),
+            400,
+            "limit of 1048576 bytes",
+        );
     }
 }
 
 #[test]
-fn messages_cut_at_any_byte_are_400_or_the_shorter_message() {
+fn truncated_message_is_400_or_a_valid_shorter_message() {
     for (version, good) in [(V1, good_v1()), (V2, good_v2())] {
         let mut accepted = 0;
         for cut in 0..good.len() {
-            let stand = Stand::default();
-            let answer = stand.write(request(version, "identity", good[..cut].to_vec()));
-            match answer.status.as_u16() {
+            let fixture = Fixture::default();
+            let response = fixture.write(request(version, "identity", good[..cut].to_vec()));
+            match response.status.as_u16() {
                 204 => accepted += 1,
-                400 => assert!(!answer.body.is_empty(), "cut at {cut}"),
-                status => panic!("{status} at cut {cut}: {}", answer.body),
+                400 => assert!(!response.body.is_empty(), "cut at {cut}"),
+                status => panic!("{status} at cut {cut}: {}", response.body),
             }
         }
-        // Cuts between top-level fields leave a message that is whole: nothing, symbols, one series.
+        // A cut between top-level fields leaves a valid message: empty, only symbols, or one series.
         assert!((1..=10).contains(&accepted), "{accepted} cuts of {version} accepted");
     }
 }
 
 #[test]
 fn wrong_wire_types_bad_tags_and_endless_varints_are_400() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let bodies: [(&[u8], &str); 9] = [
         (b"\x08\x01", "WriteRequest: field 1 has wire type 0"),
         (b"\x0d\x01\x02\x03\x04", "WriteRequest: field 1 has wire type 5"),
@@ -140,15 +145,15 @@ fn wrong_wire_types_bad_tags_and_endless_varints_are_400() {
         (b"\x7b\x7b\x7b", "a length points beyond the end"),
     ];
     for (body, phrase) in bodies {
-        refused(&stand.v1(body), 400, phrase);
-        refused(&stand.v1(body), 400, "invalid protobuf in ");
+        refused(&fixture.v1(body), 400, phrase);
+        refused(&fixture.v1(body), 400, "invalid protobuf in ");
     }
     let mut label = Vec::new();
     put_bytes(&mut label, 1, b"\x08\x01");
     put_bytes(&mut label, 2, &sample(NOW, 1.0));
     let mut message = Vec::new();
     put_bytes(&mut message, 1, &label);
-    refused(&stand.v1(&message), 400, "Label: field 1 has wire type 0");
+    refused(&fixture.v1(&message), 400, "Label: field 1 has wire type 0");
 }
 
 fn sample(at: i64, value: f64) -> Vec<u8> {
@@ -159,21 +164,21 @@ fn sample(at: i64, value: f64) -> Vec<u8> {
 }
 
 #[test]
-fn a_fault_behind_good_series_stores_them_or_nothing_but_is_always_400() {
-    let stand = Stand::default();
+fn malformed_field_after_valid_series_is_400() {
+    let fixture = Fixture::default();
     let mut message = good_v1();
     message.extend(b"\x0a\xff");
-    refused(&stand.v1(&message), 400, "invalid protobuf in WriteRequest");
-    // Repeating the good part later is a success either way.
-    assert_eq!(stand.v1(&good_v1()).status, 204);
+    refused(&fixture.v1(&message), 400, "invalid protobuf in WriteRequest");
+    // Resending the valid part succeeds, whether or not it was stored.
+    assert_eq!(fixture.v1(&good_v1()).status, 204);
 }
 
 #[test]
-fn groups_unknown_fields_and_repeated_members_are_legal() {
+fn groups_unknown_fields_and_repeated_fields_are_accepted() {
     let mut series = Vec::new();
     for (name, value) in UP {
         let mut label = Vec::new();
-        // The last of two names holds.
+        // The last occurrence of a field wins.
         put_bytes(&mut label, 1, b"overwritten");
         put_bytes(&mut label, 1, name.as_bytes());
         put_integer(&mut label, 9, 7);
@@ -189,14 +194,14 @@ fn groups_unknown_fields_and_repeated_members_are_legal() {
     let mut message = Vec::new();
     put_double(&mut message, 1_000, 1.0);
     put_bytes(&mut message, 1, &series);
-    let stand = Stand::default();
-    let answer = stand.v1(&message);
-    assert_eq!(answer.status, 204, "{}", answer.body);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+    let fixture = Fixture::default();
+    let response = fixture.v1(&message);
+    assert_eq!(response.status, 204, "{}", response.body);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
-fn hostile_labels_are_refused_by_name_beside_good_ones() {
+fn hostile_labels_are_rejected_and_valid_series_stored() {
     let many: Vec<(String, String)> = (0..10_000)
         .map(|number| (format!("l{number:05}"), "x".to_owned()))
         .collect();
@@ -223,17 +228,17 @@ fn hostile_labels_are_refused_by_name_beside_good_ones() {
         ),
     ];
     for (labels, phrase) in cases {
-        let stand = Stand::default();
-        let answer = stand.v1(&v1_floats(&[(labels, &[(NOW, 1.0)]), (UP, &[(NOW, 1.0)])]));
-        refused(&answer, 400, phrase);
-        assert!(!answer.body.contains('\u{1b}'), "control characters are escaped");
-        assert_eq!(answer.headers["x-content-type-options"], "nosniff");
-        assert_eq!((stand.floats(UP).len(), stand.taker.sample_count()), (1, 1));
+        let fixture = Fixture::default();
+        let response = fixture.v1(&v1_floats(&[(labels, &[(NOW, 1.0)]), (UP, &[(NOW, 1.0)])]));
+        refused(&response, 400, phrase);
+        assert!(!response.body.contains('\u{1b}'), "control characters are escaped");
+        assert_eq!(response.headers["x-content-type-options"], "nosniff");
+        assert_eq!((fixture.floats(UP).len(), fixture.sink.sample_count()), (1, 1));
     }
 }
 
 #[test]
-fn text_that_is_not_utf8_is_refused() {
+fn non_utf8_labels_are_rejected() {
     for bad in [&b"\xff"[..], b"\xed\xa0\x80", b"ok\xc3"] {
         for (name, value) in [(bad, &b"v"[..]), (b"n", bad)] {
             let (mut label, mut series, mut message) = (Vec::new(), Vec::new(), Vec::new());
@@ -243,18 +248,18 @@ fn text_that_is_not_utf8_is_refused() {
             put_bytes(&mut series, 1, &label);
             put_bytes(&mut series, 2, &sample(NOW, 1.0));
             put_bytes(&mut message, 1, &series);
-            refused(&Stand::default().v1(&message), 400, "is not UTF-8");
+            refused(&Fixture::default().v1(&message), 400, "is not UTF-8");
         }
     }
 }
 
 #[test]
-fn limits_of_labels_are_settings() {
+fn label_count_limit_is_configurable() {
     let labels = LabelLimits {
         labels_max: 3,
         ..LabelLimits::default()
     };
-    let stand = Stand::new(
+    let fixture = Fixture::new(
         ReceiverSettings {
             labels,
             ..ReceiverSettings::default()
@@ -263,9 +268,9 @@ fn limits_of_labels_are_settings() {
     );
     let three: &[(&str, &str)] = &[("__name__", "up"), ("a", "1"), ("b", "2")];
     let four: &[(&str, &str)] = &[("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
-    assert_eq!(stand.v1(&v1_floats(&[(three, &[(NOW, 1.0)])])).status, 204);
+    assert_eq!(fixture.v1(&v1_floats(&[(three, &[(NOW, 1.0)])])).status, 204);
     refused(
-        &stand.v1(&v1_floats(&[(four, &[(NOW, 1.0)])])),
+        &fixture.v1(&v1_floats(&[(four, &[(NOW, 1.0)])])),
         400,
         "a series has more than 3 labels",
     );
@@ -280,62 +285,66 @@ fn limits_of_labels_are_settings() {
         },
         None,
     );
-    refused(&stand.v2(&encoder.finish()), 400, "a series has more than 3 labels");
+    refused(&fixture.v2(&encoder.finish()), 400, "a series has more than 3 labels");
 }
 
 #[test]
-fn too_many_symbols_are_refused_by_their_limit() {
+fn request_over_the_symbol_limit_is_rejected() {
     let settings = ReceiverSettings {
         symbols_max: 10,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     let mut message = Vec::new();
     (0..11).for_each(|_| put_bytes(&mut message, 4, b""));
-    refused(&stand.v2(&message), 400, "limit of 10 symbols");
+    refused(&fixture.v2(&message), 400, "limit of 10 symbols");
 }
 
 #[test]
-fn one_series_cannot_outgrow_a_slice() {
-    let stand = Stand::default();
+fn series_with_too_many_samples_is_rejected() {
+    let fixture = Fixture::default();
     let samples: Vec<(i64, f64)> = (0..300_000).map(|step| (NOW - step, 1.0)).collect();
-    refused(&stand.v1(&v1_floats(&[(UP, &samples)])), 400, "a series has more than");
+    refused(
+        &fixture.v1(&v1_floats(&[(UP, &samples)])),
+        400,
+        "a series has more than",
+    );
     let fewer = &samples[..200_000];
-    assert_eq!(stand.v1(&v1_floats(&[(UP, fewer)])).status, 204);
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, fewer)])).status, 204);
 }
 
 #[test]
-fn memory_in_progress_is_bounded_and_says_so() {
+fn request_over_the_in_flight_memory_limit_is_503() {
     let settings = ReceiverSettings {
         in_flight_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     let labels: &[(&str, &str)] = &[("__name__", "up"), ("long", &"x".repeat(2_000))];
     for version in [V1, V2] {
-        let answer = stand.write(request(
+        let response = fixture.write(request(
             version,
             "snappy",
             snappy(&v1_floats(&[(labels, &[(NOW, 1.0)])])),
         ));
-        refused(&answer, 503, "of 1000 bytes; retry later");
-        assert!(answer.headers.contains_key("retry-after"));
-        assert_eq!(written(&answer)[0], (version == V2).then_some(0));
+        refused(&response, 503, "of 1000 bytes; retry later");
+        assert!(response.headers.contains_key("retry-after"));
+        assert_eq!(written(&response)[0], (version == V2).then_some(0));
     }
-    assert_eq!(stand.metric("narthex_receiver_overloads_total"), 2.0);
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
-    assert_eq!(stand.metric("narthex_receiver_in_flight_bytes"), 0.0);
+    assert_eq!(fixture.metric("narthex_receiver_overloads_total"), 2.0);
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
+    assert_eq!(fixture.metric("narthex_receiver_in_flight_bytes"), 0.0);
 }
 
 #[test]
-fn every_refusal_is_counted_by_its_reason() {
-    let stand = Stand::default();
-    stand.v1(&v1_floats(&[
+fn rejected_samples_are_counted_by_reason() {
+    let fixture = Fixture::default();
+    fixture.v1(&v1_floats(&[
         (&[("job", "x")], &[(NOW, 1.0), (NOW + 1, 1.0)]),
         (UP, &[(NOW, 1.0), (NOW, 2.0)]),
     ]));
     let counted = |reason: &str| {
-        stand.metric(&format!(
+        fixture.metric(&format!(
             "narthex_receiver_samples_rejected_total{{reason=\"{reason}\"}}"
         ))
     };
@@ -343,11 +352,11 @@ fn every_refusal_is_counted_by_its_reason() {
     assert_eq!(counted("duplicate_timestamp"), 1.0);
     assert_eq!(counted("too_old"), 0.0);
     assert_eq!(
-        stand.metric("narthex_receiver_samples_written_total{kind=\"float\"}"),
+        fixture.metric("narthex_receiver_samples_written_total{kind=\"float\"}"),
         1.0
     );
     assert_eq!(
-        stand.metric("narthex_receiver_write_requests_total{version=\"1.0\",code=\"400\"}"),
+        fixture.metric("narthex_receiver_write_requests_total{version=\"1.0\",code=\"400\"}"),
         1.0
     );
 }
@@ -356,48 +365,48 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_bytes_get_an_answer(bytes in prop::collection::vec(any::<u8>(), 0..300), encoding in 0usize..5) {
-        let stand = Stand::default();
+    fn arbitrary_bytes_get_204_400_or_415(bytes in prop::collection::vec(any::<u8>(), 0..300), encoding in 0usize..5) {
+        let fixture = Fixture::default();
         let encoding = ["snappy", "zstd", "gzip", "identity", ""][encoding];
         for version in [V1, V2] {
-            let answer = stand.write(request(version, encoding, bytes.clone()));
-            prop_assert!([204, 400, 415].contains(&answer.status.as_u16()), "{}", answer.status);
+            let response = fixture.write(request(version, encoding, bytes.clone()));
+            prop_assert!([204, 400, 415].contains(&response.status.as_u16()), "{}", response.status);
         }
     }
 
     #[test]
-    fn damaged_messages_get_an_answer(at in any::<prop::sample::Index>(), byte: u8, insert: bool) {
+    fn corrupted_messages_get_204_400_or_415(at in any::<prop::sample::Index>(), byte: u8, insert: bool) {
         for (version, mut message) in [(V1, good_v1()), (V2, good_v2())] {
             let at = at.index(message.len());
             if insert { message.insert(at, byte) } else { message[at] = byte }
-            let answer = Stand::default().write(request(version, "identity", message));
-            prop_assert!([204, 400, 415].contains(&answer.status.as_u16()), "{}", answer.status);
+            let response = Fixture::default().write(request(version, "identity", message));
+            prop_assert!([204, 400, 415].contains(&response.status.as_u16()), "{}", response.status);
         }
     }
 }
 
 #[test]
-fn a_million_empty_things_are_answered() {
-    let stand = Stand::default();
+fn a_million_empty_series_or_labels_are_handled() {
+    let fixture = Fixture::default();
     let repeated = |piece: &[u8]| piece.repeat(1_000_000);
-    assert_eq!(stand.v1(&repeated(b"\x0a\x00")).status, 204, "empty series");
+    assert_eq!(fixture.v1(&repeated(b"\x0a\x00")).status, 204, "empty series");
     refused(
-        &stand.v1(&repeated(b"\x0a\x02\x12\x00")),
+        &fixture.v1(&repeated(b"\x0a\x02\x12\x00")),
         400,
         "1000000 missing_metric_name",
     );
     let mut one = Vec::new();
     put_bytes(&mut one, 1, &[repeated(b"\x0a\x00"), sample_field()].concat());
-    refused(&stand.v1(&one), 400, "1 missing_metric_name");
+    refused(&fixture.v1(&one), 400, "1 missing_metric_name");
     refused(
-        &stand.v2(&[b"\x22\x00".to_vec(), repeated(b"\x2a\x00")].concat()),
+        &fixture.v2(&[b"\x22\x00".to_vec(), repeated(b"\x2a\x00")].concat()),
         400,
         "1000000 no_samples",
     );
     let mut encoder = V1Encoder::default();
     encoder.series(UP.iter().copied(), Points::default());
-    assert_eq!(stand.v1(&encoder.finish()).status, 204);
-    assert_eq!(stand.taker.sample_count(), 0);
+    assert_eq!(fixture.v1(&encoder.finish()).status, 204);
+    assert_eq!(fixture.sink.sample_count(), 0);
 }
 
 fn sample_field() -> Vec<u8> {

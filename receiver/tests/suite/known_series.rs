@@ -1,4 +1,4 @@
-//! Series that are known by their bytes: what a steady sender, a restarted taker and an odd encoder make of them.
+//! Tests the series cache through the receiver, with steady senders, sink restarts and unusual encodings.
 
 use crate::common::*;
 use futures::executor::block_on;
@@ -24,7 +24,7 @@ fn name(number: usize) -> [(&'static str, String); 2] {
     [("__name__", "metric".to_owned()), ("number", number.to_string())]
 }
 
-/// One sample at `at` for each of the series `numbers`.
+/// Encodes one sample at `at` for each series in `numbers`.
 fn scrape(numbers: impl IntoIterator<Item = usize>, at: Timestamp) -> Vec<u8> {
     let mut encoder = V1Encoder::default();
     for number in numbers {
@@ -40,20 +40,20 @@ fn scrape(numbers: impl IntoIterator<Item = usize>, at: Timestamp) -> Vec<u8> {
 }
 
 #[test]
-fn a_series_is_decoded_once_and_then_known() {
-    let stand = Stand::default();
+fn series_is_decoded_once_and_then_cached() {
+    let fixture = Fixture::default();
     for round in 0..5 {
-        assert_eq!(stand.v1(&scrape(0..100, NOW + round)).status, 204);
+        assert_eq!(fixture.v1(&scrape(0..100, NOW + round)).status, 204);
     }
-    assert_eq!(stand.metric("narthex_receiver_route_misses_total"), 100.0);
-    assert_eq!(stand.metric("narthex_receiver_route_hits_total"), 400.0);
-    assert_eq!(stand.metric("narthex_receiver_route_spellings"), 100.0);
-    assert_eq!(stand.taker.sample_count(), 500);
+    assert_eq!(fixture.metric("narthex_receiver_route_misses_total"), 100.0);
+    assert_eq!(fixture.metric("narthex_receiver_route_hits_total"), 400.0);
+    assert_eq!(fixture.metric("narthex_receiver_route_spellings"), 100.0);
+    assert_eq!(fixture.sink.sample_count(), 500);
 }
 
 #[test]
-fn series_keep_their_samples_in_whatever_order_they_are_sent() {
-    let stand = Stand::default();
+fn samples_reach_their_series_in_any_request_order() {
+    let fixture = Fixture::default();
     let orders: [Vec<usize>; 5] = [
         (0..50).collect(),
         (0..50).rev().collect(),
@@ -64,7 +64,7 @@ fn series_keep_their_samples_in_whatever_order_they_are_sent() {
     let mut expected: BTreeMap<usize, Vec<(Timestamp, f64)>> = BTreeMap::new();
     for (round, order) in orders.iter().cycle().take(15).enumerate() {
         let at = NOW + round as i64;
-        assert_eq!(stand.v1(&scrape(order.iter().copied(), at)).status, 204);
+        assert_eq!(fixture.v1(&scrape(order.iter().copied(), at)).status, 204);
         order
             .iter()
             .for_each(|number| expected.entry(*number).or_default().push((at, *number as f64)));
@@ -72,14 +72,15 @@ fn series_keep_their_samples_in_whatever_order_they_are_sent() {
     for (number, samples) in expected {
         let labels = name(number);
         let labels: Vec<(&str, &str)> = labels.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        assert_eq!(stand.floats(&labels), samples, "series {number}");
+        assert_eq!(fixture.floats(&labels), samples, "series {number}");
     }
 }
 
-/// Where the labels of an expected series end is not looked for again; what begins like it is another series all the same.
+/// The end of a predicted series' labels is cached, not parsed. A series that shares only a prefix with it must still
+/// be told apart.
 #[test]
-fn a_series_that_begins_like_the_expected_one_is_another() {
-    let stand = Stand::default();
+fn series_sharing_a_prefix_with_the_predicted_one_is_distinct() {
+    let fixture = Fixture::default();
     let (first, second) = (&[("__name__", "a")][..], &[("__name__", "b"), ("x", "1")][..]);
     let longer = &[("__name__", "b"), ("x", "1"), ("y", "2")][..];
     let shorter = &[("__name__", "b")][..];
@@ -93,7 +94,7 @@ fn a_series_that_begins_like_the_expected_one_is_another() {
             };
             encoder.series(labels.iter().copied(), points);
         }
-        assert_eq!(stand.v1(&encoder.finish()).status, 204);
+        assert_eq!(fixture.v1(&encoder.finish()).status, 204);
     };
     let rounds = NOW..NOW + 4;
     rounds.clone().for_each(|at| send(at, [UP, first, second]));
@@ -102,29 +103,29 @@ fn a_series_that_begins_like_the_expected_one_is_another() {
     send(NOW + 6, [UP, first, second]);
     let expected = |times: &[Timestamp]| -> Vec<_> { times.iter().map(|&at| (at, at as f64)).collect() };
     let rounds: Vec<_> = rounds.chain([NOW + 6]).collect();
-    assert_eq!(stand.floats(second), expected(&rounds));
-    assert_eq!(stand.floats(longer), expected(&[NOW + 4]));
-    assert_eq!(stand.floats(shorter), expected(&[NOW + 5]));
+    assert_eq!(fixture.floats(second), expected(&rounds));
+    assert_eq!(fixture.floats(longer), expected(&[NOW + 4]));
+    assert_eq!(fixture.floats(shorter), expected(&[NOW + 5]));
 }
 
 #[test]
-fn a_taker_that_restarted_is_sent_the_labels_once_more() {
-    let stand = Stand::default();
-    assert_eq!(stand.v1(&scrape(0..10, NOW)).status, 204);
-    stand.taker.restart();
-    // Some known and forgotten, some new, in one request.
-    assert_eq!(stand.v1(&scrape(5..15, NOW + 1)).status, 204);
-    assert_eq!(stand.taker.sample_count(), 20);
-    assert_eq!(stand.metric("narthex_receiver_routes_refused_total"), 5.0);
-    let batches = stand.taker.batches();
-    assert_eq!(stand.v1(&scrape(5..15, NOW + 2)).status, 204);
-    assert_eq!(stand.taker.batches(), batches + 1, "the new numbers were learnt");
-    assert_eq!(stand.metric("narthex_receiver_routes_refused_total"), 5.0);
+fn restarted_sink_is_sent_the_labels_again() {
+    let fixture = Fixture::default();
+    assert_eq!(fixture.v1(&scrape(0..10, NOW)).status, 204);
+    fixture.sink.restart();
+    // One request mixes series with stale references and new series.
+    assert_eq!(fixture.v1(&scrape(5..15, NOW + 1)).status, 204);
+    assert_eq!(fixture.sink.sample_count(), 20);
+    assert_eq!(fixture.metric("narthex_receiver_routes_refused_total"), 5.0);
+    let batches = fixture.sink.batches();
+    assert_eq!(fixture.v1(&scrape(5..15, NOW + 2)).status, 204);
+    assert_eq!(fixture.sink.batches(), batches + 1, "the new numbers were learnt");
+    assert_eq!(fixture.metric("narthex_receiver_routes_refused_total"), 5.0);
 }
 
 #[test]
-fn samples_of_forgotten_series_are_counted_once() {
-    let stand = Stand::default();
+fn samples_resent_after_a_stale_reference_are_counted_once() {
+    let fixture = Fixture::default();
     let send = |at| {
         let mut encoder = V2Encoder::default();
         for labels in [UP, &[("__name__", "down")][..]] {
@@ -138,40 +139,44 @@ fn samples_of_forgotten_series_are_counted_once() {
                 None,
             );
         }
-        let answer = stand.v2(&encoder.finish());
-        (answer.status.as_u16(), written(&answer)[0])
+        let response = fixture.v2(&encoder.finish());
+        (response.status.as_u16(), written(&response)[0])
     };
     assert_eq!(send(NOW), (204, Some(4)));
-    stand.taker.restart();
+    fixture.sink.restart();
     assert_eq!(
         send(NOW + 1),
         (400, Some(2)),
         "one of each series is there with another value"
     );
-    stand.taker.restart();
+    fixture.sink.restart();
     assert_eq!(send(NOW + 10), (204, Some(4)));
 }
 
 #[test]
-fn a_refused_number_beside_refused_samples_gives_each_its_verdict() {
-    let stand = Stand::default();
-    assert_eq!(stand.v1(&scrape(0..3, NOW)).status, 204);
-    stand.taker.restart();
+fn stale_references_and_rejected_samples_are_counted_separately() {
+    let fixture = Fixture::default();
+    assert_eq!(fixture.v1(&scrape(0..3, NOW)).status, 204);
+    fixture.sink.restart();
     let mut message = scrape(0..3, NOW + 1);
     message.extend(v1_floats(&[
         (UP, &[(NOW, 1.0), (NOW, 2.0)]),
         (&[("job", "x")], &[(NOW, 1.0)]),
     ]));
-    let answer = stand.v1(&message);
-    assert_eq!(answer.status, 400);
-    assert!(answer.body.starts_with("rejected 2 of 6 samples"), "{}", answer.body);
-    assert_eq!(stand.taker.sample_count(), 7);
+    let response = fixture.v1(&message);
+    assert_eq!(response.status, 400);
+    assert!(
+        response.body.starts_with("rejected 2 of 6 samples"),
+        "{}",
+        response.body
+    );
+    assert_eq!(fixture.sink.sample_count(), 7);
 }
 
-/// A label, or a sample.
+/// A label (`Ok`) or a sample (`Err`).
 type Part<'a> = Result<(&'a str, &'a str), (Timestamp, f64)>;
 
-/// A series by hand: its label fields at the given places among its samples.
+/// Encodes a series with its labels and samples interleaved in the given order.
 fn scattered(parts: &[Part<'_>]) -> Vec<u8> {
     let mut series = Vec::new();
     for part in parts {
@@ -195,8 +200,8 @@ fn scattered(parts: &[Part<'_>]) -> Vec<u8> {
 }
 
 #[test]
-fn labels_may_stand_anywhere_among_the_samples() {
-    let stand = Stand::default();
+fn labels_may_be_interleaved_with_samples() {
+    let fixture = Fixture::default();
     let (up, job) = (Ok(("__name__", "up")), Ok(("job", "a")));
     let orders: [[_; 4]; 4] = [
         [Err((NOW, 1.0)), Err((NOW + 1, 2.0)), up, job],
@@ -205,20 +210,20 @@ fn labels_may_stand_anywhere_among_the_samples() {
         [Err((NOW + 6, 1.0)), job, Err((NOW + 7, 2.0)), up],
     ];
     for order in &orders {
-        assert_eq!(stand.v1(&scattered(order)).status, 204);
+        assert_eq!(fixture.v1(&scattered(order)).status, 204);
     }
-    assert_eq!(stand.floats(UP).len(), 8);
-    // A beginning that is known must not be taken for the whole.
-    assert_eq!(stand.v1(&scattered(&[up, Err((NOW, 9.0))])).status, 204);
-    assert_eq!(stand.v1(&scattered(&[up, Err((NOW + 9, 9.0)), job])).status, 204);
-    assert_eq!(stand.floats(&[("__name__", "up")]), [(NOW, 9.0)]);
-    assert_eq!(stand.floats(UP).last(), Some(&(NOW + 9, 9.0)));
+    assert_eq!(fixture.floats(UP).len(), 8);
+    // A cached label prefix must not be mistaken for the whole label set.
+    assert_eq!(fixture.v1(&scattered(&[up, Err((NOW, 9.0))])).status, 204);
+    assert_eq!(fixture.v1(&scattered(&[up, Err((NOW + 9, 9.0)), job])).status, 204);
+    assert_eq!(fixture.floats(&[("__name__", "up")]), [(NOW, 9.0)]);
+    assert_eq!(fixture.floats(UP).last(), Some(&(NOW + 9, 9.0)));
 }
 
 #[test]
-fn a_taker_that_does_not_know_labels_either_is_unavailable() {
-    struct Amnesia;
-    impl Push for Amnesia {
+fn sink_that_reports_labelled_series_as_unknown_gives_503() {
+    struct AlwaysUnknown;
+    impl Push for AlwaysUnknown {
         fn push<'a>(&'a self, batch: &'a WriteBatch, _: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             let unknown = (0..batch.series.len() as u32).collect();
             Box::pin(async {
@@ -232,17 +237,17 @@ fn a_taker_that_does_not_know_labels_either_is_unavailable() {
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        Arc::new(Amnesia),
+        Arc::new(AlwaysUnknown),
         &mut Registry::default(),
     );
-    let answer = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..3, NOW)))));
-    assert_eq!(answer.status, 503);
+    let response = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..3, NOW)))));
+    assert_eq!(response.status, 503);
 }
 
 #[test]
-fn outcomes_with_numbers_beyond_the_batch_do_no_harm() {
-    struct Liar;
-    impl Push for Liar {
+fn out_of_range_indices_in_an_outcome_do_not_panic() {
+    struct OutOfRangeSink;
+    impl Push for OutOfRangeSink {
         fn push<'a>(&'a self, batch: &'a WriteBatch, _: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             use model::push::{Exception, SampleKind};
             use model::verdict::{Reason, Verdict};
@@ -265,58 +270,58 @@ fn outcomes_with_numbers_beyond_the_batch_do_no_harm() {
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        Arc::new(Liar),
+        Arc::new(OutOfRangeSink),
         &mut Registry::default(),
     );
-    let answer = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..3, NOW)))));
-    assert_eq!(answer.status, 400);
+    let response = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..3, NOW)))));
+    assert_eq!(response.status, 400);
 }
 
 #[test]
-fn few_spellings_may_be_remembered_and_still_all_is_stored() {
+fn all_samples_are_stored_when_the_cache_is_too_small() {
     let settings = ReceiverSettings {
         spellings_max: 20,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     for round in 0..6 {
-        assert_eq!(stand.v1(&scrape(0..50, NOW + round)).status, 204);
-        assert_eq!(stand.v1(&scrape(0..5, NOW + 100 + round)).status, 204);
+        assert_eq!(fixture.v1(&scrape(0..50, NOW + round)).status, 204);
+        assert_eq!(fixture.v1(&scrape(0..5, NOW + 100 + round)).status, 204);
     }
-    assert_eq!(stand.taker.sample_count(), 6 * 55);
-    assert!(stand.metric("narthex_receiver_route_spellings") <= 110.0);
+    assert_eq!(fixture.sink.sample_count(), 6 * 55);
+    assert!(fixture.metric("narthex_receiver_route_spellings") <= 110.0);
 }
 
 #[test]
-fn a_large_request_is_pushed_in_parts_of_bounded_size() {
-    struct Widest(MemoryTaker, Mutex<Vec<usize>>);
-    impl Push for Widest {
+fn large_request_is_pushed_in_bounded_slices() {
+    struct SizeRecorder(MemoryTaker, Mutex<Vec<usize>>);
+    impl Push for SizeRecorder {
         fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             self.1.lock().push(batch.floats.len());
             self.0.push(batch, at)
         }
     }
-    let taker = Arc::new(Widest(MemoryTaker::new(), Mutex::default()));
+    let sink = Arc::new(SizeRecorder(MemoryTaker::new(), Mutex::default()));
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        taker.clone(),
+        sink.clone(),
         &mut Registry::default(),
     );
-    let answer = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..200_000, NOW)))));
-    assert_eq!(answer.status, 204);
-    let parts = taker.1.lock();
+    let response = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..200_000, NOW)))));
+    assert_eq!(response.status, 204);
+    let parts = sink.1.lock();
     assert!(
         parts.len() > 3 && parts.iter().all(|floats| *floats <= 65_536),
         "{parts:?}"
     );
-    assert_eq!(taker.0.sample_count(), 200_000);
+    assert_eq!(sink.0.sample_count(), 200_000);
 }
 
 #[test]
 fn only_the_first_push_of_a_series_carries_labels() {
-    struct Watch(MemoryTaker, Mutex<Vec<bool>>);
-    impl Push for Watch {
+    struct LabelRecorder(MemoryTaker, Mutex<Vec<bool>>);
+    impl Push for LabelRecorder {
         fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             self.1
                 .lock()
@@ -324,22 +329,22 @@ fn only_the_first_push_of_a_series_carries_labels() {
             self.0.push(batch, at)
         }
     }
-    let taker = Arc::new(Watch(MemoryTaker::new(), Mutex::default()));
+    let sink = Arc::new(LabelRecorder(MemoryTaker::new(), Mutex::default()));
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        taker.clone(),
+        sink.clone(),
         &mut Registry::default(),
     );
     for round in 0..2 {
         block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..2, NOW + round)))));
     }
-    assert_eq!(*taker.1.lock(), [true, true, false, false]);
+    assert_eq!(*sink.1.lock(), [true, true, false, false]);
 
-    // Runs in the usual order between jumps: now and then the receiver loses its way and finds it again.
+    // Mix runs in the usual order with jumps, so that prediction repeatedly fails and recovers.
     let count = 5_000;
     block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..count, NOW + 2)))));
-    taker.1.lock().clear();
+    sink.1.lock().clear();
     let mut state = 7usize;
     let mut random = |below: usize| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -353,41 +358,41 @@ fn only_the_first_push_of_a_series_carries_labels() {
         }
         order.sort_by_key(|number| number / 50 * 7_919 % 101);
         order.dedup();
-        let answer = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(order, NOW + 3 + round)))));
-        assert_eq!(answer.status, 204);
+        let response = block_on(receiver.write(request(V1, "snappy", snappy(&scrape(order, NOW + 3 + round)))));
+        assert_eq!(response.status, 204);
     }
-    assert!(!taker.1.lock().contains(&true), "a known series came with its labels");
+    assert!(!sink.1.lock().contains(&true), "a known series came with its labels");
 }
 
 #[test]
-fn many_senders_at_once_lose_and_mix_nothing() {
-    // Few spellings, so that routes are learnt, fade and are forgotten while others read them.
+fn concurrent_senders_lose_and_misroute_no_samples() {
+    // Use a small cache, so that entries are inserted, aged and evicted during concurrent reads.
     let settings = ReceiverSettings {
         spellings_max: 150,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     std::thread::scope(|scope| {
         for sender in 0..4 {
-            let stand = &stand;
+            let fixture = &fixture;
             scope.spawn(move || {
                 for round in 0..60 {
-                    // Half of the series are those of the next sender, at timestamps of one's own.
+                    // Half of the series overlap with the next sender's, at different timestamps.
                     let series = sender * 20..sender * 20 + 40;
                     let at = NOW - 100_000 + (round * 4 + sender) as i64;
-                    assert_eq!(stand.v1(&scrape(series, at)).status, 204);
+                    assert_eq!(fixture.v1(&scrape(series, at)).status, 204);
                     if round % 20 == 10 {
-                        stand.taker.restart();
+                        fixture.sink.restart();
                     }
                 }
             });
         }
     });
-    assert_eq!(stand.taker.sample_count(), 4 * 60 * 40);
+    assert_eq!(fixture.sink.sample_count(), 4 * 60 * 40);
     for number in 0..100 {
         let labels = name(number);
         let labels: Vec<(&str, &str)> = labels.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let samples = stand.floats(&labels);
+        let samples = fixture.floats(&labels);
         assert!(
             !samples.is_empty() && samples.iter().all(|(_, value)| *value == number as f64),
             "{number}"
@@ -419,15 +424,15 @@ fn sent() -> impl Strategy<Value = Sent> {
 }
 
 proptest! {
-    /// Whatever the order, the version, the spelling, restarts and forgetting: each sample lands in its own series.
+    /// Holds for any order, protocol version and label encoding, and across sink restarts and cache eviction.
     #[test]
     fn every_sample_lands_in_its_own_series(requests in prop::collection::vec(sent(), 1..12), spellings_max in 2usize..100) {
-        let stand = Stand::new(ReceiverSettings { spellings_max, ..ReceiverSettings::default() }, MemoryTaker::new());
+        let fixture = Fixture::new(ReceiverSettings { spellings_max, ..ReceiverSettings::default() }, MemoryTaker::new());
         let mut expected: BTreeMap<usize, BTreeMap<Timestamp, f64>> = BTreeMap::new();
         let mut at = NOW - 1_000_000;
         for sent in requests {
             if sent.restart {
-                stand.taker.restart();
+                fixture.sink.restart();
             }
             let (mut v1, mut v2) = (V1Encoder::default(), V2Encoder::default());
             for number in &sent.order {
@@ -442,15 +447,15 @@ proptest! {
                 if sent.version_2 { v2.series(labels, points, None) } else { v1.series(labels, points) }
                 expected.entry(*number).or_default().insert(at, *number as f64);
             }
-            let answer = if sent.version_2 { stand.v2(&v2.finish()) } else { stand.v1(&v1.finish()) };
-            prop_assert_eq!(answer.status.as_u16(), 204, "{}", answer.body);
+            let response = if sent.version_2 { fixture.v2(&v2.finish()) } else { fixture.v1(&v1.finish()) };
+            prop_assert_eq!(response.status.as_u16(), 204, "{}", response.body);
         }
-        let stored = stand.taker.all_labels(&Tenant::default());
+        let stored = fixture.sink.all_labels(&Tenant::default());
         prop_assert_eq!(stored.len(), expected.len());
         for (number, samples) in expected {
             let labels = Labels::new(name(number)).unwrap();
             let pairs: Vec<(&str, &str)> = labels.iter().collect();
-            prop_assert_eq!(stand.floats(&pairs), samples.into_iter().collect::<Vec<_>>());
+            prop_assert_eq!(fixture.floats(&pairs), samples.into_iter().collect::<Vec<_>>());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The receiver from outside, an idea in each module. They are one program, since each program is linked with everything that it uses.
+//! The receiver's integration tests, one topic per module. They form one binary, to link the dependencies only once.
 
 mod any_encoding;
 mod bad_input;

@@ -1,4 +1,5 @@
-//! Senders whose series come in another order each time: their labels are not walked, and many are looked up together.
+//! Tests senders that change their series order on every request, which takes the batched lookup path that does not
+//! parse labels.
 
 use crate::common::*;
 use model::time::Timestamp;
@@ -7,7 +8,7 @@ use proto::remote_write::encode::{Points, V1Encoder};
 
 const SERIES: usize = 200;
 
-/// A series by its number, as its own message in a body of its own: bodies may be put one behind the other.
+/// Encodes series `number` as a complete request body. Such bodies can be concatenated.
 fn series(number: usize, floats: &[(Timestamp, f64)]) -> Vec<u8> {
     let mut encoder = V1Encoder::default();
     let floats: Vec<_> = floats.iter().map(|(at, value)| float(*at, *value)).collect();
@@ -20,7 +21,8 @@ fn series(number: usize, floats: &[(Timestamp, f64)]) -> Vec<u8> {
     encoder.finish()
 }
 
-/// What a series has at a time: most have one float, some of them 0, which is written otherwise, and some have two or none.
+/// Returns a series' samples at `at`. Most series have one float; some have the value 0, which is encoded differently,
+/// and some have two or none.
 fn floats(number: usize, at: Timestamp) -> Vec<(Timestamp, f64)> {
     match number % 40 {
         7 => vec![(at, 1.0), (at + 1, 2.0)],
@@ -30,7 +32,7 @@ fn floats(number: usize, at: Timestamp) -> Vec<(Timestamp, f64)> {
     }
 }
 
-/// A series without samples whose last label ends like one with a float.
+/// Encodes a series without samples whose last label ends with the bytes of a float sample.
 fn trap(at: Timestamp) -> Vec<u8> {
     let whole = series(0, &[(at, 1.5)]);
     let mut label = Vec::new();
@@ -43,21 +45,21 @@ fn trap(at: Timestamp) -> Vec<u8> {
 }
 
 #[test]
-fn nothing_is_lost_or_invented_in_any_order() {
-    let stand = Stand::default();
+fn shuffled_series_lose_and_invent_no_samples() {
+    let fixture = Fixture::default();
     let rounds = [1, 7, 33, 71, 97, 133, 171, 199];
     for (round, step) in rounds.iter().enumerate() {
         let at = NOW + 10 * round as Timestamp;
-        let order = (0..SERIES).map(|place| place * step % SERIES);
+        let order = (0..SERIES).map(|position| position * step % SERIES);
         let mut body: Vec<u8> = Vec::new();
-        for (place, number) in order.enumerate() {
+        for (position, number) in order.enumerate() {
             body.extend(series(number, &floats(number, at)));
-            if place % 50 == 49 {
+            if position % 50 == 49 {
                 body.extend(trap(at));
             }
         }
-        let answer = stand.v1(&body);
-        assert_eq!(answer.status, 204, "{answer:?}");
+        let response = fixture.v1(&body);
+        assert_eq!(response.status, 204, "{response:?}");
     }
     let mut all = 0;
     for number in 0..SERIES {
@@ -65,11 +67,11 @@ fn nothing_is_lost_or_invented_in_any_order() {
         let expected: Vec<_> = times.flat_map(|at| floats(number, at)).collect();
         let shown = number.to_string();
         assert_eq!(
-            stand.floats(&[("__name__", "metric"), ("number", &shown)]),
+            fixture.floats(&[("__name__", "metric"), ("number", &shown)]),
             expected,
             "series {number}"
         );
         all += expected.len();
     }
-    assert_eq!(stand.taker.sample_count(), all);
+    assert_eq!(fixture.sink.sample_count(), all);
 }

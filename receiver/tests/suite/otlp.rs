@@ -1,6 +1,6 @@
 //! Running totals of OTLP deltas, and the responses of OTLP.
 
-use crate::common::{NOW, Stand, env, request};
+use crate::common::{Fixture, NOW, env, request};
 use axum::body::Body;
 use formats::otlp::{Delta, Options};
 use futures::future::BoxFuture;
@@ -74,29 +74,29 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(future)
 }
 
-fn stand() -> Stand {
-    let stand = Stand::new(
+fn fixture() -> Fixture {
+    let fixture = Fixture::new(
         ReceiverSettings::default(),
         MemoryTaker::new().with_out_of_order_window(3_600_000),
     );
     let mut options = Options::default();
     options.delta = Delta::Cumulative;
-    stand.receiver.translate_otlp_by(options);
-    stand
+    fixture.receiver.translate_otlp_by(options);
+    fixture
 }
 
-fn member(stand: &Stand) -> Arc<Receiver> {
+fn member(fixture: &Fixture) -> Arc<Receiver> {
     let node = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        stand.taker.clone(),
+        fixture.sink.clone(),
         &mut Registry::default(),
     );
     let mut options = Options::default();
     options.delta = Delta::Cumulative;
     node.translate_otlp_by(options);
     node.totals()
-        .join(Arc::new(Shared(stand.taker.clone(), Arc::downgrade(&node))));
+        .join(Arc::new(Shared(fixture.sink.clone(), Arc::downgrade(&node))));
     node
 }
 
@@ -120,22 +120,22 @@ fn send(node: &Receiver, body: String) -> u16 {
     ingested.answer.status.as_u16()
 }
 
-fn totals(stand: &Stand) -> Vec<f64> {
-    let samples = stand.floats(&[("__name__", "orders_total")]);
+fn totals(fixture: &Fixture) -> Vec<f64> {
+    let samples = fixture.floats(&[("__name__", "orders_total")]);
     samples.into_iter().map(|(_, value)| value).collect()
 }
 
-async fn post(stand: &Stand, path: &str, content_type: &str, body: Vec<u8>) -> (http::response::Parts, String) {
+async fn post(fixture: &Fixture, path: &str, content_type: &str, body: Vec<u8>) -> (http::response::Parts, String) {
     let request = http::Request::post(path).header("content-type", content_type);
-    let routes = receiver::api::otlp::routes(stand.receiver.clone());
+    let routes = receiver::api::otlp::routes(fixture.receiver.clone());
     let response = routes.oneshot(request.body(Body::from(body)).unwrap()).await;
     let (parts, body) = response.unwrap().into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     (parts, String::from_utf8_lossy(&body).into_owned())
 }
 
-fn post_json(stand: &Stand, body: String) -> (u16, String) {
-    let (parts, text) = block_on(post(stand, "/v1/metrics", "application/json", body.into()));
+fn post_json(fixture: &Fixture, body: String) -> (u16, String) {
+    let (parts, text) = block_on(post(fixture, "/v1/metrics", "application/json", body.into()));
     (parts.status.as_u16(), text)
 }
 
@@ -148,26 +148,26 @@ proptest! {
         values in prop::collection::vec(0..4u32, 12),
         steps in prop::collection::vec((0..12usize, 0..3usize, 0..10u8), 1..40),
     ) {
-        let stand = stand();
-        let mut nodes = [(); 3].map(|()| member(&stand));
+        let fixture = fixture();
+        let mut nodes = [(); 3].map(|()| member(&fixture));
         let mut sent = [false; 12];
         for (interval, node, event) in steps {
             let body = delta("a", interval as i64, values[interval]);
             match event {
-                0 => nodes[node] = member(&stand),
-                1 => stand.taker.restart(),
+                0 => nodes[node] = member(&fixture),
+                1 => fixture.sink.restart(),
                 2 => {
                     let (reason, retry_after) = ("no quorum".to_owned(), Duration::ZERO);
-                    stand.taker.fail(Some(PushError::Unavailable { reason, retry_after }));
+                    fixture.sink.fail(Some(PushError::Unavailable { reason, retry_after }));
                     prop_assert_eq!(send(&nodes[node], body.clone()), 503);
-                    stand.taker.fail(None);
+                    fixture.sink.fail(None);
                 }
                 _ => {}
             }
             prop_assert_eq!(send(&nodes[node], body), 204);
             sent[interval] = true;
             let expected: u32 = values.iter().zip(sent).filter(|(_, sent)| *sent).map(|(value, _)| value).sum();
-            let totals = totals(&stand);
+            let totals = totals(&fixture);
             prop_assert_eq!(totals.last(), Some(&f64::from(expected)));
             prop_assert!(totals.is_sorted(), "{totals:?}");
         }
@@ -176,8 +176,8 @@ proptest! {
 
 #[test]
 fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
-    let stand = stand();
-    let node = member(&stand);
+    let fixture = fixture();
+    let node = member(&fixture);
     for interval in 0..3 {
         assert_eq!(send(&node, delta("a", interval, 10)), 204);
     }
@@ -185,13 +185,13 @@ fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
         assert_eq!(send(&node, delta("b", interval, 10)), 400);
         assert_eq!(send(&node, delta("a", interval, 10)), 204);
     }
-    assert_eq!(totals(&stand), [10.0, 20.0, 30.0]);
+    assert_eq!(totals(&fixture), [10.0, 20.0, 30.0]);
 }
 
 #[test]
 fn sources_are_told_apart_after_others_have_added() {
-    let stand = stand();
-    let node = member(&stand);
+    let fixture = fixture();
+    let node = member(&fixture);
     let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
     for (host, interval) in added {
         assert_eq!(send(&node, delta(host, interval, 10)), 204);
@@ -200,53 +200,53 @@ fn sources_are_told_apart_after_others_have_added() {
         assert_eq!(send(&node, delta("d", interval, 10)), 400, "{interval}");
         assert_eq!(send(&node, delta(host, interval, 10)), 204, "{interval}");
     }
-    assert_eq!(totals(&stand).last(), Some(&50.0));
+    assert_eq!(totals(&fixture).last(), Some(&50.0));
 }
 
 #[test]
 fn a_delta_at_the_zero_before_a_total_counts_once() {
-    let stand = stand();
+    let fixture = fixture();
     for (interval, value) in [(0, 0), (1, 10), (0, 7), (0, 7)] {
-        assert_eq!(send(&member(&stand), delta("a", interval, value)), 204);
+        assert_eq!(send(&member(&fixture), delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&stand), [0.0, 10.0, 17.0]);
+    assert_eq!(totals(&fixture), [0.0, 10.0, 17.0]);
 }
 
 #[test]
 fn a_cached_total_ends_after_an_hour_and_is_handed_over_once() {
-    let stand = stand();
-    let node = member(&stand);
+    let fixture = fixture();
+    let node = member(&fixture);
     for (interval, value) in [(-400, 10), (0, 3)] {
         assert_eq!(send(&node, delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&stand), [10.0, 3.0]);
+    assert_eq!(totals(&fixture), [10.0, 3.0]);
     let mut wanted = WriteBatch::default();
-    wanted.finish_series(SeriesId::New(stand.taker.all_labels(&Tenant::default()).remove(0)));
+    wanted.finish_series(SeriesId::New(fixture.sink.all_labels(&Tenant::default()).remove(0)));
     assert_eq!(node.totals().hand_over(&wanted).unwrap().floats[0].value, 3.0);
     assert!(node.totals().hand_over(&wanted).unwrap().series.is_empty());
 }
 
 #[test]
 fn metrics_under_the_former_name_of_a_scope_are_stored() {
-    let stand = stand();
+    let fixture = fixture();
     let body = delta("a", 0, 4).replace("scopeMetrics", "instrumentationLibraryMetrics");
-    assert_eq!(send(&stand.receiver, body), 204);
-    assert_eq!(totals(&stand), [4.0]);
+    assert_eq!(send(&fixture.receiver, body), 204);
+    assert_eq!(totals(&fixture), [4.0]);
 }
 
 #[test]
 fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
-    let stand = stand();
+    let fixture = fixture();
     for (interval, scale) in [(0, 1), (1, 0)] {
         let point = json!({"timeUnixNano": nanos(interval), "count": 3, "sum": 5, "scale": scale, "zeroCount": 1,
             "zeroThreshold": 0.25, "positive": {"offset": 1, "bucketCounts": [2]}});
         let data = json!({"aggregationTemporality": 1, "dataPoints": [point]});
         let body = export("a", json!({"name": "wait", "exponentialHistogram": data}));
-        assert_eq!(send(&stand.receiver, body), 204);
+        assert_eq!(send(&fixture.receiver, body), 204);
     }
-    let labels = stand.taker.all_labels(&Tenant::default()).remove(0);
-    let last = stand
-        .taker
+    let labels = fixture.sink.all_labels(&Tenant::default()).remove(0);
+    let last = fixture
+        .sink
         .series(&Tenant::default(), &labels)
         .unwrap()
         .samples
@@ -263,39 +263,39 @@ fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
 
 #[test]
 fn resources_that_share_a_series_get_a_warning_or_an_instance() {
-    let stand = stand();
-    let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&stand, delta(host, at, 1)));
+    let fixture = fixture();
+    let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&fixture, delta(host, at, 1)));
     assert_eq!(responses[1], (200, "{}".to_owned()));
     assert!(responses[2].1.contains("distinct resources"), "{responses:?}");
     let mut reasons = Vec::new();
     let collect =
         |sender: &receiver::senders::Sender| reasons.extend(sender.rejections.iter().map(|one| one.reason.clone()));
-    stand.receiver.senders().for_each(NOW, collect);
+    fixture.receiver.senders().for_each(NOW, collect);
     assert_eq!(reasons, ["merged_resources"]);
 
     let mut options = Options::default();
     (options.delta, options.host_as_instance) = (Delta::Cumulative, true);
-    stand.receiver.translate_otlp_by(options);
-    assert_eq!(post_json(&stand, delta("c", 3, 7)), (200, "{}".to_owned()));
+    fixture.receiver.translate_otlp_by(options);
+    assert_eq!(post_json(&fixture, delta("c", 3, 7)), (200, "{}".to_owned()));
     assert_eq!(
-        stand.floats(&[("__name__", "orders_total"), ("instance", "c")])[0].1,
+        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[0].1,
         7.0
     );
 }
 
 #[test]
 fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     for (body, status, cause) in [
         (delta("a", 0, 1), 400, "delta temporality is not enabled"),
         (r#"{"resourceLogs": [{}]}"#.to_owned(), 400, "resourceMetrics"),
         (r#"{"resourceMetrics": []}"#.to_owned(), 200, "{}"),
     ] {
-        let response = post_json(&stand, body);
+        let response = post_json(&fixture, body);
         assert!(response.0 == status && response.1.contains(cause), "{response:?}");
     }
     let (parts, text) = block_on(post(
-        &stand,
+        &fixture,
         "/v1/metrics",
         "application/x-protobuf",
         b"\x22\x00".to_vec(),
@@ -309,22 +309,22 @@ fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemoryTaker::new());
     let grpc = |body| {
-        block_on(post(&stand, receiver::api::otlp::GRPC_PATH, "application/grpc", body))
+        block_on(post(&fixture, receiver::api::otlp::GRPC_PATH, "application/grpc", body))
             .0
             .headers
     };
-    assert_eq!(post_json(&stand, " ".repeat(2_000)).0, 413);
+    assert_eq!(post_json(&fixture, " ".repeat(2_000)).0, 413);
     let headers = grpc(vec![0; 2_000]);
     assert!(headers["grpc-status"] == "8" && !headers.contains_key("grpc-status-details-bin"));
 
     let (reason, retry_after) = ("no quorum".to_owned(), Duration::from_secs(1));
-    stand.taker.fail(Some(PushError::Unavailable { reason, retry_after }));
+    fixture.sink.fail(Some(PushError::Unavailable { reason, retry_after }));
     let gauge = json!({"name": "up", "gauge": {"dataPoints": [{"timeUnixNano": nanos(0), "asInt": 1}]}});
     let (body, mut message) = (export("a", gauge), Vec::new());
     formats::otlp::json::transcode(body.as_bytes(), &mut message, 1_000).unwrap();
-    let (status, text) = post_json(&stand, body);
+    let (status, text) = post_json(&fixture, body);
     assert!(status == 503 && text.contains("google.rpc.RetryInfo"), "{text}");
     let headers = grpc([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
     assert!(headers["grpc-status"] == "14" && headers.contains_key("grpc-status-details-bin"));
@@ -332,15 +332,15 @@ fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
 
 #[test]
 fn another_message_at_the_remote_write_url_is_refused_with_its_cause() {
-    let (stand, mut message) = (Stand::default(), Vec::new());
+    let (fixture, mut message) = (Fixture::default(), Vec::new());
     formats::otlp::json::transcode(delta("a", 0, 1).as_bytes(), &mut message, 1_000).unwrap();
-    for response in [stand.v1(&message), stand.v2(&message)] {
+    for response in [fixture.v1(&message), fixture.v2(&message)] {
         assert!(
             response.status.is_client_error() && response.body.contains("the body is OTLP"),
             "{response:?}"
         );
     }
-    let response = stand.v1(b"\x4a\x01x");
+    let response = fixture.v1(b"\x4a\x01x");
     assert!(
         response.status == 400 && response.body.contains("another protobuf message"),
         "{response:?}"

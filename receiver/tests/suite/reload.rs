@@ -1,4 +1,5 @@
-//! Rules and limits that change while a request is under way: it ends by those under which it began, and the next one meets the new ones.
+//! Tests rules and limits that change during a request: it finishes under the old ones, and the next request uses the
+//! new ones.
 
 use crate::common::{self, NOW, V1, env, request, v1_floats};
 use cluster::limits::Limits;
@@ -13,57 +14,57 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proto::compression::snappy;
 use receiver::{
-    Receiver, ReceiverSettings, WriteAnswer,
+    Receiver, ReceiverSettings, WriteResponse,
     limits::LimitSource,
-    relabel::{Relabel, RelabelRule},
-    shape::Shaping,
+    series::relabel::{Relabel, RelabelRule},
+    series::rewrite::RewriteRules,
 };
 use std::sync::Arc;
 
-/// Series of a request: more than one push takes.
+/// Series per request, more than fit in one push.
 const SERIES: usize = 80_000;
 
-/// What happens while a push is under way.
+/// An action to run during a push.
 type Event = Box<dyn FnOnce(&MemoryTaker) + Send>;
 
-/// Takes batches; before the first one that comes after [`Busy::during_next`] something happens.
+/// A sink that runs the action given to [`HookedSink::during_next`] during its next push.
 #[derive(Default)]
-struct Busy {
-    taker: MemoryTaker,
+struct HookedSink {
+    sink: MemoryTaker,
     event: Mutex<Option<Event>>,
 }
 
-impl Busy {
+impl HookedSink {
     fn during_next(&self, event: impl FnOnce(&MemoryTaker) + Send + 'static) {
         *self.event.lock() = Some(Box::new(event));
     }
 }
 
-impl Push for Busy {
+impl Push for HookedSink {
     fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(async move {
-            let outcome = self.taker.push(batch, at).await;
+            let outcome = self.sink.push(batch, at).await;
             let event = self.event.lock().take();
             if let Some(event) = event {
-                event(&self.taker);
+                event(&self.sink);
             }
             outcome
         })
     }
 }
 
-fn stand() -> (Arc<Busy>, Arc<Receiver>) {
-    let busy = Arc::new(Busy::default());
+fn fixture() -> (Arc<HookedSink>, Arc<Receiver>) {
+    let hooked = Arc::new(HookedSink::default());
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
-        busy.clone(),
+        hooked.clone(),
         &mut Registry::default(),
     );
-    (busy, receiver)
+    (hooked, receiver)
 }
 
-fn send(receiver: &Receiver, at: Timestamp) -> WriteAnswer {
+fn send(receiver: &Receiver, at: Timestamp) -> WriteResponse {
     let names: Vec<String> = (0..SERIES).map(|number| format!("m{number}")).collect();
     let labels: Vec<[(&str, &str); 2]> = names
         .iter()
@@ -74,67 +75,83 @@ fn send(receiver: &Receiver, at: Timestamp) -> WriteAnswer {
     block_on(receiver.write(request(V1, "snappy", snappy(&v1_floats(&series)))))
 }
 
-/// Samples of the first and the last series under labels with the pod, or without it.
-fn ends(taker: &MemoryTaker, with_pod: bool) -> [usize; 2] {
+/// Returns the sample counts of the first and the last series, with or without the `pod` label.
+fn first_and_last(sink: &MemoryTaker, with_pod: bool) -> [usize; 2] {
     [0, SERIES - 1].map(|number| {
         let name = format!("m{number}");
         let mut pairs = vec![("__name__", name.as_str())];
         pairs.extend(with_pod.then_some(("pod", "x")));
         let labels = Labels::new(pairs).unwrap();
-        let series = taker.series(&Tenant::default(), &labels);
+        let series = sink.series(&Tenant::default(), &labels);
         series.map_or(0, |series| series.samples.len())
     })
 }
 
-fn without_pods() -> Shaping {
+fn without_pods() -> RewriteRules {
     let rules: Vec<RelabelRule> = serde_json::from_str(r#"[{"regex":"pod","action":"labeldrop"}]"#).unwrap();
-    Shaping {
+    RewriteRules {
         relabel: Relabel::new(rules).unwrap(),
         tenant_label: None,
     }
 }
 
 #[test]
-fn new_rules_hold_from_the_next_request_on() {
-    let (busy, receiver) = stand();
-    let told = receiver.clone();
-    busy.during_next(move |_| told.shape_by(without_pods()));
+fn new_rules_apply_from_the_next_request() {
+    let (hooked, receiver) = fixture();
+    let handle = receiver.clone();
+    hooked.during_next(move |_| handle.set_rewrite_rules(without_pods()));
     assert_eq!(send(&receiver, NOW).status, 204);
-    assert!(busy.taker.batches() > 1, "one push was enough");
-    assert_eq!((ends(&busy.taker, true), ends(&busy.taker, false)), ([1, 1], [0, 0]));
+    assert!(hooked.sink.batches() > 1, "one push was enough");
+    assert_eq!(
+        (first_and_last(&hooked.sink, true), first_and_last(&hooked.sink, false)),
+        ([1, 1], [0, 0])
+    );
     assert_eq!(send(&receiver, NOW + 1).status, 204);
-    assert_eq!((ends(&busy.taker, true), ends(&busy.taker, false)), ([1, 1], [1, 1]));
-    assert_eq!(busy.taker.sample_count(), 2 * SERIES);
+    assert_eq!(
+        (first_and_last(&hooked.sink, true), first_and_last(&hooked.sink, false)),
+        ([1, 1], [1, 1])
+    );
+    assert_eq!(hooked.sink.sample_count(), 2 * SERIES);
 }
 
-/// The taker restarts as well, so that the rest of the request comes again with labels: those that the request began with.
+/// The sink also restarts, so the rest of the request is resent with labels, rewritten by the rules that it started
+/// with.
 #[test]
-fn series_that_are_sent_again_keep_the_rules_of_their_request() {
-    let (busy, receiver) = stand();
+fn resent_series_use_the_rules_of_their_request() {
+    let (hooked, receiver) = fixture();
     assert_eq!(send(&receiver, NOW).status, 204);
-    let told = receiver.clone();
-    busy.during_next(move |taker| {
-        taker.restart();
-        told.shape_by(without_pods());
+    let handle = receiver.clone();
+    hooked.during_next(move |sink| {
+        sink.restart();
+        handle.set_rewrite_rules(without_pods());
     });
     assert_eq!(send(&receiver, NOW + 1).status, 204);
-    assert_eq!((ends(&busy.taker, true), ends(&busy.taker, false)), ([2, 2], [0, 0]));
-    // And the other way round: rules that are taken away.
-    busy.during_next(move |taker| taker.restart());
+    assert_eq!(
+        (first_and_last(&hooked.sink, true), first_and_last(&hooked.sink, false)),
+        ([2, 2], [0, 0])
+    );
+    // The reverse case: rules are removed.
+    hooked.during_next(move |sink| sink.restart());
     assert_eq!(send(&receiver, NOW + 2).status, 204);
-    assert_eq!((ends(&busy.taker, true), ends(&busy.taker, false)), ([2, 2], [1, 1]));
-    let told = receiver.clone();
-    busy.during_next(move |_| told.shape_by(Shaping::default()));
+    assert_eq!(
+        (first_and_last(&hooked.sink, true), first_and_last(&hooked.sink, false)),
+        ([2, 2], [1, 1])
+    );
+    let handle = receiver.clone();
+    hooked.during_next(move |_| handle.set_rewrite_rules(RewriteRules::default()));
     assert_eq!(send(&receiver, NOW + 3).status, 204);
     assert_eq!(send(&receiver, NOW + 4).status, 204);
-    assert_eq!((ends(&busy.taker, true), ends(&busy.taker, false)), ([3, 3], [2, 2]));
-    assert_eq!(busy.taker.sample_count(), 5 * SERIES);
+    assert_eq!(
+        (first_and_last(&hooked.sink, true), first_and_last(&hooked.sink, false)),
+        ([3, 3], [2, 2])
+    );
+    assert_eq!(hooked.sink.sample_count(), 5 * SERIES);
 }
 
-/// Limits of everybody.
-struct Everybody(Limits);
+/// A source of the same limits for all tenants.
+struct FixedLimits(Limits);
 
-impl LimitSource for Everybody {
+impl LimitSource for FixedLimits {
     fn limits(&self, _: &Tenant) -> Limits {
         self.0
     }
@@ -145,7 +162,7 @@ impl LimitSource for Everybody {
 }
 
 #[test]
-fn new_limits_hold_from_the_next_request_on() {
+fn new_limits_apply_from_the_next_request() {
     let limits = [
         (
             Limits {
@@ -170,17 +187,17 @@ fn new_limits_hold_from_the_next_request_on() {
         ),
     ];
     for (narrow, next) in limits {
-        let (busy, receiver) = stand();
-        let told = receiver.clone();
-        busy.during_next(move |_| told.limit_by(Arc::new(Everybody(narrow))));
+        let (hooked, receiver) = fixture();
+        let handle = receiver.clone();
+        hooked.during_next(move |_| handle.set_limit_source(Arc::new(FixedLimits(narrow))));
         assert_eq!(send(&receiver, NOW).status, 204, "{narrow:?}");
-        assert_eq!(busy.taker.sample_count(), SERIES, "{narrow:?}");
-        // A rate is a debt: the next request is let in while the bucket is not empty, and the one behind it is not.
+        assert_eq!(hooked.sink.sample_count(), SERIES, "{narrow:?}");
+        // A rate limit admits a request while any tokens remain, and rejects the one after it.
         assert_eq!(send(&receiver, NOW + 1).status, next, "{narrow:?}");
         let then = if next == 204 { 503 } else { next };
         assert_eq!(send(&receiver, NOW + 2).status, then, "{narrow:?}");
-        // Wider again: all that was refused can be sent.
-        receiver.limit_by(Arc::new(Everybody(Limits::default())));
+        // With the limits lifted, the rejected request succeeds.
+        receiver.set_limit_source(Arc::new(FixedLimits(Limits::default())));
         assert_eq!(send(&receiver, NOW + 2).status, 204, "{narrow:?}");
     }
 }

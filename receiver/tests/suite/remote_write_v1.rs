@@ -1,4 +1,4 @@
-//! What the remote write 1.0 specification and Prometheus's own receiver ask of a receiver, duty by duty.
+//! Tests each requirement of the remote write 1.0 specification and of Prometheus's own receiver.
 
 mod kinds;
 
@@ -20,50 +20,50 @@ use std::time::Duration;
 const UP: &[(&str, &str)] = &[("__name__", "up"), ("job", "a")];
 const DOWN: &[(&str, &str)] = &[("__name__", "down"), ("job", "a")];
 
-/// A message of one good series and a bad one; the good one must be stored and the bad one be told by `phrases`.
+/// Sends one bad and one good series. Asserts that the good one is stored and that the error contains `phrases`.
 fn one_bad_of_two(bad: &[u8], phrases: &[&str]) {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let mut message = bad.to_vec();
     message.extend(v1_floats(&[(DOWN, &[(NOW, 5.0)])]));
-    let answer = stand.v1(&message);
-    assert_eq!(answer.status, StatusCode::BAD_REQUEST, "{}", answer.body);
+    let response = fixture.v1(&message);
+    assert_eq!(response.status, StatusCode::BAD_REQUEST, "{}", response.body);
     for phrase in phrases {
-        assert!(answer.body.contains(phrase), "{:?} lacks {phrase:?}", answer.body);
+        assert!(response.body.contains(phrase), "{:?} lacks {phrase:?}", response.body);
     }
-    assert_eq!(stand.floats(DOWN), [(NOW, 5.0)], "the good series is stored");
-    assert_eq!(stand.taker.all_labels(&Tenant::default()).len(), 1, "and nothing else");
+    assert_eq!(fixture.floats(DOWN), [(NOW, 5.0)], "the good series is stored");
+    assert_eq!(fixture.sink.all_labels(&Tenant::default()).len(), 1, "and nothing else");
 }
 
 #[test]
-fn a_request_that_is_stored_is_answered_204_without_a_body() {
-    let stand = Stand::default();
-    let answer = stand.v1(&v1_floats(&[
+fn successful_write_is_204_without_a_body() {
+    let fixture = Fixture::default();
+    let response = fixture.v1(&v1_floats(&[
         (UP, &[(NOW, 1.0), (NOW + 1, 2.0)]),
         (DOWN, &[(NOW, 3.0)]),
     ]));
-    assert_eq!((answer.status, answer.body.as_str()), (StatusCode::NO_CONTENT, ""));
-    assert_eq!(stand.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
-    assert_eq!(stand.floats(DOWN), [(NOW, 3.0)]);
+    assert_eq!((response.status, response.body.as_str()), (StatusCode::NO_CONTENT, ""));
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
+    assert_eq!(fixture.floats(DOWN), [(NOW, 3.0)]);
 }
 
 #[test]
-fn answers_to_1_0_never_carry_written_counts() {
-    let stand = Stand::default();
+fn responses_to_1_0_have_no_written_count_headers() {
+    let fixture = Fixture::default();
     let good = v1_floats(&[(UP, &[(NOW, 1.0)])]);
     let bad = v1_floats(&[(&[("job", "a")], &[(NOW, 1.0)])]);
-    let check = |answer: receiver::WriteAnswer, status: u16| {
-        assert_eq!(answer.status, status);
-        assert_eq!(written(&answer), [None; 3], "{status}");
+    let check = |response: receiver::WriteResponse, status: u16| {
+        assert_eq!(response.status, status);
+        assert_eq!(written(&response), [None; 3], "{status}");
     };
-    check(stand.v1(&good), 204);
-    check(stand.v1(&bad), 400);
-    check(stand.v1(b"\x0a\xff"), 400);
-    check(stand.write(request(V1, "br", good.clone())), 415);
-    stand.taker.fail(Some(PushError::Unavailable {
+    check(fixture.v1(&good), 204);
+    check(fixture.v1(&bad), 400);
+    check(fixture.v1(b"\x0a\xff"), 400);
+    check(fixture.write(request(V1, "br", good.clone())), 415);
+    fixture.sink.fail(Some(PushError::Unavailable {
         reason: "full".into(),
         retry_after: Duration::ZERO,
     }));
-    check(stand.v1(&good), 503);
+    check(fixture.v1(&good), 503);
 }
 
 #[test]
@@ -75,13 +75,13 @@ fn a_missing_content_type_or_proto_parameter_means_1_0() {
         V1,
         "application/x-protobuf; charset=utf-8",
     ] {
-        let stand = Stand::default();
+        let fixture = Fixture::default();
         assert_eq!(
-            stand.write(request(content_type, "snappy", message.clone())).status,
+            fixture.write(request(content_type, "snappy", message.clone())).status,
             204,
             "{content_type}"
         );
-        assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+        assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
     }
 }
 
@@ -95,47 +95,50 @@ fn other_content_types_and_messages_are_415() {
         "application/x-protobuf;proto=prometheus.Other",
         "application/x-protobuf;proto=",
     ] {
-        let stand = Stand::default();
-        let answer = stand.write(request(content_type, "snappy", message.clone()));
-        assert_eq!(answer.status, StatusCode::UNSUPPORTED_MEDIA_TYPE, "{content_type}");
-        assert_eq!(stand.taker.sample_count(), 0);
+        let fixture = Fixture::default();
+        let response = fixture.write(request(content_type, "snappy", message.clone()));
+        assert_eq!(response.status, StatusCode::UNSUPPORTED_MEDIA_TYPE, "{content_type}");
+        assert_eq!(fixture.sink.sample_count(), 0);
     }
 }
 
 #[test]
-fn the_version_header_is_not_looked_at() {
+fn content_type_takes_precedence_over_the_version_header() {
     let message = snappy(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
     for version in ["0.1.0", "2.0.0", "nonsense"] {
-        let stand = Stand::default();
+        let fixture = Fixture::default();
         let mut request = request(V1, "snappy", message.clone());
         request
             .headers
             .insert("x-prometheus-remote-write-version", version.parse().unwrap());
-        assert_eq!(stand.write(request).status, 204, "{version}");
+        assert_eq!(fixture.write(request).status, 204, "{version}");
     }
 }
 
 #[test]
-fn vmagent_is_told_409_so_that_it_goes_on_with_zstd() {
-    let stand = Stand::default();
+fn vmagent_with_zstd_gets_409_instead_of_400() {
+    let fixture = Fixture::default();
     let message = v1_floats(&[(&[("job", "nameless")], &[(NOW, 1.0)]), (DOWN, &[(NOW, 5.0)])]);
     let packed = zstd::bulk::compress(&message, 1).unwrap();
     let own = |encoding, body: Vec<u8>| {
         let mut request = request(V1, encoding, body);
         let header = "x-victoriametrics-remote-write-version";
         request.headers.insert(header, "1".parse().unwrap());
-        stand.write(request).status
+        fixture.write(request).status
     };
     assert_eq!(own("zstd", packed.clone()), StatusCode::CONFLICT);
-    assert_eq!(stand.floats(DOWN), [(NOW, 5.0)], "the good series is stored");
+    assert_eq!(fixture.floats(DOWN), [(NOW, 5.0)], "the good series is stored");
     assert_eq!(own("snappy", snappy(&message)), StatusCode::BAD_REQUEST);
-    assert_eq!(stand.write(request(V1, "zstd", packed)).status, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        fixture.write(request(V1, "zstd", packed)).status,
+        StatusCode::BAD_REQUEST
+    );
 }
 
 #[test]
 fn an_empty_message_is_a_success() {
-    assert_eq!(Stand::default().v1(b"").status, 204);
-    assert_eq!(Stand::default().write(request(V1, "identity", "")).status, 204);
+    assert_eq!(Fixture::default().v1(b"").status, 204);
+    assert_eq!(Fixture::default().write(request(V1, "identity", "")).status, 204);
 }
 
 #[test]
@@ -154,19 +157,19 @@ fn every_encoding_of_known_senders_is_accepted() {
         ("SNAPPY", snappy(&message)),
     ];
     for (encoding, body) in bodies {
-        let stand = Stand::default();
-        let answer = stand.write(request(V1, encoding, body));
-        assert_eq!(answer.status, 204, "{encoding}: {}", answer.body);
-        assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+        let fixture = Fixture::default();
+        let response = fixture.write(request(V1, encoding, body));
+        assert_eq!(response.status, 204, "{encoding}: {}", response.body);
+        assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
     }
 }
 
 #[test]
 fn unsorted_labels_are_sorted() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let unsorted: &[(&str, &str)] = &[("job", "a"), ("zone", "z"), ("__name__", "up"), ("instance", "i")];
-    assert_eq!(stand.v1(&v1_floats(&[(unsorted, &[(NOW, 1.0)])])).status, 204);
-    let labels = stand.taker.all_labels(&Tenant::default());
+    assert_eq!(fixture.v1(&v1_floats(&[(unsorted, &[(NOW, 1.0)])])).status, 204);
+    let labels = fixture.sink.all_labels(&Tenant::default());
     assert_eq!(
         labels[0].to_string(),
         r#"{__name__="up", instance="i", job="a", zone="z"}"#
@@ -174,35 +177,42 @@ fn unsorted_labels_are_sorted() {
 }
 
 #[test]
-fn both_orders_of_labels_are_one_series() {
-    let stand = Stand::default();
+fn label_order_does_not_affect_series_identity() {
+    let fixture = Fixture::default();
     let unsorted: &[(&str, &str)] = &[("job", "a"), ("__name__", "up")];
     for round in 0..3 {
         assert_eq!(
-            stand.v1(&v1_floats(&[(unsorted, &[(NOW + 2 * round, 1.0)])])).status,
+            fixture.v1(&v1_floats(&[(unsorted, &[(NOW + 2 * round, 1.0)])])).status,
             204
         );
-        assert_eq!(stand.v1(&v1_floats(&[(UP, &[(NOW + 2 * round + 1, 1.0)])])).status, 204);
+        assert_eq!(
+            fixture.v1(&v1_floats(&[(UP, &[(NOW + 2 * round + 1, 1.0)])])).status,
+            204
+        );
     }
-    assert_eq!(stand.floats(UP).len(), 6);
-    assert_eq!(stand.taker.all_labels(&Tenant::default()).len(), 1);
+    assert_eq!(fixture.floats(UP).len(), 6);
+    assert_eq!(fixture.sink.all_labels(&Tenant::default()).len(), 1);
 }
 
 #[test]
 fn labels_with_empty_values_are_dropped() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let padded: &[(&str, &str)] = &[("__name__", "up"), ("empty", ""), ("job", "a")];
-    assert_eq!(stand.v1(&v1_floats(&[(padded, &[(NOW, 1.0)])])).status, 204);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+    assert_eq!(fixture.v1(&v1_floats(&[(padded, &[(NOW, 1.0)])])).status, 204);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
 fn utf8_names_are_accepted() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     for name in ["with.dots", "with spaces", "größe", "日本", "a-b/c", "\u{0}nul", "<b>"] {
         let labels: &[(&str, &str)] = &[("__name__", name), ("a label.with é", "x")];
-        assert_eq!(stand.v1(&v1_floats(&[(labels, &[(NOW, 1.0)])])).status, 204, "{name:?}");
-        assert_eq!(stand.floats(labels), [(NOW, 1.0)], "{name:?}");
+        assert_eq!(
+            fixture.v1(&v1_floats(&[(labels, &[(NOW, 1.0)])])).status,
+            204,
+            "{name:?}"
+        );
+        assert_eq!(fixture.floats(labels), [(NOW, 1.0)], "{name:?}");
     }
 }
 
@@ -227,7 +237,7 @@ fn a_series_without_a_name_is_400_and_the_rest_stored() {
 }
 
 #[test]
-fn a_label_that_stands_twice_is_400_and_the_rest_stored() {
+fn duplicate_label_is_400_and_the_rest_stored() {
     let twice: &[(&str, &str)] = &[("__name__", "up"), ("a", "1"), ("a", "1")];
     one_bad_of_two(
         &v1_floats(&[(twice, &[(NOW, 1.0)])]),
@@ -245,77 +255,77 @@ fn an_empty_label_name_is_400_and_the_rest_stored() {
 }
 
 #[test]
-fn the_same_sample_again_is_a_success() {
-    let stand = Stand::default();
+fn resending_an_identical_sample_succeeds() {
+    let fixture = Fixture::default();
     let message = v1_floats(&[(UP, &[(NOW, f64::NAN), (NOW + 1, 2.0)])]);
     for _ in 0..3 {
-        assert_eq!(stand.v1(&message).status, 204);
+        assert_eq!(fixture.v1(&message).status, 204);
     }
-    assert_eq!(stand.floats(UP).len(), 2);
+    assert_eq!(fixture.floats(UP).len(), 2);
 }
 
 #[test]
-fn another_value_for_a_timestamp_is_400_with_the_phrase_that_senders_look_for() {
-    let stand = Stand::default();
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
-    let answer = stand.v1(&v1_floats(&[(UP, &[(NOW, 2.0), (NOW + 1, 3.0)])]));
-    assert_eq!(answer.status, 400);
+fn conflicting_value_is_400_with_the_prometheus_error_text() {
+    let fixture = Fixture::default();
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
+    let response = fixture.v1(&v1_floats(&[(UP, &[(NOW, 2.0), (NOW + 1, 3.0)])]));
+    assert_eq!(response.status, 400);
     let expected = format!(
         "rejected 1 of 2 samples, the others are stored: 1 duplicate_timestamp\nfirst at timestamp {NOW}: duplicate \
          sample for timestamp for series {{__name__=\"up\", job=\"a\"}}\n"
     );
-    assert_eq!(answer.body, expected);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0), (NOW + 1, 3.0)]);
+    assert_eq!(response.body, expected);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0), (NOW + 1, 3.0)]);
 }
 
 #[test]
-fn a_sample_out_of_order_is_400_and_costs_no_other_sample() {
-    let stand = Stand::new(
+fn out_of_order_sample_is_400_and_the_rest_stored() {
+    let fixture = Fixture::new(
         ReceiverSettings::default(),
         MemoryTaker::new().with_out_of_order_window(0),
     );
-    let answer = stand.v1(&v1_floats(&[
+    let response = fixture.v1(&v1_floats(&[
         (UP, &[(NOW, 1.0), (NOW - 1, 2.0), (NOW + 1, 3.0)]),
         (DOWN, &[(NOW, 4.0)]),
     ]));
-    assert_eq!(answer.status, 400);
+    assert_eq!(response.status, 400);
     let phrase = format!(
         "at timestamp {}: out of order sample for series {{__name__=\"up\", job=\"a\"}}",
         NOW - 1
     );
-    assert!(answer.body.contains(&phrase), "{}", answer.body);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0), (NOW + 1, 3.0)]);
-    assert_eq!(stand.floats(DOWN), [(NOW, 4.0)]);
+    assert!(response.body.contains(&phrase), "{}", response.body);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0), (NOW + 1, 3.0)]);
+    assert_eq!(fixture.floats(DOWN), [(NOW, 4.0)]);
 }
 
 #[test]
-fn a_sample_too_far_in_the_future_is_400_by_name() {
+fn sample_too_far_in_the_future_is_400() {
     for at in [NOW + 11 * 60_000, i64::MAX] {
-        let stand = Stand::default();
-        let answer = stand.v1(&v1_floats(&[(UP, &[(at, 1.0), (NOW, 2.0)])]));
-        assert_eq!(answer.status, 400);
+        let fixture = Fixture::default();
+        let response = fixture.v1(&v1_floats(&[(UP, &[(at, 1.0), (NOW, 2.0)])]));
+        assert_eq!(response.status, 400);
         assert!(
-            answer
+            response
                 .body
                 .contains("out of bounds: timestamp is too far in the future"),
             "{}",
-            answer.body
+            response.body
         );
-        assert_eq!(stand.floats(UP), [(NOW, 2.0)]);
+        assert_eq!(fixture.floats(UP), [(NOW, 2.0)]);
     }
 }
 
 #[test]
-fn any_timestamp_that_fits_is_carried() {
-    let stand = Stand::default();
+fn extreme_and_negative_timestamps_are_preserved() {
+    let fixture = Fixture::default();
     let times = [i64::MIN, -1, 0, 1, NOW, NOW + 60_000];
     let samples: Vec<_> = times.iter().map(|at| (*at, 1.5)).collect();
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &samples)])).status, 204);
-    assert_eq!(stand.floats(UP), samples);
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &samples)])).status, 204);
+    assert_eq!(fixture.floats(UP), samples);
 }
 
 #[test]
-fn values_are_carried_bit_by_bit() {
+fn values_are_preserved_bit_for_bit() {
     let bits = [
         STALE_NAN_BITS,
         f64::NAN.to_bits(),
@@ -328,49 +338,49 @@ fn values_are_carried_bit_by_bit() {
         0,
         f64::MAX.to_bits(),
     ];
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let samples: Vec<_> = bits
         .iter()
         .zip(NOW..)
         .map(|(bits, at)| (at, f64::from_bits(*bits)))
         .collect();
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &samples)])).status, 204);
-    let stored: Vec<u64> = stand.floats(UP).iter().map(|(_, value)| value.to_bits()).collect();
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &samples)])).status, 204);
+    let stored: Vec<u64> = fixture.floats(UP).iter().map(|(_, value)| value.to_bits()).collect();
     assert_eq!(stored, bits);
 }
 
 #[test]
-fn an_unavailable_taker_is_503_with_a_time_to_come_again() {
-    let stand = Stand::default();
+fn unavailable_sink_is_503_with_jittered_retry_after() {
+    let fixture = Fixture::default();
     let retry_after = Duration::from_secs(7);
-    stand.taker.fail(Some(PushError::Unavailable {
+    fixture.sink.fail(Some(PushError::Unavailable {
         reason: "disk full".into(),
         retry_after,
     }));
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..50 {
-        let answer = stand.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
+        let response = fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
         assert_eq!(
-            (answer.status, answer.body.as_str()),
+            (response.status, response.body.as_str()),
             (StatusCode::SERVICE_UNAVAILABLE, "disk full\n")
         );
-        let seconds: u64 = answer.headers["retry-after"].to_str().unwrap().parse().unwrap();
+        let seconds: u64 = response.headers["retry-after"].to_str().unwrap().parse().unwrap();
         assert!((7..=14).contains(&seconds), "{seconds}");
         seen.insert(seconds);
     }
     assert!(seen.len() > 3, "senders do not come back all at once: {seen:?}");
-    stand.taker.fail(None);
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
+    fixture.sink.fail(None);
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
 }
 
 #[test]
-fn the_first_256_bytes_of_a_refusal_say_what_and_where() {
-    let stand = Stand::default();
+fn first_256_bytes_of_an_error_name_reason_time_and_series() {
+    let fixture = Fixture::default();
     let long = "v".repeat(60_000);
     let labels: &[(&str, &str)] = &[("__name__", "up"), ("long", &long)];
-    assert_eq!(stand.v1(&v1_floats(&[(labels, &[(NOW, 1.0)])])).status, 204);
-    let answer = stand.v1(&v1_floats(&[(labels, &[(NOW, 2.0)])]));
-    let head = &answer.body[..answer.body.len().min(256)];
+    assert_eq!(fixture.v1(&v1_floats(&[(labels, &[(NOW, 1.0)])])).status, 204);
+    let response = fixture.v1(&v1_floats(&[(labels, &[(NOW, 2.0)])]));
+    let head = &response.body[..response.body.len().min(256)];
     for phrase in [
         "rejected 1 of 1",
         "duplicate sample for timestamp",
@@ -379,12 +389,12 @@ fn the_first_256_bytes_of_a_refusal_say_what_and_where() {
     ] {
         assert!(head.contains(phrase), "{head}");
     }
-    assert!(answer.body.len() < 2_000, "{}", answer.body.len());
+    assert!(response.body.len() < 2_000, "{}", response.body.len());
 }
 
 #[test]
 fn concatenated_messages_are_one_request() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let mut encoder = V1Encoder::default();
     encoder.metadata(&Metadata {
         family: "up".into(),
@@ -393,25 +403,25 @@ fn concatenated_messages_are_one_request() {
     let mut message = v1_floats(&[(UP, &[(NOW, 1.0)])]);
     message.extend(encoder.finish());
     message.extend(v1_floats(&[(DOWN, &[(NOW, 2.0)])]));
-    assert_eq!(stand.v1(&message).status, 204);
+    assert_eq!(fixture.v1(&message).status, 204);
     assert_eq!(
-        (stand.floats(UP), stand.floats(DOWN)),
+        (fixture.floats(UP), fixture.floats(DOWN)),
         (vec![(NOW, 1.0)], vec![(NOW, 2.0)])
     );
-    assert!(stand.taker.metadata(&Tenant::default(), "up").is_some());
+    assert!(fixture.sink.metadata(&Tenant::default(), "up").is_some());
 }
 
 #[test]
-fn a_series_without_samples_is_nothing() {
-    let stand = Stand::default();
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &[]), (DOWN, &[(NOW, 1.0)])])).status, 204);
-    assert_eq!(stand.taker.all_labels(&Tenant::default()).len(), 1);
+fn series_without_samples_is_ignored() {
+    let fixture = Fixture::default();
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &[]), (DOWN, &[(NOW, 1.0)])])).status, 204);
+    assert_eq!(fixture.sink.all_labels(&Tenant::default()).len(), 1);
 }
 
 #[test]
-fn a_message_of_2_0_under_a_1_0_content_type_is_415_and_not_a_silent_loss() {
+fn body_of_2_0_with_a_1_0_content_type_is_415() {
     use proto::remote_write::encode::V2Encoder;
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let mut encoder = V2Encoder::default();
     encoder.series(
         UP.iter().copied(),
@@ -421,25 +431,25 @@ fn a_message_of_2_0_under_a_1_0_content_type_is_415_and_not_a_silent_loss() {
         },
         None,
     );
-    let answer = stand.v1(&encoder.finish());
-    assert_eq!(answer.status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
+    let response = fixture.v1(&encoder.finish());
+    assert_eq!(response.status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
     assert!(
-        answer.body.contains("the body is a remote write 2.0 message"),
+        response.body.contains("the body is a remote write 2.0 message"),
         "{}",
-        answer.body
+        response.body
     );
 }
 
 #[test]
-fn tenants_are_kept_apart_and_contradictions_are_400() {
-    let stand = Stand::default();
+fn tenants_are_isolated_and_conflicting_names_are_400() {
+    let fixture = Fixture::default();
     let send = |tenant: Option<&str>, headers: &[(&'static str, &str)], value| {
         let mut request = request(V1, "snappy", snappy(&v1_floats(&[(UP, &[(NOW, value)])])));
         request.tenant = tenant.map(str::to_owned);
         headers
             .iter()
             .for_each(|(name, value)| drop(request.headers.insert(*name, value.parse().unwrap())));
-        stand.write(request).status.as_u16()
+        fixture.write(request).status.as_u16()
     };
     assert_eq!(send(None, &[], 0.0), 204);
     assert_eq!(send(None, &[("thanos-tenant", "one")], 1.0), 204);
@@ -452,7 +462,7 @@ fn tenants_are_kept_apart_and_contradictions_are_400() {
     );
     assert_eq!(send(Some("../etc"), &[], 9.0), 400);
     for (tenant, value) in [("default-tenant", 0.0), ("one", 1.0), ("two", 2.0), ("three", 3.0)] {
-        assert_eq!(stand.floats_of(tenant, UP), [(NOW, value)], "{tenant}");
+        assert_eq!(fixture.floats_of(tenant, UP), [(NOW, value)], "{tenant}");
     }
-    assert_eq!(stand.taker.sample_count(), 4);
+    assert_eq!(fixture.sink.sample_count(), 4);
 }

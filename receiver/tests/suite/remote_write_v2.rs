@@ -1,4 +1,4 @@
-//! What the remote write 2.0 specification and Prometheus's own receiver ask of a receiver, duty by duty.
+//! Tests each requirement of the remote write 2.0 specification and of Prometheus's own receiver.
 
 mod kinds;
 
@@ -14,7 +14,7 @@ use model::tenant::Tenant;
 use proto::compression::snappy;
 use proto::protobuf::{put_bytes, put_double, put_integer, put_varint};
 use proto::remote_write::encode::{Points, V2Encoder};
-use receiver::{ReceiverSettings, WriteAnswer};
+use receiver::{ReceiverSettings, WriteResponse};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn floats(series: &[FloatSeries<'_>]) -> Vec<u8> {
     encoder.finish()
 }
 
-/// A message by hand: symbols, then series, each given as its bytes.
+/// Encodes a message from symbols and already encoded series.
 fn raw(symbols: &[&str], series: &[Vec<u8>]) -> Vec<u8> {
     let mut message = Vec::new();
     symbols
@@ -47,7 +47,7 @@ fn raw(symbols: &[&str], series: &[Vec<u8>]) -> Vec<u8> {
     message
 }
 
-/// A series by hand: packed references and one sample.
+/// Encodes a series with packed label references and one sample.
 fn raw_series(refs: &[u64]) -> Vec<u8> {
     let (mut packed, mut series) = (Vec::new(), Vec::new());
     refs.iter().for_each(|number| put_varint(&mut packed, *number));
@@ -63,94 +63,95 @@ fn raw_sample(at: i64, value: f64) -> Vec<u8> {
     sample
 }
 
-fn check(answer: &WriteAnswer, status: u16, counts: [u64; 3]) {
-    assert_eq!(answer.status, status, "{}", answer.body);
-    assert_eq!(written(answer), counts.map(Some), "{}", answer.body);
+fn check(response: &WriteResponse, status: u16, counts: [u64; 3]) {
+    assert_eq!(response.status, status, "{}", response.body);
+    assert_eq!(written(response), counts.map(Some), "{}", response.body);
 }
 
-fn stored(stand: &Stand, labels: &[(&str, &str)]) -> model::push::memory::StoredSeries {
-    stand
-        .taker
+fn stored(fixture: &Fixture, labels: &[(&str, &str)]) -> model::push::memory::StoredSeries {
+    fixture
+        .sink
         .series(&Tenant::default(), &Labels::new(labels.iter().copied()).unwrap())
         .unwrap_or_default()
 }
 
 const SYMBOLS: [&str; 5] = ["", "__name__", "up", "job", "a"];
 
-/// A broken series by hand beside a good one: 400 with `phrase`, the good one stored and counted.
+/// Sends one bad and one good series. Asserts a 400 that contains `phrase`, and that the good one is stored and
+/// counted.
 fn one_bad_of_two(bad: Vec<u8>, phrase: &str) {
-    let stand = Stand::default();
-    let answer = stand.v2(&raw(&SYMBOLS, &[bad, raw_series(&[1, 2, 3, 4])]));
-    check(&answer, 400, [1, 0, 0]);
-    assert!(answer.body.contains(phrase), "{:?} lacks {phrase:?}", answer.body);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
-    assert_eq!(stand.taker.sample_count(), 1);
+    let fixture = Fixture::default();
+    let response = fixture.v2(&raw(&SYMBOLS, &[bad, raw_series(&[1, 2, 3, 4])]));
+    check(&response, 400, [1, 0, 0]);
+    assert!(response.body.contains(phrase), "{:?} lacks {phrase:?}", response.body);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
+    assert_eq!(fixture.sink.sample_count(), 1);
 }
 
 #[test]
-fn a_request_that_is_stored_is_204_with_exact_counts() {
-    let stand = Stand::default();
-    let answer = stand.v2(&floats(&[(UP, &[(NOW, 1.0), (NOW + 1, 2.0)]), (DOWN, &[(NOW, 3.0)])]));
-    check(&answer, 204, [3, 0, 0]);
-    assert_eq!(answer.body, "");
-    assert_eq!(stand.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
+fn successful_write_is_204_with_exact_counts() {
+    let fixture = Fixture::default();
+    let response = fixture.v2(&floats(&[(UP, &[(NOW, 1.0), (NOW + 1, 2.0)]), (DOWN, &[(NOW, 3.0)])]));
+    check(&response, 204, [3, 0, 0]);
+    assert_eq!(response.body, "");
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
 }
 
 #[test]
-fn the_written_counts_are_on_every_answer() {
+fn every_response_has_written_count_headers() {
     let good = floats(&[(UP, &[(NOW, 1.0)])]);
-    let stand = Stand::default();
-    check(&stand.v2(b""), 204, [0; 3]);
-    check(&stand.v2(b"\x2a\xff"), 400, [0; 3]);
-    check(&stand.write(request(V2, "snappy", "not snappy")), 400, [0; 3]);
-    check(&stand.write(request(V2, "br", good.clone())), 415, [0; 3]);
+    let fixture = Fixture::default();
+    check(&fixture.v2(b""), 204, [0; 3]);
+    check(&fixture.v2(b"\x2a\xff"), 400, [0; 3]);
+    check(&fixture.write(request(V2, "snappy", "not snappy")), 400, [0; 3]);
+    check(&fixture.write(request(V2, "br", good.clone())), 415, [0; 3]);
     let mut wrong_tenant = request(V2, "snappy", snappy(&good));
     wrong_tenant.tenant = Some("a/b".to_owned());
-    check(&stand.write(wrong_tenant), 400, [0; 3]);
-    stand.taker.fail(Some(PushError::Unavailable {
+    check(&fixture.write(wrong_tenant), 400, [0; 3]);
+    fixture.sink.fail(Some(PushError::Unavailable {
         reason: "starting".into(),
         retry_after: Duration::from_secs(1),
     }));
-    let answer = stand.v2(&good);
-    check(&answer, 503, [0; 3]);
-    assert!(answer.headers.contains_key("retry-after"));
+    let response = fixture.v2(&good);
+    check(&response, 503, [0; 3]);
+    assert!(response.headers.contains_key("retry-after"));
 }
 
 #[test]
 fn a_duplicate_counts_as_written() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let message = floats(&[(UP, &[(NOW, 1.0), (NOW + 1, f64::from_bits(STALE_NAN_BITS))])]);
-    check(&stand.v2(&message), 204, [2, 0, 0]);
-    check(&stand.v2(&message), 204, [2, 0, 0]);
-    assert_eq!(stand.floats(UP).len(), 2);
+    check(&fixture.v2(&message), 204, [2, 0, 0]);
+    check(&fixture.v2(&message), 204, [2, 0, 0]);
+    assert_eq!(fixture.floats(UP).len(), 2);
 }
 
 #[test]
 fn a_partial_write_is_400_with_the_counts_of_what_was_stored() {
-    let stand = Stand::new(
+    let fixture = Fixture::new(
         ReceiverSettings::default(),
         MemoryTaker::new().with_out_of_order_window(0),
     );
-    check(&stand.v2(&floats(&[(UP, &[(NOW, 1.0)])])), 204, [1, 0, 0]);
+    check(&fixture.v2(&floats(&[(UP, &[(NOW, 1.0)])])), 204, [1, 0, 0]);
     let message = floats(&[
         (UP, &[(NOW, 2.0), (NOW - 1, 1.0), (NOW + 1, 1.0)]),
         (&[("job", "nameless")], &[(NOW, 1.0)]),
         (DOWN, &[(NOW, 1.0)]),
     ]);
-    let answer = stand.v2(&message);
-    check(&answer, 400, [2, 0, 0]);
+    let response = fixture.v2(&message);
+    check(&response, 400, [2, 0, 0]);
     for phrase in [
         "rejected 3 of 5 samples",
         "out of order sample for series {__name__=\"up\", job=\"a\"}",
         "duplicate sample for timestamp for series {__name__=\"up\", job=\"a\"}",
         "invalid metric name or labels, got {job=\"nameless\"}",
     ] {
-        assert!(answer.body.contains(phrase), "{:?} lacks {phrase:?}", answer.body);
+        assert!(response.body.contains(phrase), "{:?} lacks {phrase:?}", response.body);
     }
 }
 
 #[test]
-fn references_outside_of_the_table_refuse_their_series_alone() {
+fn out_of_range_label_reference_rejects_only_its_series() {
     one_bad_of_two(
         raw_series(&[1, 999, 3, 4]),
         "labelRefs 1 (name) = 999 (value) outside of symbols table (size 5)",
@@ -167,7 +168,7 @@ fn references_outside_of_the_table_refuse_their_series_alone() {
 }
 
 #[test]
-fn an_odd_number_of_references_refuses_its_series_alone() {
+fn odd_number_of_references_rejects_only_its_series() {
     one_bad_of_two(
         raw_series(&[1, 2, 3]),
         "parsing labels for series [1, 2, 3]: invalid labelRefs length 3",
@@ -176,38 +177,38 @@ fn an_odd_number_of_references_refuses_its_series_alone() {
 }
 
 #[test]
-fn series_of_one_family_may_say_different_things_of_it() {
-    let stand = Stand::default();
+fn last_metadata_of_a_family_wins() {
+    let fixture = Fixture::default();
     let floats = [float(NOW, 7.0)];
     let points = Points {
         floats: &floats,
         ..Points::default()
     };
-    let said = |kind, unit: &str, help: &str| Metadata {
+    let metadata_of = |kind, unit: &str, help: &str| Metadata {
         kind,
         unit: unit.into(),
         help: help.into(),
         ..Metadata::default()
     };
     let all = [
-        said(MetricType::Gauge, "", "One."),
-        said(MetricType::Counter, "", "One."),
-        said(MetricType::Counter, "bytes", "One."),
-        said(MetricType::Counter, "bytes", "Other."),
+        metadata_of(MetricType::Gauge, "", "One."),
+        metadata_of(MetricType::Counter, "", "One."),
+        metadata_of(MetricType::Counter, "bytes", "One."),
+        metadata_of(MetricType::Counter, "bytes", "Other."),
     ];
     for count in 1..=all.len() {
         let mut encoder = V2Encoder::default();
         for (index, metadata) in all[..count].iter().enumerate() {
-            // Twice, since most series say what the one before said.
+            // Send each twice, since a series usually repeats the previous one's metadata.
             for part in ["a", "b"] {
                 let instance = format!("{count}-{index}");
                 let labels = [("__name__", "sent"), ("instance", &*instance), ("part", part)];
                 encoder.series(labels, points, Some(metadata));
             }
         }
-        assert_eq!(stand.v2(&encoder.finish()).status, 204);
+        assert_eq!(fixture.v2(&encoder.finish()).status, 204);
         let (known, last) = (
-            stand.taker.metadata(&Tenant::default(), "sent").unwrap(),
+            fixture.sink.metadata(&Tenant::default(), "sent").unwrap(),
             &all[count - 1],
         );
         assert_eq!(
@@ -218,7 +219,7 @@ fn series_of_one_family_may_say_different_things_of_it() {
 }
 
 #[test]
-fn metadata_references_outside_of_the_table_refuse_their_series_alone() {
+fn out_of_range_metadata_reference_rejects_only_its_series() {
     for (field, name) in [(3, "help_ref"), (4, "unit_ref")] {
         let mut metadata = Vec::new();
         put_integer(&mut metadata, 1, 1);
@@ -233,7 +234,7 @@ fn metadata_references_outside_of_the_table_refuse_their_series_alone() {
 }
 
 #[test]
-fn a_series_that_holds_nothing_is_refused() {
+fn series_without_samples_is_rejected() {
     let mut only_metadata = Vec::new();
     put_bytes(&mut only_metadata, 1, &[1, 2]);
     put_bytes(&mut only_metadata, 5, &[0x08, 0x01]);
@@ -244,7 +245,7 @@ fn a_series_that_holds_nothing_is_refused() {
 }
 
 #[test]
-fn labels_must_have_a_name_and_no_repetition() {
+fn missing_metric_name_and_duplicate_or_empty_labels_are_rejected() {
     one_bad_of_two(raw_series(&[3, 4]), "invalid metric name or labels, got {job=\"a\"}");
     one_bad_of_two(raw_series(&[1, 0]), "invalid metric name or labels, got {}");
     one_bad_of_two(raw_series(&[]), "invalid metric name or labels, got {}");
@@ -254,84 +255,92 @@ fn labels_must_have_a_name_and_no_repetition() {
 
 #[test]
 fn references_to_zero_are_the_empty_string() {
-    let stand = Stand::default();
-    check(&stand.v2(&raw(&SYMBOLS, &[raw_series(&[1, 2, 3, 0])])), 204, [1, 0, 0]);
-    assert_eq!(stand.floats(&[("__name__", "up")]), [(NOW, 1.0)]);
+    let fixture = Fixture::default();
+    check(
+        &fixture.v2(&raw(&SYMBOLS, &[raw_series(&[1, 2, 3, 0])])),
+        204,
+        [1, 0, 0],
+    );
+    assert_eq!(fixture.floats(&[("__name__", "up")]), [(NOW, 1.0)]);
 }
 
 #[test]
 fn symbol_zero_must_be_empty() {
-    let stand = Stand::default();
-    let answer = stand.v2(&raw(&["x", "__name__", "up"], &[raw_series(&[1, 2])]));
-    check(&answer, 400, [0; 3]);
-    assert!(answer.body.contains("symbols[0]"), "{}", answer.body);
-    assert_eq!(stand.taker.sample_count(), 0);
+    let fixture = Fixture::default();
+    let response = fixture.v2(&raw(&["x", "__name__", "up"], &[raw_series(&[1, 2])]));
+    check(&response, 400, [0; 3]);
+    assert!(response.body.contains("symbols[0]"), "{}", response.body);
+    assert_eq!(fixture.sink.sample_count(), 0);
 }
 
 #[test]
 fn unsorted_labels_are_sorted() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     check(
-        &stand.v2(&floats(&[(&[("job", "a"), ("__name__", "up")], &[(NOW, 1.0)])])),
+        &fixture.v2(&floats(&[(&[("job", "a"), ("__name__", "up")], &[(NOW, 1.0)])])),
         204,
         [1, 0, 0],
     );
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
-fn the_numbers_of_symbols_do_not_matter_only_their_text() {
-    let stand = Stand::default();
-    check(&stand.v2(&raw(&SYMBOLS, &[raw_series(&[1, 2, 3, 4])])), 204, [1, 0, 0]);
-    let renumbered = ["", "a", "job", "unused", "up", "__name__"];
+fn series_identity_depends_on_symbol_text_not_numbers() {
+    let fixture = Fixture::default();
     check(
-        &stand.v2(&raw(&renumbered, &[raw_series(&[5, 4, 2, 1])])),
+        &fixture.v2(&raw(&SYMBOLS, &[raw_series(&[1, 2, 3, 4])])),
         204,
         [1, 0, 0],
     );
-    assert_eq!(stand.taker.all_labels(&Tenant::default()).len(), 1);
+    let renumbered = ["", "a", "job", "unused", "up", "__name__"];
+    check(
+        &fixture.v2(&raw(&renumbered, &[raw_series(&[5, 4, 2, 1])])),
+        204,
+        [1, 0, 0],
+    );
+    assert_eq!(fixture.sink.all_labels(&Tenant::default()).len(), 1);
     assert_eq!(
-        stand.metric("narthex_receiver_route_hits_total"),
+        fixture.metric("narthex_receiver_route_hits_total"),
         1.0,
         "the second one was known"
     );
-    // The same numbers with other text are another series.
+    // The same references with different symbol text are a different series.
     let other = ["", "__name__", "down", "job", "a"];
-    check(&stand.v2(&raw(&other, &[raw_series(&[1, 2, 3, 4])])), 204, [1, 0, 0]);
-    assert_eq!(stand.floats(DOWN), [(NOW, 1.0)]);
+    check(&fixture.v2(&raw(&other, &[raw_series(&[1, 2, 3, 4])])), 204, [1, 0, 0]);
+    assert_eq!(fixture.floats(DOWN), [(NOW, 1.0)]);
 }
 
 #[test]
-fn a_series_may_be_known_from_1_0() {
-    let stand = Stand::default();
-    assert_eq!(stand.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
+fn series_first_sent_by_1_0_continues_in_2_0() {
+    let fixture = Fixture::default();
+    assert_eq!(fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
     check(
-        &stand.v2(&floats(&[(UP, &[(NOW, 1.0), (NOW + 1, 2.0)])])),
+        &fixture.v2(&floats(&[(UP, &[(NOW, 1.0), (NOW + 1, 2.0)])])),
         204,
         [2, 0, 0],
     );
-    assert_eq!(stand.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0), (NOW + 1, 2.0)]);
 }
 
 #[test]
-fn symbols_may_stand_behind_the_series_that_use_them() {
+fn symbols_may_follow_the_series_that_use_them() {
     let mut message = raw(&[], &[raw_series(&[1, 2, 3, 4])]);
     message.extend(raw(&SYMBOLS, &[]));
-    let stand = Stand::default();
-    check(&stand.v2(&message), 204, [1, 0, 0]);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+    let fixture = Fixture::default();
+    check(&fixture.v2(&message), 204, [1, 0, 0]);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
-fn references_may_be_packed_or_not_and_stand_anywhere() {
+fn references_may_be_packed_or_unpacked_and_interleaved() {
     let mut series = Vec::new();
     put_bytes(&mut series, 2, &raw_sample(NOW, 1.0));
     put_integer(&mut series, 1, 1);
     put_bytes(&mut series, 1, &[2, 3]);
     put_integer(&mut series, 1, 4);
-    let stand = Stand::default();
-    check(&stand.v2(&raw(&SYMBOLS, &[series])), 204, [1, 0, 0]);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+    let fixture = Fixture::default();
+    check(&fixture.v2(&raw(&SYMBOLS, &[series])), 204, [1, 0, 0]);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
@@ -341,13 +350,13 @@ fn unknown_fields_such_as_the_removed_created_timestamp_are_ignored() {
     put_double(&mut series, 99, 1.0);
     let mut message = raw(&SYMBOLS, &[series]);
     put_bytes(&mut message, 77, b"whatever");
-    let stand = Stand::default();
-    check(&stand.v2(&message), 204, [1, 0, 0]);
+    let fixture = Fixture::default();
+    check(&fixture.v2(&message), 204, [1, 0, 0]);
 }
 
 #[test]
 fn utf8_names_and_special_values_are_accepted() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let labels: &[(&str, &str)] = &[("__name__", "größe.in bytes"), ("a b", "ü")];
     let samples: Vec<_> = [
         f64::NAN,
@@ -360,19 +369,19 @@ fn utf8_names_and_special_values_are_accepted() {
     .zip(NOW..)
     .map(|(value, at)| (at, value))
     .collect();
-    check(&stand.v2(&floats(&[(labels, &samples)])), 204, [5, 0, 0]);
+    check(&fixture.v2(&floats(&[(labels, &samples)])), 204, [5, 0, 0]);
     let bits = |samples: &[(i64, f64)]| {
         samples
             .iter()
             .map(|(at, value)| (*at, value.to_bits()))
             .collect::<Vec<_>>()
     };
-    assert_eq!(bits(&stand.floats(labels)), bits(&samples));
+    assert_eq!(bits(&fixture.floats(labels)), bits(&samples));
 }
 
 #[test]
 fn one_bad_series_of_four_leaves_three_written() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let name = |name| [("__name__", name)];
     let (a, b, c) = (name("a"), name("b"), name("c"));
     let message = floats(&[
@@ -381,57 +390,60 @@ fn one_bad_series_of_four_leaves_three_written() {
         (&[("x", "y")], &[(NOW, 1.0)]),
         (&c, &[(NOW, 1.0)]),
     ]);
-    check(&stand.v2(&message), 400, [3, 0, 0]);
-    assert_eq!(stand.taker.sample_count(), 3);
+    check(&fixture.v2(&message), 400, [3, 0, 0]);
+    assert_eq!(fixture.sink.sample_count(), 3);
 }
 
 #[test]
-fn a_message_of_1_0_under_a_2_0_content_type_is_415_and_not_a_silent_loss() {
-    let stand = Stand::default();
-    let answer = stand.v2(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
-    check(&answer, 415, [0; 3]);
+fn body_of_1_0_with_a_2_0_content_type_is_415() {
+    let fixture = Fixture::default();
+    let response = fixture.v2(&v1_floats(&[(UP, &[(NOW, 1.0)])]));
+    check(&response, 415, [0; 3]);
     assert!(
-        answer.body.contains("the body is a remote write 1.0 message"),
+        response.body.contains("the body is a remote write 1.0 message"),
         "{}",
-        answer.body
+        response.body
     );
 }
 
 #[test]
 fn both_versions_are_accepted_by_the_same_receiver() {
-    let stand = Stand::default();
-    check(&stand.v2(&floats(&[(UP, &[(NOW, 1.0)])])), 204, [1, 0, 0]);
-    let answer = stand.v1(&v1_floats(&[(UP, &[(NOW + 1, 1.0)])]));
-    assert_eq!((answer.status, written(&answer)), (StatusCode::NO_CONTENT, [None; 3]));
-    assert_eq!(stand.floats(UP).len(), 2);
+    let fixture = Fixture::default();
+    check(&fixture.v2(&floats(&[(UP, &[(NOW, 1.0)])])), 204, [1, 0, 0]);
+    let response = fixture.v1(&v1_floats(&[(UP, &[(NOW + 1, 1.0)])]));
+    assert_eq!(
+        (response.status, written(&response)),
+        (StatusCode::NO_CONTENT, [None; 3])
+    );
+    assert_eq!(fixture.floats(UP).len(), 2);
 }
 
 #[test]
-fn bodies_that_cannot_be_read_are_400_and_types_or_encodings_that_are_not_known_415() {
+fn corrupt_body_is_400_and_unknown_type_or_encoding_is_415() {
     let good = floats(&[(UP, &[(NOW, 1.0)])]);
-    let stand = Stand::default();
-    check(&stand.write(request(V2, "snappy", good.clone())), 400, [0; 3]);
-    check(&stand.v2(&good[..good.len() - 3]), 400, [0; 3]);
-    check(&stand.write(request(V2, "gzip", snappy(&good))), 415, [0; 3]);
-    check(&stand.write(request(V2, "deflate", snappy(&good))), 415, [0; 3]);
-    let answer = stand.write(request(
+    let fixture = Fixture::default();
+    check(&fixture.write(request(V2, "snappy", good.clone())), 400, [0; 3]);
+    check(&fixture.v2(&good[..good.len() - 3]), 400, [0; 3]);
+    check(&fixture.write(request(V2, "gzip", snappy(&good))), 415, [0; 3]);
+    check(&fixture.write(request(V2, "deflate", snappy(&good))), 415, [0; 3]);
+    let response = fixture.write(request(
         "application/x-protobuf;proto=io.prometheus.write.v3.Request",
         "snappy",
         snappy(&good),
     ));
-    assert_eq!(answer.status, 415);
-    assert_eq!(stand.taker.sample_count(), 0);
+    assert_eq!(response.status, 415);
+    assert_eq!(fixture.sink.sample_count(), 0);
 }
 
 #[test]
-fn one_long_text_in_many_series_takes_no_thousandfold_memory() {
-    let stand = Stand::default();
+fn label_expansion_from_a_shared_long_symbol_is_limited() {
+    let fixture = Fixture::default();
     let long = "v".repeat(64_000);
     let numbers: Vec<String> = (0..1_100).map(|number| number.to_string()).collect();
     let fixed = ["", "__name__", "m", "a", &long, "i"];
     let symbols: Vec<&str> = fixed.into_iter().chain(numbers.iter().map(String::as_str)).collect();
     let series: Vec<Vec<u8>> = (6..1_106).map(|number| raw_series(&[1, 2, 3, 4, 5, number])).collect();
-    let answer = stand.v2(&raw(&symbols, &series));
-    check(&answer, 400, [1_048, 0, 0]);
-    assert!(answer.body.contains("send smaller requests"), "{}", answer.body);
+    let response = fixture.v2(&raw(&symbols, &series));
+    check(&response, 400, [1_048, 0, 0]);
+    assert!(response.body.contains("send smaller requests"), "{}", response.body);
 }

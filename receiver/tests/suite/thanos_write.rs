@@ -1,11 +1,11 @@
-//! Fleets in which Thanos and Narthex receive side by side, over real gRPC: a router of Thanos forwards to us, and our ring file names
-//! receivers of Thanos.
+//! Tests mixed Thanos and Narthex fleets over real gRPC: a Thanos router forwarding to Narthex, and a Narthex ring file
+//! that lists Thanos receivers.
 
 #![expect(clippy::disallowed_methods, reason = "tests live in real time and on real sockets")]
 
 mod wire;
 
-use crate::common::{NOW, Stand};
+use crate::common::{Fixture, NOW};
 use model::env::testing::{TestClock, TestSpawn};
 use model::{
     env::Env,
@@ -19,8 +19,8 @@ use model::{
 use prometheus_client::registry::Registry;
 use proto::grpc::{Routes, security::Security, thanos_write::WriteableStore};
 use receiver::{
-    reach::GrpcConnect,
     replicate::Replicator,
+    replicate::transport::GrpcConnect,
     ring::{
         Placement,
         series_hash::series_hash,
@@ -31,18 +31,18 @@ use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 use tonic::Code;
 use wire::{TenantSeries, Thanos, WriteRequest, send, send_snappy, series};
 
-/// A node of ours: what comes as a copy goes to `near`, the rest to the ring.
-struct Ours {
+/// A Narthex node. Already replicated writes go to `local`, all others to `ring`.
+struct NarthexNode {
     address: SocketAddr,
-    near: Arc<MemoryTaker>,
-    ring: Stand,
+    local: Arc<MemoryTaker>,
+    ring: Fixture,
 }
 
-async fn ours() -> Ours {
-    let ring = Stand::default();
-    let near = Arc::new(MemoryTaker::new());
-    let beside = ring.receiver.beside(near.clone());
-    let take = receiver::thanos::taker(ring.receiver.clone(), beside);
+async fn narthex() -> NarthexNode {
+    let ring = Fixture::default();
+    let local = Arc::new(MemoryTaker::new());
+    let for_replicas = ring.receiver.for_replicas(local.clone());
+    let take = receiver::api::thanos::write_handler(ring.receiver.clone(), for_replicas);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -53,31 +53,31 @@ async fn ours() -> Ours {
             .await
             .unwrap();
     });
-    Ours { address, near, ring }
+    NarthexNode { address, local, ring }
 }
 
-fn stored(taker: &MemoryTaker, tenant: &str, name: &str) -> usize {
+fn stored(sink: &MemoryTaker, tenant: &str, name: &str) -> usize {
     let labels = Labels::new([("__name__", name), ("job", "x")]).unwrap();
-    let series = taker.series(&Tenant::new(tenant).unwrap(), &labels);
+    let series = sink.series(&Tenant::new(tenant).unwrap(), &labels);
     series.map_or(0, |series| series.samples.len())
 }
 
 #[tokio::test]
-async fn a_router_of_thanos_forwards_in_both_forms() {
-    let ours = ours().await;
+async fn thanos_router_requests_are_accepted_in_both_formats() {
+    let narthex = narthex().await;
     let old = WriteRequest {
         timeseries: vec![series("a", NOW, 1.0), series("b", NOW, 1.0)],
         tenant: "one".to_owned(),
         replica: 2,
         tuples: Vec::new(),
     };
-    send(ours.address, old.clone()).await.unwrap();
+    send(narthex.address, old.clone()).await.unwrap();
     let tuple = |tenant: &str, name: &str, at| TenantSeries {
         timeseries: vec![series(name, at, 2.0)],
         tenant: tenant.to_owned(),
     };
     let new = WriteRequest {
-        // What stands in the old fields counts for nothing then.
+        // With tuples present, the legacy fields are ignored.
         tuples: vec![
             tuple("one", "a", NOW + 1),
             tuple("two", "a", NOW),
@@ -85,56 +85,56 @@ async fn a_router_of_thanos_forwards_in_both_forms() {
         ],
         ..old
     };
-    send(ours.address, new.clone()).await.unwrap();
-    assert_eq!(send_snappy(ours.address, new).await, "0");
+    send(narthex.address, new.clone()).await.unwrap();
+    assert_eq!(send_snappy(narthex.address, new).await, "0");
     for (tenant, name, samples) in [("one", "a", 2), ("one", "b", 1), ("one", "c", 1), ("two", "a", 1)] {
-        assert_eq!(stored(&ours.near, tenant, name), samples, "{tenant} {name}");
+        assert_eq!(stored(&narthex.local, tenant, name), samples, "{tenant} {name}");
     }
-    assert_eq!(ours.ring.taker.sample_count(), 0);
+    assert_eq!(narthex.ring.sink.sample_count(), 0);
 }
 
 #[tokio::test]
-async fn what_nobody_replicated_yet_goes_to_the_ring() {
-    let ours = ours().await;
+async fn unreplicated_write_goes_to_the_ring() {
+    let narthex = narthex().await;
     let request = WriteRequest {
         timeseries: vec![series("a", NOW, 1.0)],
         ..WriteRequest::default()
     };
-    send(ours.address, request).await.unwrap();
-    assert_eq!(stored(&ours.ring.taker, "default-tenant", "a"), 1);
-    assert_eq!(ours.near.sample_count(), 0);
+    send(narthex.address, request).await.unwrap();
+    assert_eq!(stored(&narthex.ring.sink, "default-tenant", "a"), 1);
+    assert_eq!(narthex.local.sample_count(), 0);
 }
 
 #[tokio::test]
-async fn refusals_are_told_in_the_codes_of_thanos() {
-    let ours = ours().await;
+async fn errors_use_the_grpc_codes_that_thanos_expects() {
+    let narthex = narthex().await;
     let request = |tenant: &str, replica, at, value| WriteRequest {
         timeseries: vec![series("a", at, value), series("b", at, 1.0)],
         tenant: tenant.to_owned(),
         replica,
         tuples: Vec::new(),
     };
-    send(ours.address, request("one", 1, NOW, 1.0)).await.unwrap();
-    // Another value for a taken timestamp: the rest is stored.
-    let code = |answer: Result<(), tonic::Status>| answer.unwrap_err().code();
-    let conflict = code(send(ours.address, request("one", 1, NOW, 2.0)).await);
+    send(narthex.address, request("one", 1, NOW, 1.0)).await.unwrap();
+    // A different value at an existing timestamp is a conflict. The other series is stored.
+    let code = |response: Result<(), tonic::Status>| response.unwrap_err().code();
+    let conflict = code(send(narthex.address, request("one", 1, NOW, 2.0)).await);
     assert_eq!(conflict, Code::AlreadyExists);
     for tenant in ["..", "a/b", "a\0b", &"x".repeat(300)] {
-        let refused = code(send(ours.address, request(tenant, 1, NOW, 1.0)).await);
+        let refused = code(send(narthex.address, request(tenant, 1, NOW, 1.0)).await);
         assert_eq!(refused, Code::InvalidArgument, "{tenant:?}");
     }
     assert_eq!(
-        code(send(ours.address, request("one", -1, NOW, 1.0)).await),
+        code(send(narthex.address, request("one", -1, NOW, 1.0)).await),
         Code::InvalidArgument
     );
-    ours.near.fail(Some(PushError::Unavailable {
+    narthex.local.fail(Some(PushError::Unavailable {
         reason: "starting".to_owned(),
         retry_after: Duration::from_secs(1),
     }));
     let later = request("one", 1, NOW + 5, 1.0);
-    assert_eq!(code(send(ours.address, later.clone()).await), Code::Unavailable);
-    ours.near.fail(None);
-    send(ours.address, later).await.unwrap();
+    assert_eq!(code(send(narthex.address, later.clone()).await), Code::Unavailable);
+    narthex.local.fail(None);
+    send(narthex.address, later).await.unwrap();
 }
 
 fn batch(ids: impl Iterator<Item = SeriesId>, at: Timestamp) -> WriteBatch {
@@ -157,7 +157,7 @@ fn labels(name: &str) -> Labels {
     Labels::new([("__name__", name), ("job", "x")]).unwrap()
 }
 
-/// A ring file with two receivers of Thanos and this node, and so many copies.
+/// A replicator whose ring file lists two Thanos receivers and optionally this node.
 struct Fleet {
     thanos: HashMap<String, Thanos>,
     replicator: Arc<Replicator>,
@@ -185,8 +185,8 @@ async fn fleet(copies: usize, with_us: bool) -> Fleet {
     };
     let mut registry = Registry::default();
     let connect = Arc::new(GrpcConnect::new(env.clone(), Security::default(), &mut registry));
-    let near = Arc::new(MemoryTaker::new());
-    let replicator = Replicator::new(env, near, connect, 10_000, &mut registry);
+    let local = Arc::new(MemoryTaker::new());
+    let replicator = Replicator::new(env, local, connect, 10_000, &mut registry);
     replicator.follow(Arc::clone(&placement), own.map(|own| own as u16));
     Fleet {
         thanos,
@@ -196,7 +196,7 @@ async fn fleet(copies: usize, with_us: bool) -> Fleet {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receivers_of_thanos_get_their_copies() {
+async fn thanos_receivers_get_their_replicas() {
     let fleet = fleet(2, true).await;
     let names: Vec<String> = (0..200).map(|number| format!("m{number}")).collect();
     let ids = names.iter().map(|name| SeriesId::New(labels(name)));
@@ -204,14 +204,14 @@ async fn receivers_of_thanos_get_their_copies() {
     assert_eq!((outcome.exceptions.len(), outcome.refs.len()), (0, 200));
     let mut refs = outcome.refs;
     refs.sort_unstable();
-    // The answer comes before all copies are written; their numbers are known only then.
+    // The push returns before all replicas are written, and their references are known only afterwards.
     wait_for_copies(&fleet, &names, 1).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // The second time by number: labels come from what is kept for the peer.
+    // The second push uses references, so the labels come from those stored for the peer.
     let ids = refs.iter().map(|(_, number)| SeriesId::Known(*number));
     let outcome = fleet.replicator.push(&batch(ids, NOW + 1), NOW).await.unwrap();
     assert_eq!(outcome.exceptions.len(), 0);
-    // A slow machine may not have noted all numbers yet; whoever pushes brings labels then, as the receiver does.
+    // On a slow machine some references may still be missing. Resend those series with labels, as the receiver does.
     if !outcome.unknown.is_empty() {
         let ids = outcome
             .unknown
@@ -222,7 +222,7 @@ async fn receivers_of_thanos_get_their_copies() {
     wait_for_copies(&fleet, &names, 2).await;
 }
 
-/// Waits until each receiver of Thanos has so many samples of each series that is placed on it, and of no other.
+/// Waits until each Thanos receiver has `samples` samples of every series that it owns, and of no other.
 async fn wait_for_copies(fleet: &Fleet, names: &[String], samples: usize) {
     let tenant = Tenant::new("one").unwrap();
     let placement = fleet.placement.tenant(&tenant).unwrap();
@@ -264,7 +264,7 @@ async fn wait_for_copies(fleet: &Fleet, names: &[String], samples: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_conflict_is_found_and_costs_only_its_series() {
+async fn conflict_is_isolated_to_its_series_by_bisection() {
     let fleet = fleet(1, false).await;
     let names: Vec<String> = (0..50)
         .map(|number| format!("m{number}"))
@@ -286,7 +286,7 @@ async fn a_replication_factor_mismatch_is_retryable() {
 
 #[tokio::test]
 async fn every_series_of_a_tenant_tuple_is_stored() {
-    let ours = ours().await;
+    let narthex = narthex().await;
     let tuple = TenantSeries {
         timeseries: (0..100).map(|index| series(&format!("m{index}"), NOW, 1.0)).collect(),
         tenant: "one".to_owned(),
@@ -296,6 +296,6 @@ async fn every_series_of_a_tenant_tuple_is_stored() {
         tuples: vec![tuple],
         ..WriteRequest::default()
     };
-    send(ours.address, request).await.unwrap();
-    assert_eq!(ours.near.sample_count(), 100);
+    send(narthex.address, request).await.unwrap();
+    assert_eq!(narthex.local.sample_count(), 100);
 }

@@ -1,4 +1,4 @@
-//! Stories of a ring: what each command does to the document, and that no sequence of commands breaks it.
+//! Tests the effect of each command, and that no command sequence violates the document's invariants.
 
 use super::*;
 use crate::member::WEIGHT_NORMAL;
@@ -24,7 +24,7 @@ fn join(number: u64) -> Command {
     }
 }
 
-/// A ring of `size` active members, numbered from 1.
+/// Returns a ring of `size` active members, numbered from 1.
 fn ring(size: u64, replication_factor: u32) -> Document {
     let mut document = Document::default();
     document = document
@@ -49,7 +49,7 @@ fn states(document: &Document) -> Vec<(u64, State)> {
 }
 
 #[test]
-fn a_member_comes_and_goes() {
+fn member_moves_through_join_activate_drain_and_remove() {
     let mut document = ring(3, 2);
     assert_eq!(document.epoch, 5);
     document = document.apply(&join(4)).unwrap();
@@ -72,7 +72,7 @@ fn a_member_comes_and_goes() {
 }
 
 #[test]
-fn a_command_that_changes_nothing_keeps_the_epoch() {
+fn no_op_command_keeps_the_epoch() {
     let document = ring(3, 2);
     for command in [
         join(2),
@@ -98,7 +98,7 @@ fn a_command_that_changes_nothing_keeps_the_epoch() {
 }
 
 #[test]
-fn a_known_member_moves_without_losing_its_state() {
+fn rejoin_updates_address_and_zone_but_keeps_state_and_weight() {
     let mut document = ring(3, 2)
         .apply(&Command::SetWeight { id: id(2), weight: 250 })
         .unwrap();
@@ -117,7 +117,7 @@ fn a_known_member_moves_without_losing_its_state() {
 }
 
 #[test]
-fn a_member_that_was_gone_comes_back_as_a_new_one() {
+fn removed_member_rejoins_in_joining_state() {
     let mut document = ring(4, 2)
         .apply(&Command::Remove {
             id: id(4),
@@ -131,7 +131,7 @@ fn a_member_that_was_gone_comes_back_as_a_new_one() {
 }
 
 #[test]
-fn a_lost_disk_is_a_new_member_after_the_old_one_was_removed() {
+fn address_is_reusable_only_after_its_member_is_removed() {
     let document = ring(4, 3);
     let replacement = Command::Join {
         member: Newcomer {
@@ -155,7 +155,7 @@ fn a_lost_disk_is_a_new_member_after_the_old_one_was_removed() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_the_reason() {
+fn invalid_commands_are_rejected_with_a_reason() {
     let three = ring(3, 3);
     let gone = ring(4, 3)
         .apply(&Command::Remove {
@@ -251,7 +251,7 @@ fn what_does_not_fit_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_dead_member_can_be_removed_by_force_but_not_the_last_one() {
+fn force_removes_any_member_except_the_last_active_one() {
     let mut document = ring(3, 3);
     document = document
         .apply(&Command::Remove {
@@ -278,7 +278,7 @@ fn a_dead_member_can_be_removed_by_force_but_not_the_last_one() {
 }
 
 #[test]
-fn a_drain_can_be_called_off() {
+fn activate_cancels_a_drain() {
     let document = ring(3, 2).apply(&Command::Drain { id: id(2) }).unwrap();
     assert_eq!(document.member(id(2)).unwrap().state, State::Leaving);
     let document = document.apply(&Command::Activate { id: id(2) }).unwrap();
@@ -286,7 +286,7 @@ fn a_drain_can_be_called_off() {
 }
 
 #[test]
-fn only_the_last_hundred_that_left_are_remembered() {
+fn oldest_gone_members_are_dropped_beyond_the_limit() {
     let mut document = ring(2, 1);
     for number in 10..(10 + GONE_MAX as u64 + 5) {
         document = document.apply(&join(number)).unwrap();
@@ -304,7 +304,7 @@ fn only_the_last_hundred_that_left_are_remembered() {
 }
 
 #[test]
-fn limits_of_a_tenant_stand_before_those_of_all() {
+fn tenant_overrides_take_precedence_over_default_limits() {
     let all = Limits {
         shard_size: Some(3),
         active_series_max: Some(100),
@@ -340,7 +340,7 @@ fn limits_of_a_tenant_stand_before_those_of_all() {
 }
 
 #[test]
-fn the_json_is_what_users_see() {
+fn json_encoding_of_document_and_command_is_stable() {
     let text = String::from_utf8(ring(1, 3).to_json()).unwrap();
     let member = r#"{"id":1,"address":"n1:10901","zone":"z1","weight":100,"state":"ACTIVE","since_epoch":1}"#;
     assert_eq!(
@@ -357,7 +357,7 @@ fn the_json_is_what_users_see() {
 }
 
 #[test]
-fn json_that_contradicts_itself_is_no_document() {
+fn invalid_json_documents_are_rejected() {
     let member = |number: u64, address: &str| {
         format!(r#"{{"id":{number},"address":"{address}","zone":"","weight":100,"state":"ACTIVE"}}"#)
     };
@@ -388,7 +388,7 @@ fn json_that_contradicts_itself_is_no_document() {
     }
 }
 
-/// Any command about members 1 to 8, sensible or not.
+/// Generates an arbitrary, possibly invalid command for members 1 to 8.
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     (0..9_u8, 1..9_u64, 0..12_u32, any::<bool>()).prop_map(|(kind, number, value, force)| match kind {
         0 => Command::Found {
@@ -429,31 +429,34 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
 const HOUR_MS: i64 = 3_600_000;
 
 #[test]
-fn what_was_written_with_fewer_copies_can_spare_fewer_members() {
+fn raising_the_factor_marks_older_samples_under_replicated() {
     let factor = |copies: u32, at_ms: i64| Command::SetReplicationFactor {
         replication_factor: copies,
         at_ms,
     };
     let mut document = ring(5, 1);
-    assert_eq!((document.spare_since(0), document.thin), (0, None));
+    assert_eq!((document.tolerated_failures_since(0), document.thin), (0, None));
     document = document.apply(&factor(3, 7 * HOUR_MS)).unwrap();
     assert_eq!(
-        document.spare_since(7 * HOUR_MS),
+        document.tolerated_failures_since(7 * HOUR_MS),
         0,
         "written just before, by a clock ahead of ours"
     );
-    assert_eq!(document.spare_since(8 * HOUR_MS), 1);
+    assert_eq!(document.tolerated_failures_since(8 * HOUR_MS), 1);
     document = document.apply(&factor(5, 20 * HOUR_MS)).unwrap();
-    assert_eq!([20, 21].map(|hour| document.spare_since(hour * HOUR_MS)), [0, 2]);
-    // Fewer copies from now on take nothing from what there is.
+    assert_eq!(
+        [20, 21].map(|hour| document.tolerated_failures_since(hour * HOUR_MS)),
+        [0, 2]
+    );
+    // Lowering the factor leaves no samples under-replicated.
     let fewer = ring(5, 5).apply(&factor(3, 7 * HOUR_MS)).unwrap();
-    assert_eq!((fewer.thin, fewer.spare_since(0)), (None, 1));
+    assert_eq!((fewer.thin, fewer.tolerated_failures_since(0)), (None, 1));
     let text = document.to_json();
     assert_eq!(Document::from_json(&text).unwrap().thin, document.thin);
 }
 
 #[test]
-fn nobody_else_has_what_a_newcomer_brings_along() {
+fn samples_of_a_new_member_are_under_replicated() {
     let with_samples = |number: u64, hour: i64| Newcomer {
         newest_ms: Some(hour * HOUR_MS),
         ..newcomer(number)
@@ -466,7 +469,10 @@ fn nobody_else_has_what_a_newcomer_brings_along() {
     let grown = [join(2), join(3)]
         .iter()
         .fold(grown, |ring, join| ring.apply(join).unwrap());
-    assert_eq!([5, 6].map(|hour| grown.spare_since(hour * HOUR_MS)), [0, 1]);
+    assert_eq!(
+        [5, 6].map(|hour| grown.tolerated_failures_since(hour * HOUR_MS)),
+        [0, 1]
+    );
 
     let announce = |number: u64| Command::Join {
         member: with_samples(number, 7),
@@ -474,11 +480,14 @@ fn nobody_else_has_what_a_newcomer_brings_along() {
     let whole = ring(4, 3);
     assert_eq!(whole.apply(&announce(4)).unwrap().thin, None, "a member has copies");
     let joined = whole.apply(&announce(5)).unwrap();
-    assert_eq!([7, 8].map(|hour| joined.spare_since(hour * HOUR_MS)), [0, 1]);
+    assert_eq!(
+        [7, 8].map(|hour| joined.tolerated_failures_since(hour * HOUR_MS)),
+        [0, 1]
+    );
 }
 
 #[test]
-fn a_lost_disk_takes_a_copy_away_and_a_shipped_one_does_not() {
+fn only_removal_with_a_lost_disk_reduces_tolerated_failures() {
     let remove = |number: u64, lost_ms: Option<i64>| Command::Remove {
         id: id(number),
         force: false,
@@ -488,23 +497,26 @@ fn a_lost_disk_takes_a_copy_away_and_a_shipped_one_does_not() {
     let left = left.apply(&remove(1, None)).unwrap();
     assert_eq!(left.thin, None, "all it had is in the bucket");
     let lost = left.apply(&remove(2, Some(5 * HOUR_MS))).unwrap();
-    assert_eq!([5, 6].map(|hour| lost.spare_since(hour * HOUR_MS)), [0, 1]);
+    assert_eq!([5, 6].map(|hour| lost.tolerated_failures_since(hour * HOUR_MS)), [0, 1]);
     let again = lost.apply(&remove(2, Some(50 * HOUR_MS))).unwrap();
     assert_eq!(again.thin, lost.thin, "it is lost once");
     let waiting = lost.apply(&join(9)).unwrap();
     let waiting = waiting.apply(&remove(9, Some(50 * HOUR_MS))).unwrap();
     assert_eq!(waiting.thin, lost.thin, "a member that never took part had nothing");
     let five = ring(6, 5).apply(&remove(1, Some(0))).unwrap();
-    assert_eq!((five.spare_since(0), five.spare_since(HOUR_MS)), (1, 2));
+    assert_eq!(
+        (five.tolerated_failures_since(0), five.tolerated_failures_since(HOUR_MS)),
+        (1, 2)
+    );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Whatever is proposed: the document stays whole, the epoch counts exactly the changes, once active there is always an active
-    /// member, and it survives being written and read.
+    /// After any command the invariants hold, the epoch counts exactly the changes, at least one member is active, and
+    /// the document survives a JSON round trip.
     #[test]
-    fn no_sequence_of_commands_breaks_the_document(commands in prop::collection::vec(any_command(), 1..60)) {
+    fn any_command_sequence_preserves_the_invariants(commands in prop::collection::vec(any_command(), 1..60)) {
         let mut document = Document::default();
         for command in &commands {
             let Ok(next) = document.apply(command) else { continue };

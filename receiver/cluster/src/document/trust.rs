@@ -1,42 +1,49 @@
-//! What a reader may rely on: that two documents are of one ring, and how many members may fail while others have all samples.
+//! Guarantees for readers: whether two documents belong to the same ring, and how many member failures a query
+//! tolerates.
 
-use super::{Document, Thin};
+use super::{Document, UnderReplication};
 use crate::member::MemberId;
 
-/// How far before its time stamp a sample may have been written: clocks of senders, and members that learn late of a change.
-pub const AHEAD_MS: i64 = 3_600_000;
+/// How long before its timestamp a sample may have been written, in milliseconds. Covers sender clock skew and members
+/// that learn of a change late.
+pub const CLOCK_MARGIN_MS: i64 = 3_600_000;
 
 impl Document {
-    /// Whether two rings may be the same: they are not when both have a founder and not the same one.
+    /// Returns `false` only if this document and `founder` both name a founder and the two differ.
     pub fn may_be_ring_of(&self, founder: Option<MemberId>) -> bool {
         self.founder.is_none() || founder.is_none() || self.founder == founder
     }
 
-    /// From now on only `spare` members may fail for what was written before `until_ms`, or fewer, as it was already.
-    pub(super) fn thin_out(&mut self, until_ms: i64, spare: u32) {
-        let until_ms = until_ms.saturating_add(AHEAD_MS);
-        let before = self.thin.unwrap_or(Thin { until_ms, spare });
-        self.thin = Some(Thin {
+    /// Records that samples written before `until_ms` tolerate at most `tolerated` member failures. Merges with an
+    /// existing record by taking the later time and the lower tolerance.
+    pub(super) fn mark_under_replicated(&mut self, until_ms: i64, tolerated: u32) {
+        let until_ms = until_ms.saturating_add(CLOCK_MARGIN_MS);
+        let before = self.thin.unwrap_or(UnderReplication {
+            until_ms,
+            spare: tolerated,
+        });
+        self.thin = Some(UnderReplication {
             until_ms: before.until_ms.max(until_ms),
-            spare: before.spare.min(spare),
+            spare: before.spare.min(tolerated),
         });
     }
 
-    /// Members that may fail while another has every sample since `oldest_ms`: all copies but those of a quorum. None while
-    /// there are fewer members than copies, since each may be the only one that has a sample.
-    pub fn spare_since(&self, oldest_ms: i64) -> u32 {
+    /// Returns how many members may fail while every sample since `oldest_ms` stays readable: the replication factor
+    /// minus the write quorum, or less for under-replicated samples. Returns 0 if there are fewer members than the
+    /// factor, since any one of them may hold the only copy of a sample.
+    pub fn tolerated_failures_since(&self, oldest_ms: i64) -> u32 {
         if self.present().count() < self.replication_factor as usize {
             return 0;
         }
-        let spare = spare_of(self.replication_factor);
+        let tolerated = tolerated_failures_for(self.replication_factor);
         match self.thin {
-            Some(thin) if oldest_ms < thin.until_ms => spare.min(thin.spare),
-            _ => spare,
+            Some(thin) if oldest_ms < thin.until_ms => tolerated.min(thin.spare),
+            _ => tolerated,
         }
     }
 }
 
-/// Copies that a quorum leaves out.
-pub(super) fn spare_of(factor: u32) -> u32 {
+/// Returns the replication factor minus the write quorum.
+pub(super) fn tolerated_failures_for(factor: u32) -> u32 {
     factor - (factor / 2 + 1)
 }

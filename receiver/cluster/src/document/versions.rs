@@ -1,12 +1,12 @@
-//! Members of two versions in one ring, while it is rolled: one that knows nothing of [`Thin`] and of the founder, as the first version did
-//! not, beside one that does. Both read what the other writes, agree on everything else and count the same epochs.
+//! Tests a mixed-version ring during a rolling upgrade. The first version has no `thin` or `founder` field. Both
+//! versions must read each other's output and agree on all other fields, including the epoch.
 
 use super::{tests::any_command, *};
 use proptest::prelude::*;
 
-/// The document as the first version knew it.
+/// The document schema of the first version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct FirstDocument {
+struct V1Document {
     epoch: u64,
     replication_factor: u32,
     members: Vec<Member>,
@@ -16,10 +16,10 @@ struct FirstDocument {
     tenants: BTreeMap<String, Limits>,
 }
 
-/// The commands that have more in them now, as the first version knew them.
+/// The first-version schema of the commands that later gained fields.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
-enum FirstCommand {
+enum V1Command {
     Remove {
         id: MemberId,
         #[serde(default)]
@@ -30,33 +30,34 @@ enum FirstCommand {
     },
 }
 
-/// A member of the first version. It applies commands by the rules of today, and forgets each time what it has no place for.
-struct FirstMember(Document);
+/// A simulated first-version member. It applies commands with the current code, then drops the fields that it does not
+/// know.
+struct V1Member(Document);
 
-impl FirstMember {
-    /// Reads a command as it was agreed on, and applies it as far as it understands it.
-    fn apply(&mut self, agreed: &[u8]) -> Result<(), DocumentError> {
-        let understood = match serde_json::from_slice::<FirstCommand>(agreed) {
+impl V1Member {
+    /// Decodes a committed command, ignoring unknown fields, and applies it.
+    fn apply(&mut self, committed: &[u8]) -> Result<(), DocumentError> {
+        let understood = match serde_json::from_slice::<V1Command>(committed) {
             Ok(command) => serde_json::to_vec(&command).unwrap(),
-            Err(_) => agreed.to_vec(),
+            Err(_) => committed.to_vec(),
         };
         let command: Command =
             serde_json::from_slice(&understood).expect("this version reads what the first one wrote");
         let next = self.0.apply(&command)?;
-        self.0 = Document::from_json(&first_writes(&next.to_json())).unwrap();
+        self.0 = Document::from_json(&reserialize_as_v1(&next.to_json())).unwrap();
         Ok(())
     }
 }
 
-/// What the first version writes of a document that it has read.
-fn first_writes(document: &[u8]) -> Vec<u8> {
-    let known: FirstDocument =
+/// Returns `document` as the first version would re-serialise it.
+fn reserialize_as_v1(document: &[u8]) -> Vec<u8> {
+    let known: V1Document =
         serde_json::from_slice(document).expect("the first version passes over what it does not know");
     serde_json::to_vec(&known).unwrap()
 }
 
-/// What the first version knows of a document.
-fn first_knows(document: &Document) -> Document {
+/// Returns `document` without the fields unknown to the first version.
+fn strip_to_v1(document: &Document) -> Document {
     Document {
         thin: None,
         founder: None,
@@ -66,8 +67,8 @@ fn first_knows(document: &Document) -> Document {
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Any command, with the times that the first version does not know.
-fn any_timed() -> impl Strategy<Value = Command> {
+/// Generates an arbitrary command, including the timestamp fields unknown to the first version.
+fn any_timed_command() -> impl Strategy<Value = Command> {
     (any_command(), proptest::option::of(0..9 * DAY_MS)).prop_map(|(command, at)| match command {
         Command::Remove { id, force, .. } => Command::Remove { id, force, lost_ms: at },
         Command::SetReplicationFactor { replication_factor, .. } => Command::SetReplicationFactor {
@@ -81,35 +82,35 @@ fn any_timed() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Whatever is agreed on, both have the same members, states, factor, limits and epoch, and refuse the same. Only the newer one knows
-    /// of older samples with fewer copies, and it alone is more careful.
+    /// Both versions reach the same members, states, factor, limits and epoch, and reject the same commands. Only the
+    /// newer one tracks under-replication, so it never tolerates more failures.
     #[test]
-    fn both_versions_place_series_alike(commands in prop::collection::vec(any_timed(), 1..60), oldest in 0..9 * DAY_MS) {
-        let (mut newer, mut first) = (Document::default(), FirstMember(Document::default()));
+    fn both_versions_agree_on_all_common_fields(commands in prop::collection::vec(any_timed_command(), 1..60), oldest in 0..9 * DAY_MS) {
+        let (mut newer, mut first) = (Document::default(), V1Member(Document::default()));
         for command in &commands {
-            let agreed = serde_json::to_vec(command).unwrap();
+            let committed = serde_json::to_vec(command).unwrap();
             let next = newer.apply(command);
-            prop_assert_eq!(next.as_ref().map(drop).map_err(Clone::clone), first.apply(&agreed));
+            prop_assert_eq!(next.as_ref().map(drop).map_err(Clone::clone), first.apply(&committed));
             newer = next.unwrap_or(newer);
-            let without = first_knows(&newer);
+            let without = strip_to_v1(&newer);
             prop_assert_eq!(&first.0, &without);
-            prop_assert!(newer.spare_since(oldest) <= first.0.spare_since(oldest));
+            prop_assert!(newer.tolerated_failures_since(oldest) <= first.0.tolerated_failures_since(oldest));
         }
     }
 
-    /// A newer member that takes the document over from one of the first version, as a snapshot or because it was started new, goes on
-    /// with it and counts on from there.
+    /// A newer member that receives its document from a first-version member, for example as a snapshot, continues from
+    /// that document and its epoch.
     #[test]
-    fn a_document_of_the_first_version_is_gone_on_with(commands in prop::collection::vec(any_timed(), 1..60), place in 0..60_usize) {
+    fn newer_member_continues_from_a_first_version_document(commands in prop::collection::vec(any_timed_command(), 1..60), handover_index in 0..60_usize) {
         let (mut newer, mut taken_over) = (Document::default(), Document::default());
         for (index, command) in commands.iter().enumerate() {
             newer = newer.apply(command).unwrap_or(newer);
             taken_over = taken_over.apply(command).unwrap_or(taken_over);
-            if index == place {
-                taken_over = Document::from_json(&first_writes(&newer.to_json())).unwrap();
+            if index == handover_index {
+                taken_over = Document::from_json(&reserialize_as_v1(&newer.to_json())).unwrap();
                 prop_assert_eq!(taken_over.thin, None);
             }
-            prop_assert_eq!(first_knows(&newer), first_knows(&taken_over));
+            prop_assert_eq!(strip_to_v1(&newer), strip_to_v1(&taken_over));
         }
     }
 }

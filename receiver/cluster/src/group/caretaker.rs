@@ -1,10 +1,9 @@
-//! Keeps the group in step with the document and tells how it stands.
+//! A background task on each member that reconciles the Raft membership with the document.
 //!
-//! One task on each member. On the leader it makes one change of the group at a time, and looks again after each; a change that cannot be
-//! made now is tried again. On every member it keeps the metrics current, and ends a row of elections that
-//! nobody wins.
+//! On the leader it makes one membership change at a time and re-plans after each; failed changes are retried. On every
+//! member it updates the metrics and breaks repeated split votes.
 
-use super::{Inner, consensus::GroupMetrics, lasting_voters};
+use super::{Inner, consensus::GroupMetrics, stable_voters};
 use crate::{
     member::{MemberId, State},
     network::within,
@@ -19,26 +18,26 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How long to wait for something to happen before looking anyway.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Longest interval between ticks when neither the document nor the Raft metrics change.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait after a change of the group that could not be made.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay before retrying a failed membership change.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How far behind the end of the log a learner may be to become a voter.
+/// Maximum number of log entries that a learner may lag and still become a voter.
 const LAG_MAX: u64 = 100;
 
-/// Starts the task; it ends with the group.
+/// Spawns the task, which ends when the group stops.
 pub(super) fn start(inner: &Arc<Inner>, mut stop: watch::Receiver<bool>, spawn: &dyn Spawn, rng: Arc<dyn Rng>) {
     let clock = Arc::clone(&inner.network.clock);
     let mut document = inner.document.clone();
     let weak = Arc::downgrade(inner);
     let task = async move {
-        let (mut leader, mut patience) = (None, Patience::default());
+        let (mut leader, mut election_timer) = (None, ElectionTimer::default());
         loop {
             let mut metrics = weak.upgrade().and_then(|inner| Some(inner.raft().ok()?.metrics()));
             metrics.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            let Some(pause) = look(&weak, &mut leader, &mut patience, &*rng).await else {
+            let Some(pause) = tick(&weak, &mut leader, &mut election_timer, &*rng).await else {
                 return;
             };
             let metrics_changed = async {
@@ -47,17 +46,17 @@ pub(super) fn start(inner: &Arc<Inner>, mut stop: watch::Receiver<bool>, spawn: 
                     None => std::future::pending().await,
                 }
             };
-            // Changes that come while one is made are not lost: the channels remember that there was one.
-            let something = async {
+            // Changes during a tick are not lost, because watch channels stay marked as changed.
+            let wakeup = async {
                 select_biased! {
                     _ = document.changed().fuse() => {}
                     () = metrics_changed.fuse() => {}
-                    () = clock.sleep(LOOK_EVERY).fuse() => {}
+                    () = clock.sleep(TICK_INTERVAL).fuse() => {}
                 }
             };
             select_biased! {
                 _ = stop.changed().fuse() => return,
-                () = something.fuse() => {}
+                () = wakeup.fuse() => {}
             }
             if let Some(pause) = pause {
                 clock.sleep(pause).await;
@@ -67,22 +66,23 @@ pub(super) fn start(inner: &Arc<Inner>, mut stop: watch::Receiver<bool>, spawn: 
     spawn.task("cluster-caretaker", Box::pin(task));
 }
 
-/// One look at the group; `None` when it is no more, else how long to leave it alone.
-async fn look(
+/// Runs one reconciliation step. Returns `None` if the group has stopped, otherwise an optional delay before the next
+/// step.
+async fn tick(
     weak: &Weak<Inner>,
     leader: &mut Option<MemberId>,
-    patience: &mut Patience,
+    election_timer: &mut ElectionTimer,
     rng: &dyn Rng,
 ) -> Option<Option<Duration>> {
     let inner = weak.upgrade().filter(|inner| !*inner.stop.borrow())?;
     let metrics = inner.raft_metrics();
-    tell(&inner, &metrics, leader);
+    update_metrics(&inner, &metrics, leader);
     if let Some(reason) = inner.stopped() {
         inner.resume(reason).await;
-        return Some(Some(LOOK_EVERY));
+        return Some(Some(TICK_INTERVAL));
     }
     let now = inner.network.clock.monotonic();
-    if patience.is_over(now, metrics.current_leader.is_some(), inner.settings.election, rng)
+    if election_timer.has_expired(now, metrics.current_leader.is_some(), inner.settings.election, rng)
         && let Ok(raft) = inner.raft()
         && let Err(error) = raft.trigger().elect().await
     {
@@ -94,29 +94,35 @@ async fn look(
     let Some(step) = plan(&inner, &metrics) else {
         return Some(None);
     };
-    match within(&*inner.network.clock, inner.settings.propose_limit, take(&inner, &step)).await {
+    match within(
+        &*inner.network.clock,
+        inner.settings.propose_limit,
+        apply_step(&inner, &step),
+    )
+    .await
+    {
         Some(Ok(())) => {
             tracing::info!(?step, "changed the set of voters");
             Some(None)
         }
         Some(Err(error)) => {
             tracing::debug!(?step, error, "cannot change the set of voters yet");
-            Some(Some(PAUSE))
+            Some(Some(RETRY_DELAY))
         }
-        None => Some(Some(PAUSE)),
+        None => Some(Some(RETRY_DELAY)),
     }
 }
 
-/// How long a member still waits until it asks for an election of its own.
+/// The deadline at which a leaderless member triggers an extra election.
 ///
-/// Each draws its time-out once, when it starts. Two that drew about the same one stand at the same moment, again and again, and none wins. So
-/// who has been without a leader for long stands once more, at a moment that is drawn anew each time.
+/// Each member draws its election timeout once, at startup. Two members with similar timeouts can split the vote
+/// indefinitely, so this deadline is drawn anew for every attempt.
 #[derive(Default)]
-struct Patience(Option<Duration>);
+struct ElectionTimer(Option<Duration>);
 
-impl Patience {
-    /// Whether it ends at `now`; `election` is the shortest time-out.
-    fn is_over(&mut self, now: Duration, has_leader: bool, election: Duration, rng: &dyn Rng) -> bool {
+impl ElectionTimer {
+    /// Returns whether the deadline has passed at `now`, and rearms it if so. `election` is the base election timeout.
+    fn has_expired(&mut self, now: Duration, has_leader: bool, election: Duration, rng: &dyn Rng) -> bool {
         if has_leader {
             self.0 = None;
             return false;
@@ -124,15 +130,15 @@ impl Patience {
         if self.0.is_some_and(|end| now < end) {
             return false;
         }
-        let more = election.mul_f64(2.0 + 2.0 * (rng.next_u64() as f64 / u64::MAX as f64));
-        self.0.replace(now + more).is_some()
+        let delay = election.mul_f64(2.0 + 2.0 * (rng.next_u64() as f64 / u64::MAX as f64));
+        self.0.replace(now + delay).is_some()
     }
 }
 
 fn plan(inner: &Inner, metrics: &GroupMetrics) -> Option<Step> {
     let document = Arc::clone(&inner.document.borrow());
     let membership = metrics.membership_config.membership();
-    // Before it is founded the ring has a group of one and no members.
+    // Before bootstrap completes, Raft has one node but the document has no members.
     if document.epoch == 0 {
         return None;
     }
@@ -142,14 +148,14 @@ fn plan(inner: &Inner, metrics: &GroupMetrics) -> Option<Step> {
     let group = voters::Group {
         leader: inner.id,
         voters: membership.voter_ids().collect(),
-        between: membership.get_joint_config().len() > 1,
+        is_joint: membership.get_joint_config().len() > 1,
         learners: membership.learner_ids().collect(),
         caught_up: close.map(|(id, _)| *id).chain([inner.id]).collect(),
     };
     next_step(&document, &group)
 }
 
-async fn take(inner: &Inner, step: &Step) -> Result<(), String> {
+async fn apply_step(inner: &Inner, step: &Step) -> Result<(), String> {
     let raft = inner.raft()?;
     let result = match step.clone() {
         Step::Add(id, address) => raft.add_learner(id, BasicNode::new(address), false).await,
@@ -159,29 +165,32 @@ async fn take(inner: &Inner, step: &Step) -> Result<(), String> {
     result.map(drop).map_err(|error| error.to_string())
 }
 
-/// Brings the metrics up to date and logs a change of the leader.
-fn tell(inner: &Inner, metrics: &GroupMetrics, leader: &mut Option<MemberId>) {
-    let ours = &inner.metrics;
+/// Updates the metrics and logs leader changes.
+fn update_metrics(inner: &Inner, metrics: &GroupMetrics, leader: &mut Option<MemberId>) {
+    let exported = &inner.metrics;
     let document = Arc::clone(&inner.document.borrow());
-    ours.epoch.set(document.epoch as i64);
+    exported.epoch.set(document.epoch as i64);
     for state in [State::Joining, State::Active, State::Leaving, State::Gone] {
-        ours.set_members(
+        exported.set_members(
             state,
             document.members.iter().filter(|member| member.state == state).count(),
         );
     }
     let leads = metrics.current_leader == Some(inner.id);
-    // A leader whom most do not answer any more still takes itself for one; two elections later others may have another.
+    // A leader without a quorum still considers itself leader. After two election timeouts, the others may have
+    // replaced it.
     let silence = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-    let is_alone = leads && silence.is_some_and(|silence| silence > 2 * inner.settings.election);
-    ours.is_leader.set(i64::from(leads && !is_alone));
-    ours.has_leader
-        .set(i64::from(metrics.current_leader.is_some() && !is_alone));
-    ours.voters
-        .set(lasting_voters(metrics.membership_config.membership()).len() as i64);
-    ours.term.set(metrics.current_term as i64);
-    ours.stopped.set(i64::from(metrics.running_state.is_err()));
-    if is_alone {
+    let lacks_quorum = leads && silence.is_some_and(|silence| silence > 2 * inner.settings.election);
+    exported.is_leader.set(i64::from(leads && !lacks_quorum));
+    exported
+        .has_leader
+        .set(i64::from(metrics.current_leader.is_some() && !lacks_quorum));
+    exported
+        .voters
+        .set(stable_voters(metrics.membership_config.membership()).len() as i64);
+    exported.term.set(metrics.current_term as i64);
+    exported.stopped.set(i64::from(metrics.running_state.is_err()));
+    if lacks_quorum {
         if leader.take().is_some() {
             tracing::warn!("a majority of the ring is unreachable: the ring cannot be changed until it returns");
         }
@@ -189,7 +198,7 @@ fn tell(inner: &Inner, metrics: &GroupMetrics, leader: &mut Option<MemberId>) {
     }
     if metrics.current_leader.is_some() && metrics.current_leader != *leader {
         *leader = metrics.current_leader;
-        ours.leader_changes.inc();
+        exported.leader_changes.inc();
         tracing::info!(leader = ?leader.map(MemberId::get), term = metrics.current_term, "the ring has a leader");
     }
 }

@@ -6,7 +6,7 @@
 use super::Group;
 use crate::{
     document::Document,
-    peers::{Answer, Destination, Request},
+    peers::{Destination, Reply, Request},
 };
 use futures::future::{BoxFuture, join_all};
 use std::time::Duration;
@@ -45,11 +45,11 @@ impl Group {
         match self
             .inner
             .network
-            .ask(peer, Request::Document { newer_than }, TIMEOUT)
+            .call(peer, Request::Document { newer_than }, TIMEOUT)
             .await
         {
-            Ok(Answer::Document(None)) if is_member => Polled::Current,
-            Ok(Answer::Document(Some(document)))
+            Ok(Reply::Document(None)) if is_member => Polled::Current,
+            Ok(Reply::Document(Some(document)))
                 if document.may_be_ring_of(known.founder) && document.check().is_ok() =>
             {
                 match document.epoch > known.epoch {

@@ -1,36 +1,36 @@
-//! Whether members are where they say. An address that only its own host understands, such as 127.0.0.1, would leave a member in the ring that
-//! nobody reaches, so it is found out before the member is in.
+//! Checks that members are reachable at their advertised addresses. A host-local address such as 127.0.0.1 would add a
+//! member that no one can reach, so it is detected before the join.
 
 use super::Inner;
 use crate::{
     document::{Command, Document},
     member::{MemberError, MemberId},
-    peers::{Answer, Destination, PeerError, Request},
+    peers::{Destination, PeerError, Reply, Request},
 };
 use std::{net::SocketAddr, time::Duration};
 
-/// How long a member may take to answer. Who announces itself waits for the answer about it.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// Timeout for a probe. A joining member waits while it is being probed.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Asks a member for what costs it nothing.
+    /// Sends a no-op request to check that a member responds.
     pub(super) async fn reach(&self, to: Destination) -> Result<(), PeerError> {
         let request = Request::Document { newer_than: u64::MAX };
-        self.network.ask(to, request, ANSWER_LIMIT).await.map(drop)
+        self.network.call(to, request, PROBE_TIMEOUT).await.map(drop)
     }
 
-    /// Dials back who announces itself to this member, if it leads.
+    /// On the leader, dials back a joining member at its advertised address.
     pub(super) async fn check_newcomer(&self, command: &Command) -> Result<(), MemberError> {
         match command {
-            Command::Join { member } if self.is_leader() => self.check_reached(member.id, &member.address).await,
+            Command::Join { member } if self.is_leader() => self.check_reachable(member.id, &member.address).await,
             _ => Ok(()),
         }
     }
 
-    /// Before this member joins: whether those at `seeds`, which answer there, are also reached where the ring says. Only addresses of one
-    /// host are looked at; others may be out of reach for a while.
+    /// Before this member joins, checks that each seed is also reachable at its address in the ring document. Only
+    /// loopback addresses are checked; other addresses may be temporarily unreachable.
     ///
-    /// Returns the seeds to join through. If they belong to several rings, those are the seeds of the largest.
+    /// Returns the seeds to join through. If they belong to several rings, returns those of the largest.
     pub(super) async fn check_seeds(&self, seeds: &[String]) -> Result<Vec<String>, MemberError> {
         if self.document.borrow().epoch > 0 {
             return Ok(seeds.to_vec());
@@ -42,12 +42,12 @@ impl Inner {
                 address: seed.clone(),
             };
             let request = Request::Document { newer_than: 0 };
-            let Ok(Answer::Document(Some(ring))) = self.network.ask(at_seed(None), request, ANSWER_LIMIT).await else {
+            let Ok(Reply::Document(Some(ring))) = self.network.call(at_seed(None), request, PROBE_TIMEOUT).await else {
                 continue;
             };
-            for (id, address) in of_one_host(&ring) {
+            for (id, address) in loopback_members(&ring) {
                 if address != seed && self.reach(at_seed(Some(id))).await.is_ok() {
-                    self.check_reached(id, address).await?;
+                    self.check_reachable(id, address).await?;
                 }
             }
             rings.push((seed, ring));
@@ -65,11 +65,11 @@ impl Inner {
                 "an address in --cluster.join belongs to another, smaller ring; ignoring it"
             );
         }
-        // A seed that did not respond may turn out to be of another ring.
+        // Omit seeds that did not respond: they may belong to another ring.
         Ok(own.into_iter().map(|(seed, _)| (*seed).clone()).collect())
     }
 
-    async fn check_reached(&self, id: MemberId, address: &str) -> Result<(), MemberError> {
+    async fn check_reachable(&self, id: MemberId, address: &str) -> Result<(), MemberError> {
         let to = Destination {
             id: Some(id),
             address: address.to_owned(),
@@ -83,8 +83,8 @@ impl Inner {
     }
 }
 
-/// Members with an address that means another process on each host.
-fn of_one_host(ring: &Document) -> impl Iterator<Item = (MemberId, &str)> {
+/// Returns the present members that advertise a loopback address.
+fn loopback_members(ring: &Document) -> impl Iterator<Item = (MemberId, &str)> {
     let is_loopback = |address: &str| match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),

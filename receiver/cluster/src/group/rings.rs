@@ -1,50 +1,58 @@
-//! More than one ring on a network: who is to found one, and what a member says to those of another.
+//! Prevents and detects a second ring on the same network.
 //!
-//! A node whose disk was lost does not remember its ring, and its usual command may have it found another one. So a node with others to
-//! ask founds only when all of them say that they have none; and one that has founded in the place of a member is found out when that
-//! member is looked for.
+//! A node that lost its disk has forgotten its ring, and its usual command line could bootstrap a new one. So a node
+//! with seeds bootstraps only after all of them confirm that they have no ring. A node that bootstrapped at an existing
+//! member's address is detected when the original ring contacts that member.
 
 use super::{Group, Inner};
 use crate::{
     member::MemberId,
-    peers::{Answer, Destination, Envelope, PeerError, Request},
+    peers::{Destination, Envelope, PeerError, Reply, Request},
 };
 use futures::future::{BoxFuture, join_all};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long the others may take to say whether they have a ring.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// Timeout for asking a seed whether it has a ring.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// Whether this node, reached at `address`, is to found a ring: where nobody is `named`, or where it is the first of those named and
-    /// all others answer that they have none. Fails when somebody does not answer, who may have one.
-    pub fn is_to_found<'a>(&'a self, named: &'a [String], address: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+    /// Returns whether this node, at `address`, should bootstrap a ring: either `seeds` is empty, or the node is its
+    /// first entry and all others confirm that they have no ring. Fails if a seed does not respond and no other has a
+    /// ring.
+    pub fn should_bootstrap<'a>(
+        &'a self,
+        seeds: &'a [String],
+        address: &'a str,
+    ) -> BoxFuture<'a, Result<bool, String>> {
         Box::pin(async move {
-            if named.first().is_some_and(|first| first != address) {
+            if seeds.first().is_some_and(|first| first != address) {
                 return Ok(false);
             }
-            let others = named.iter().filter(|other| *other != address);
-            let answers = join_all(others.map(|other| self.inner.has_ring(other))).await;
-            if answers.contains(&Ok(true)) {
+            let others = seeds.iter().filter(|other| *other != address);
+            let responses = join_all(others.map(|other| self.inner.has_ring(other))).await;
+            if responses.contains(&Ok(true)) {
                 return Ok(false);
             }
-            answers.into_iter().collect::<Result<Vec<bool>, String>>().map(|_| true)
+            responses
+                .into_iter()
+                .collect::<Result<Vec<bool>, String>>()
+                .map(|_| true)
         })
     }
 
-    /// Refuses samples from a member of the ring that `founder` founded, if that is another one than ours.
-    pub fn welcomes(&self, founder: Option<u64>) -> Result<(), String> {
+    /// Rejects a replicated write whose sender belongs to another ring, identified by `founder`.
+    pub fn check_same_ring(&self, founder: Option<u64>) -> Result<(), String> {
         let founder = founder.and_then(MemberId::new);
         let other = self.inner.other_ring(founder);
         other.map_or(Ok(()), |reason| {
-            self.inner.looked_for();
+            self.inner.mark_misplaced();
             Err(reason)
         })
     }
 
-    /// Turns true when another ring looks for a member where this node is, which is alone in a ring of its own: it has founded that in the
-    /// place of the member. From then on it answers nobody.
+    /// Subscribes to a flag that turns true when this node is alone in its ring and another ring expects a member at
+    /// its address. The node then rejects all requests.
     pub fn is_misplaced(&self) -> watch::Receiver<bool> {
         self.inner.misplaced.subscribe()
     }
@@ -56,21 +64,21 @@ impl Inner {
             id: None,
             address: address.to_owned(),
         };
-        let question = Request::Document { newer_than: 0 };
-        match self.network.ask(to, question, ANSWER_LIMIT).await {
-            Ok(Answer::Document(document)) => Ok(document.is_some()),
+        let request = Request::Document { newer_than: 0 };
+        match self.network.call(to, request, PROBE_TIMEOUT).await {
+            Ok(Reply::Document(document)) => Ok(document.is_some()),
             Ok(_) => Err(format!("{address} sent an unexpected response")),
             Err(error) => Err(format!("{address}: {error}")),
         }
     }
 
-    /// Refuses what is meant for another member, or comes from another ring.
+    /// Rejects a request that is addressed to another member or comes from another ring.
     pub(super) fn check_sender(&self, envelope: &Envelope) -> Result<(), PeerError> {
         let (id, other_ring) = (self.id, self.other_ring(envelope.ring));
         let reason = match envelope.to.filter(|to| *to != id) {
             Some(to) => {
                 if other_ring.is_some() {
-                    self.looked_for();
+                    self.mark_misplaced();
                 }
                 Some(format!("this is member {id}, not {to}"))
             }
@@ -82,7 +90,7 @@ impl Inner {
         reason.map_or(Ok(()), |reason| Err(PeerError::Refused(reason)))
     }
 
-    /// Says so when the ring that `founder` founded is not ours.
+    /// Returns an error message if `founder` identifies a different ring than the local one.
     fn other_ring(&self, founder: Option<MemberId>) -> Option<String> {
         let ours = self.document.borrow().founder;
         let (ours, theirs) = ours.zip(founder).filter(|(ours, theirs)| ours != theirs)?;
@@ -91,8 +99,9 @@ impl Inner {
         ))
     }
 
-    /// Another ring has a member at this node's address.
-    fn looked_for(&self) {
+    /// Records that another ring has a member at this node's address. Has an effect only if this node is alone in its
+    /// ring.
+    fn mark_misplaced(&self) {
         let document = self.document.borrow().clone();
         let [member] = &document.members[..] else { return };
         if self.misplaced.send_replace(true) {

@@ -1,4 +1,4 @@
-//! Whole groups in one process, over a network that can be cut.
+//! Tests whole groups in one process, over an in-memory network that can be partitioned.
 
 mod rings;
 
@@ -13,49 +13,49 @@ use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 
-/// Longest wait for anything; the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every wait; generous because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Members by address, and the addresses that are cut off.
+/// An in-memory network: the members by address, and the partitioned addresses.
 #[derive(Default)]
-struct Wires {
+struct TestNetwork {
     groups: Mutex<HashMap<String, Group>>,
     cut: Mutex<HashSet<String>>,
 }
 
-/// One member's end of the wires.
-struct End {
-    wires: Arc<Wires>,
+/// One member's endpoint on the in-memory network.
+struct Endpoint {
+    network: Arc<TestNetwork>,
     address: String,
 }
 
-impl Peers for End {
+impl Peers for Endpoint {
     fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let cut = self.wires.cut.lock();
+        let cut = self.network.cut.lock();
         let reached = !cut.contains(&self.address) && !cut.contains(&to.address);
-        let group = self.wires.groups.lock().get(&to.address).cloned().filter(|_| reached);
+        let group = self.network.groups.lock().get(&to.address).cloned().filter(|_| reached);
         Box::pin(async move {
             match group {
-                Some(group) => group.answer(&request).await,
+                Some(group) => group.respond(&request).await,
                 None => Err(PeerError::Unreachable(format!("no way to {}", to.address))),
             }
         })
     }
 }
 
-/// A node: its disk and its address outlive its group.
+/// A test node, whose directory and address survive restarts of its group.
 struct Node {
-    wires: Arc<Wires>,
+    network: Arc<TestNetwork>,
     dir: tempfile::TempDir,
     address: String,
     seed: u64,
 }
 
 impl Node {
-    fn new(wires: &Arc<Wires>, seed: u64) -> Self {
+    fn new(network: &Arc<TestNetwork>, seed: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self {
-            wires: Arc::clone(wires),
+            network: Arc::clone(network),
             dir,
             address: format!("n{seed}:1"),
             seed,
@@ -66,14 +66,14 @@ impl Node {
         let settings = GroupSettings {
             heartbeat: Duration::from_millis(150),
             election: Duration::from_millis(700),
-            // Elections take their time on a machine that does much else.
-            propose_limit: PATIENCE / 2,
+            // Elections can be slow on a loaded machine.
+            propose_limit: TIMEOUT / 2,
             ..GroupSettings::new(self.dir.path().to_owned())
         };
-        let deadline = now() + PATIENCE;
+        let deadline = now() + TIMEOUT;
         loop {
-            let end = End {
-                wires: Arc::clone(&self.wires),
+            let end = Endpoint {
+                network: Arc::clone(&self.network),
                 address: self.address.clone(),
             };
             let env = GroupEnv {
@@ -84,61 +84,61 @@ impl Node {
             };
             match Group::open(settings.clone(), env, &mut Registry::default()).await {
                 Ok(group) => {
-                    self.wires.groups.lock().insert(self.address.clone(), group.clone());
+                    self.network.groups.lock().insert(self.address.clone(), group.clone());
                     return group;
                 }
-                // The tasks of the group before still hold the database.
-                Err(GroupError::Disk(_)) if now() < deadline => tokio::time::sleep(PAUSE_FIRST).await,
+                // Tasks of the previous group still hold the database lock.
+                Err(GroupError::Disk(_)) if now() < deadline => tokio::time::sleep(BACKOFF_INITIAL).await,
                 Err(error) => panic!("open {}: {error}", self.address),
             }
         }
     }
 
     async fn stop(&self) {
-        let group = self.wires.groups.lock().remove(&self.address);
+        let group = self.network.groups.lock().remove(&self.address);
         if let Some(group) = group {
             group.shutdown().await;
         }
     }
 
     fn cut(&self) {
-        self.wires.cut.lock().insert(self.address.clone());
+        self.network.cut.lock().insert(self.address.clone());
     }
 
     fn heal(&self) {
-        self.wires.cut.lock().remove(&self.address);
+        self.network.cut.lock().remove(&self.address);
     }
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = now() + PATIENCE;
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = now() + TIMEOUT;
     while !holds() {
         assert!(now() < deadline, "waited too long until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// A ring of `size` active members in zones of their own.
-async fn ring(wires: &Arc<Wires>, size: u64) -> (Vec<Node>, Vec<Group>) {
-    let nodes: Vec<Node> = (1..=size).map(|seed| Node::new(wires, seed)).collect();
+/// Starts a ring of `size` active members, each in its own zone.
+async fn ring(network: &Arc<TestNetwork>, size: u64) -> (Vec<Node>, Vec<Group>) {
+    let nodes: Vec<Node> = (1..=size).map(|seed| Node::new(network, seed)).collect();
     let mut groups = vec![nodes[0].start().await];
     groups[0]
-        .found(&nodes[0].address, "z1", 100, None, size.min(3) as u32)
+        .bootstrap(&nodes[0].address, "z1", 100, None, size.min(3) as u32)
         .await
         .unwrap();
     for node in &nodes[1..] {
-        groups.push(enter(node, &nodes[0]).await);
+        groups.push(join_and_activate(node, &nodes[0]).await);
     }
     let voters = [0, 1, 1, 3, 3, 5, 5][size as usize];
-    until("the voters are chosen", || {
+    wait_until("the voters are chosen", || {
         groups.iter().all(|group| group.status().voters.len() == voters)
     })
     .await;
     (nodes, groups)
 }
 
-/// Starts a node and brings it into the ring of another.
-async fn enter(node: &Node, seed: &Node) -> Group {
+/// Starts `node`, joins it to the ring of `seed` and activates it.
+async fn join_and_activate(node: &Node, seed: &Node) -> Group {
     let group = node.start().await;
     let epoch = group
         .join(
@@ -151,12 +151,12 @@ async fn enter(node: &Node, seed: &Node) -> Group {
         .await
         .unwrap();
     group
-        .wait_for(epoch, PATIENCE)
+        .wait_for(epoch, TIMEOUT)
         .await
         .expect("a newcomer learns the document");
     let epoch = group.propose(Command::Activate { id: group.id() }).await.unwrap();
     group
-        .wait_for(epoch, PATIENCE)
+        .wait_for(epoch, TIMEOUT)
         .await
         .expect("a newcomer goes on learning");
     group
@@ -174,18 +174,18 @@ fn weight(group: &Group, weight: u32) -> Command {
 }
 
 #[tokio::test]
-async fn a_ring_of_one_is_founded_once_and_remembers() {
-    let wires = Arc::default();
-    let node = Node::new(&wires, 1);
+async fn single_member_ring_bootstraps_once_and_survives_restart() {
+    let network = Arc::default();
+    let node = Node::new(&network, 1);
     let group = node.start().await;
     assert_eq!(group.document().epoch, 0);
-    assert_eq!(group.found(&node.address, "z", 100, None, 3).await, Ok(1));
+    assert_eq!(group.bootstrap(&node.address, "z", 100, None, 3).await, Ok(1));
     assert!(matches!(
-        group.found(&node.address, "z", 100, None, 3).await,
+        group.bootstrap(&node.address, "z", 100, None, 3).await,
         Err(ProposeError::Refused(DocumentError::Founded(1)))
     ));
     assert!(matches!(
-        group.found("nonsense", "z", 100, None, 3).await,
+        group.bootstrap("nonsense", "z", 100, None, 3).await,
         Err(ProposeError::Refused(_))
     ));
     let document = group.document();
@@ -195,7 +195,7 @@ async fn a_ring_of_one_is_founded_once_and_remembers() {
 
     let group = node.start().await;
     assert_eq!((group.id(), group.document()), (id, document));
-    until("it leads again", || group.status().leader == Some(id)).await;
+    wait_until("it leads again", || group.status().leader == Some(id)).await;
     assert_eq!(
         group.join(&[], &node.address, "z", 100, None).await,
         Ok(1),
@@ -207,17 +207,17 @@ async fn a_ring_of_one_is_founded_once_and_remembers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_survive_the_loss_of_one() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 3).await;
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 3).await;
     let lost = leader(&groups).expect("a ring that takes changes has a leader");
     let others: Vec<usize> = (0..3).filter(|index| *index != lost).collect();
 
-    // The leader is lost: the others elect another one and go on.
+    // The leader is partitioned: the others elect a new one and continue.
     nodes[lost].cut();
-    let asking = &groups[others[0]];
-    let epoch = asking.propose(weight(asking, 150)).await.unwrap();
+    let proposer = &groups[others[0]];
+    let epoch = proposer.propose(weight(proposer, 150)).await.unwrap();
     for &index in &others {
-        groups[index].wait_for(epoch, PATIENCE).await.unwrap();
+        groups[index].wait_for(epoch, TIMEOUT).await.unwrap();
         assert_ne!(groups[index].status().leader, Some(groups[lost].id()));
     }
     assert!(groups[lost].document().epoch < epoch);
@@ -227,12 +227,15 @@ async fn three_members_survive_the_loss_of_one() {
         "it goes on with the last document it knew"
     );
 
-    // It comes back and learns what it missed.
+    // The old leader reconnects and catches up.
     nodes[lost].heal();
-    assert_eq!(groups[lost].wait_for(epoch, PATIENCE).await.unwrap(), asking.document());
+    assert_eq!(
+        groups[lost].wait_for(epoch, TIMEOUT).await.unwrap(),
+        proposer.document()
+    );
 
-    // All of them restart from their disks.
-    let before = asking.document();
+    // All members restart from disk.
+    let before = proposer.document();
     drop(groups);
     for node in &nodes {
         node.stop().await;
@@ -245,17 +248,17 @@ async fn three_members_survive_the_loss_of_one() {
     let epoch = groups[0].propose(weight(&groups[0], 250)).await.unwrap();
     assert_eq!(epoch, before.epoch + 1);
 
-    // A fourth learns, a fifth makes five voters.
-    let fourth = Node::new(&wires, 4);
-    groups.push(enter(&fourth, &nodes[1]).await);
-    until("the fourth learns", || {
+    // A fourth member stays a learner; a fifth raises the voters to five.
+    let fourth = Node::new(&network, 4);
+    groups.push(join_and_activate(&fourth, &nodes[1]).await);
+    wait_until("the fourth learns", || {
         groups[3].status().learners.contains(&groups[3].id())
     })
     .await;
     assert_eq!(groups[3].status().voters.len(), 3);
-    let fifth = Node::new(&wires, 5);
-    groups.push(enter(&fifth, &fourth).await);
-    until("there are five voters", || {
+    let fifth = Node::new(&network, 5);
+    groups.push(join_and_activate(&fifth, &fourth).await);
+    wait_until("there are five voters", || {
         groups.iter().all(|group| group.status().voters.len() == 5)
     })
     .await;
@@ -265,9 +268,9 @@ async fn three_members_survive_the_loss_of_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_can_leave_for_good() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 4).await;
+async fn leader_can_be_drained_and_removed() {
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 4).await;
     let leaves = leader(&groups).unwrap();
     let id = groups[leaves].id();
     groups[leaves].propose(Command::Drain { id }).await.unwrap();
@@ -280,7 +283,7 @@ async fn a_leader_can_leave_for_good() {
         .await
         .unwrap();
     let others: Vec<&Group> = groups.iter().filter(|group| group.id() != id).collect();
-    until("the others are the group", || {
+    wait_until("the others are the group", || {
         others.iter().all(|group| {
             let status = group.status();
             status.voters.len() == 3 && !status.voters.contains(&id) && !status.learners.contains(&id)
@@ -291,7 +294,7 @@ async fn a_leader_can_leave_for_good() {
     let epoch = others[0].propose(weight(others[1], 70)).await.unwrap();
     assert_eq!(
         others[2]
-            .wait_for(epoch, PATIENCE)
+            .wait_for(epoch, TIMEOUT)
             .await
             .unwrap()
             .member(id)
@@ -305,23 +308,23 @@ async fn a_leader_can_leave_for_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_changes_and_the_document_stays_at_hand() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 3).await;
+async fn without_quorum_proposals_time_out_and_document_stays_readable() {
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 3).await;
     let document = groups[0].document();
     nodes[1].cut();
     nodes[2].cut();
     let started = now();
     let error = groups[0].propose(weight(&groups[0], 10)).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAgreed { .. }), "{error}");
-    assert!(started.elapsed() < PATIENCE);
+    assert!(started.elapsed() < TIMEOUT);
     assert_eq!(groups[0].document(), document);
     nodes[1].heal();
-    // What was not agreed on then may be now, so a second one tells them apart.
+    // The timed-out proposal may still commit, so use a different weight.
     let epoch = groups[0].propose(weight(&groups[0], 20)).await.unwrap();
     assert_eq!(
         groups[1]
-            .wait_for(epoch, PATIENCE)
+            .wait_for(epoch, TIMEOUT)
             .await
             .unwrap()
             .member(groups[0].id())
@@ -335,9 +338,9 @@ async fn without_a_quorum_nothing_changes_and_the_document_stays_at_hand() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_can_be_told_to_go_on_without_the_lost_ones() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 4).await;
+async fn recover_lets_one_survivor_continue_after_quorum_loss() {
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 4).await;
     let voters = groups[0].status().voters;
     let learner = groups.iter().position(|group| !voters.contains(&group.id())).unwrap();
     let (lost, kept): (Vec<usize>, Vec<usize>) = {
@@ -351,10 +354,10 @@ async fn one_member_can_be_told_to_go_on_without_the_lost_ones() {
         groups[index] = None;
         nodes[index].stop().await;
     }
-    let deadline = now() + PATIENCE;
+    let deadline = now() + TIMEOUT;
     while let Err(error) = Group::recover(nodes[kept[0]].dir.path(), &TestSpawn::Tokio).await {
         assert!(now() < deadline, "{error}");
-        tokio::time::sleep(PAUSE_FIRST).await;
+        tokio::time::sleep(BACKOFF_INITIAL).await;
     }
     let survivor = nodes[kept[0]].start().await;
     for id in lost_ids {
@@ -369,8 +372,8 @@ async fn one_member_can_be_told_to_go_on_without_the_lost_ones() {
     }
     let epoch = survivor.propose(weight(&survivor, 33)).await.unwrap();
     let follower = groups[kept[1]].take().unwrap();
-    assert_eq!(follower.wait_for(epoch, PATIENCE).await.unwrap(), survivor.document());
-    until("the lost ones are forgotten", || {
+    assert_eq!(follower.wait_for(epoch, TIMEOUT).await.unwrap(), survivor.document());
+    wait_until("the lost ones are forgotten", || {
         survivor.status().voters.len() + survivor.status().learners.len() == 2
     })
     .await;
@@ -380,9 +383,9 @@ async fn one_member_can_be_told_to_go_on_without_the_lost_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_learns_by_snapshot_what_the_log_no_longer_holds() {
-    let wires = Arc::default();
-    let (mut nodes, mut groups) = ring(&wires, 1).await;
+async fn new_member_catches_up_by_snapshot_after_log_purge() {
+    let network = Arc::default();
+    let (mut nodes, mut groups) = ring(&network, 1).await;
     let limits = Limits {
         active_series_max: Some(7),
         ..Limits::default()
@@ -396,7 +399,7 @@ async fn a_newcomer_learns_by_snapshot_what_the_log_no_longer_holds() {
     let raft = groups[0].inner.raft().unwrap();
     let applied = raft.metrics().borrow().last_applied.unwrap();
     raft.trigger().snapshot().await.unwrap();
-    until("there is a snapshot", || {
+    wait_until("there is a snapshot", || {
         raft.metrics()
             .borrow()
             .snapshot
@@ -404,15 +407,15 @@ async fn a_newcomer_learns_by_snapshot_what_the_log_no_longer_holds() {
     })
     .await;
     raft.trigger().purge_log(applied.index).await.unwrap();
-    until("the log is cut", || {
+    wait_until("the log is cut", || {
         raft.metrics()
             .borrow()
             .purged
             .is_some_and(|at| at.index >= applied.index)
     })
     .await;
-    let node = Node::new(&wires, 2);
-    groups.push(enter(&node, &nodes[0]).await);
+    let node = Node::new(&network, 2);
+    groups.push(join_and_activate(&node, &nodes[0]).await);
     assert_eq!(groups[1].document().tenants.len(), 40);
     nodes.push(node);
     for node in &nodes {
@@ -421,9 +424,9 @@ async fn a_newcomer_learns_by_snapshot_what_the_log_no_longer_holds() {
 }
 
 #[tokio::test]
-async fn messages_for_others_and_nonsense_are_refused() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 1).await;
+async fn misaddressed_oversized_and_malformed_messages_are_rejected() {
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 1).await;
     let group = &groups[0];
     let vote = openraft::Vote::new_committed(900, MemberId::new(9).unwrap());
     let append = || {
@@ -443,11 +446,11 @@ async fn messages_for_others_and_nonsense_are_refused() {
         })
         .unwrap();
         assert!(
-            matches!(group.answer(&request).await, Err(PeerError::Refused(_))),
+            matches!(group.respond(&request).await, Err(PeerError::Refused(_))),
             "to {to:?}"
         );
     }
-    let piece = InstallSnapshotRequest {
+    let chunk = InstallSnapshotRequest {
         vote,
         meta: openraft::SnapshotMeta::default(),
         offset: u64::MAX - 3,
@@ -457,56 +460,57 @@ async fn messages_for_others_and_nonsense_are_refused() {
     let request = encode(&Envelope {
         to: Some(group.id()),
         ring: None,
-        request: Request::Snapshot(piece),
+        request: Request::Snapshot(chunk),
     })
     .unwrap();
-    let refused = group.answer(&request).await.unwrap_err();
+    let refused = group.respond(&request).await.unwrap_err();
     assert!(refused.to_string().contains("exceeds the size limit"), "{refused}");
-    for nonsense in [&b""[..], b"{}", b"{\"to\":1}", b"\xff\x00", &[b'['; 100_000]] {
-        assert!(matches!(group.answer(nonsense).await, Err(PeerError::Refused(_))));
+    for malformed in [&b""[..], b"{}", b"{\"to\":1}", b"\xff\x00", &[b'['; 100_000]] {
+        assert!(matches!(group.respond(malformed).await, Err(PeerError::Refused(_))));
     }
     assert_eq!(group.status(), before, "a stranger's term means nothing");
     nodes[0].stop().await;
 }
 
 #[tokio::test]
-async fn a_stranger_finds_the_document_and_the_leader() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 1).await;
-    let ask = async |request| {
+async fn non_member_can_fetch_the_document_and_send_proposals() {
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 1).await;
+    let call = async |request| {
         let request = encode(&Envelope {
             to: None,
             ring: None,
             request,
         })
         .unwrap();
-        decode::<Answer>(&groups[0].answer(&request).await.unwrap()).unwrap()
+        decode::<Reply>(&groups[0].respond(&request).await.unwrap()).unwrap()
     };
-    let Answer::Document(Some(document)) = ask(Request::Document { newer_than: 0 }).await else {
+    let Reply::Document(Some(document)) = call(Request::Document { newer_than: 0 }).await else {
         panic!("no document")
     };
     assert_eq!(document, *groups[0].document());
     assert!(matches!(
-        ask(Request::Document {
+        call(Request::Document {
             newer_than: document.epoch
         })
         .await,
-        Answer::Document(None)
+        Reply::Document(None)
     ));
-    let misfit = Command::SetReplicationFactor {
+    let invalid = Command::SetReplicationFactor {
         replication_factor: 9,
         at_ms: 0,
     };
-    assert!(matches!(ask(Request::Propose(misfit)).await, Answer::Proposed(Err(_))));
+    assert!(matches!(call(Request::Propose(invalid)).await, Reply::Proposed(Err(_))));
     nodes[0].stop().await;
 }
 
-/// `cargo test --release -p cluster group_costs -- --ignored --nocapture`
+/// Prints proposal, failover and open latencies. Run with `cargo test --release -p cluster group_costs -- --ignored
+/// --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement, for release builds"]
 async fn group_costs() {
-    let wires = Arc::default();
-    let (nodes, groups) = ring(&wires, 3).await;
+    let network = Arc::default();
+    let (nodes, groups) = ring(&network, 3).await;
     let leads = leader(&groups).unwrap();
     let started = now();
     for number in 0..200 {
@@ -539,40 +543,40 @@ async fn group_costs() {
 }
 
 #[tokio::test]
-async fn a_member_is_where_it_says_before_it_is_in() {
-    let wires = Arc::default();
-    let [first, second] = [1, 2].map(|seed| Node::new(&wires, seed));
+async fn join_is_rejected_if_an_advertised_address_is_unreachable() {
+    let network = Arc::default();
+    let [first, second] = [1, 2].map(|seed| Node::new(&network, seed));
     let (founder, newcomer) = (first.start().await, second.start().await);
-    // As if it listened everywhere, and nobody had said where others reach it.
-    founder.found("127.0.0.1:1", "", 100, None, 1).await.unwrap();
+    // The default address of a node that listens on all interfaces without `--cluster.advertise`.
+    founder.bootstrap("127.0.0.1:1", "", 100, None, 1).await.unwrap();
     let seeds = std::slice::from_ref(&first.address);
     let refused = |result| match result {
         Err(ProposeError::Refused(DocumentError::Member(MemberError::NotReached { id, address, .. }))) => (id, address),
         other => panic!("{other:?}"),
     };
-    let told = refused(newcomer.join(seeds, &second.address, "", 100, None).await);
-    assert_eq!(told, (founder.id(), "127.0.0.1:1".to_owned()));
+    let unreachable = refused(newcomer.join(seeds, &second.address, "", 100, None).await);
+    assert_eq!(unreachable, (founder.id(), "127.0.0.1:1".to_owned()));
 
-    // On its own host the address is as good as any.
-    wires.groups.lock().insert("127.0.0.1:1".to_owned(), founder.clone());
-    let told = refused(newcomer.join(seeds, "127.0.0.1:2", "", 100, None).await);
-    assert_eq!(told, (newcomer.id(), "127.0.0.1:2".to_owned()));
+    // A loopback address is accepted when it is reachable, as on a single host.
+    network.groups.lock().insert("127.0.0.1:1".to_owned(), founder.clone());
+    let unreachable = refused(newcomer.join(seeds, "127.0.0.1:2", "", 100, None).await);
+    assert_eq!(unreachable, (newcomer.id(), "127.0.0.1:2".to_owned()));
     assert_eq!(founder.document().members.len(), 1);
     newcomer.join(seeds, &second.address, "", 100, None).await.unwrap();
 
-    assert!(founder.reaches(newcomer.id()).await);
+    assert!(founder.is_reachable(newcomer.id()).await);
     second.cut();
-    assert!(!founder.reaches(newcomer.id()).await);
+    assert!(!founder.is_reachable(newcomer.id()).await);
     first.stop().await;
     second.stop().await;
 }
 
 #[test]
-fn who_only_begins_to_vote_does_not_count_as_a_voter() {
+fn voter_added_by_unfinished_joint_change_is_not_counted() {
     let ids = |numbers: &[u64]| numbers.iter().copied().map(MemberId::from).collect::<BTreeSet<_>>();
-    let voters = |circles: &[&[u64]]| {
-        let circles = circles.iter().map(|circle| ids(circle)).collect();
-        lasting_voters(&Membership::new(circles, ids(&[9])))
+    let voters = |configs: &[&[u64]]| {
+        let configs = configs.iter().map(|config| ids(config)).collect();
+        stable_voters(&Membership::new(configs, ids(&[9])))
     };
     assert_eq!(voters(&[&[1, 2, 3]]), ids(&[1, 2, 3]));
     assert_eq!(voters(&[&[1], &[1, 2, 3]]), ids(&[1]), "the ring ends with member 1");
@@ -581,11 +585,11 @@ fn who_only_begins_to_vote_does_not_count_as_a_voter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
-    let wires = Arc::new(Wires::default());
-    let (nodes, groups) = ring(&wires, 3).await;
+    let network = Arc::new(TestNetwork::default());
+    let (nodes, groups) = ring(&network, 3).await;
     let mut watched = groups[2].watch();
     for group in &groups[1..] {
-        // A failed write ends it in the same way.
+        // A failed disk write stops Raft in the same way.
         group.inner.raft().unwrap().shutdown().await.unwrap();
     }
     let change = Command::SetTenant {
@@ -599,7 +603,7 @@ async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
     watched.wait_for(|document| document.epoch >= epoch).await.unwrap();
     assert_eq!(groups[2].status().stopped, None);
 
-    // What a start with a full disk reads.
+    // `peek` is what startup uses when the disk is full.
     nodes[2].stop().await;
     let peeked = store::peek(
         nodes[2].dir.path(),

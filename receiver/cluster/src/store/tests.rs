@@ -1,4 +1,4 @@
-//! openraft's own examination of a store, and what survives opening again.
+//! Runs openraft's storage test suite, and tests persistence across reopening.
 
 use super::*;
 use crate::{
@@ -20,7 +20,7 @@ impl StoreBuilder<TypeConfig, LogStore, DocumentStore, tempfile::TempDir> for Bu
 }
 
 #[test]
-fn openraft_is_content_with_the_store() {
+fn store_passes_the_openraft_test_suite() {
     Suite::test_all(Builder).unwrap();
 }
 
@@ -47,7 +47,7 @@ fn found() -> Entry<TypeConfig> {
 }
 
 #[tokio::test]
-async fn identity_document_and_snapshot_survive_opening_again() {
+async fn id_document_and_snapshot_survive_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
         .await
@@ -78,7 +78,7 @@ async fn identity_document_and_snapshot_survive_opening_again() {
 }
 
 #[tokio::test]
-async fn a_command_that_does_not_fit_changes_nothing() {
+async fn rejected_command_is_applied_without_changing_the_document() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
         .await
@@ -87,14 +87,14 @@ async fn a_command_that_does_not_fit_changes_nothing() {
         log_id: log_id(2),
         ..found()
     };
-    let answers = opened.documents.apply([found(), again]).await.unwrap();
-    assert_eq!(answers, [Ok(1), Err(DocumentError::Founded(1))]);
+    let results = opened.documents.apply([found(), again]).await.unwrap();
+    assert_eq!(results, [Ok(1), Err(DocumentError::Founded(1))]);
     assert_eq!(opened.published.borrow().epoch, 1);
     assert_eq!(opened.documents.applied_state().await.unwrap().0, Some(log_id(2)));
 }
 
 #[tokio::test]
-async fn a_large_document_is_stored_in_pieces() {
+async fn large_document_is_stored_in_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
         .await
@@ -122,7 +122,7 @@ async fn a_large_document_is_stored_in_pieces() {
         .await
         .unwrap();
     assert_eq!(*opened.published.borrow(), document);
-    // A smaller document leaves nothing of the larger one behind.
+    // Replacing it with a smaller document leaves no stale chunks.
     let small = Document {
         tenants: Default::default(),
         ..(*document).clone()
@@ -144,7 +144,7 @@ async fn a_large_document_is_stored_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_no_document_is_refused() {
+async fn snapshot_with_invalid_document_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
         .await

@@ -36,7 +36,7 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often peers are asked, how soon if none responded, and how many of them.
 const PEER_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const PEERS_ASKED: usize = 3;
+const PEERS_POLLED: usize = 3;
 
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -89,7 +89,7 @@ struct Progress {
     /// What could not be applied, for the next attempt.
     failed: Vec<(DeletionRequest, Option<Decision>)>,
     /// Rotates the peers that are asked.
-    turn: usize,
+    peer_offset: usize,
     /// When the bucket is due, by the monotonic clock.
     bucket_at: Duration,
     /// Cancelled deletions that are final in this node's bucket.
@@ -194,7 +194,7 @@ impl Deletions {
     }
 
     /// Adds what peers know. Returns the digest of a list, and whether any peer responded or there is none.
-    async fn ask_peers(&self, progress: &Progress, is_start: bool) -> (News, Option<u64>, bool) {
+    async fn poll_peers(&self, progress: &Progress, is_start: bool) -> (News, Option<u64>, bool) {
         let (mut news, mut digest) = (News::default(), None);
         let peers = Vec::from_iter(self.follows_ring().then(|| self.others()).into_iter().flatten());
         if peers.is_empty() {
@@ -202,15 +202,19 @@ impl Deletions {
         }
         let (count, timeout) = match is_start {
             true => (peers.len(), START_TIMEOUT),
-            false => (peers.len().min(PEERS_ASKED), PEER_TIMEOUT),
+            false => (peers.len().min(PEERS_POLLED), PEER_TIMEOUT),
         };
         let message = Message::List {
             names: self.membership.own_deletion_names(),
             since: self.ingester.deletions_since(),
             digest: progress.digest,
         };
-        let asked = peers.iter().cycle().skip(progress.turn % peers.len()).take(count);
-        let calls: Vec<_> = asked.map(|address| self.send(address, &message, timeout)).collect();
+        let polled = peers
+            .iter()
+            .cycle()
+            .skip(progress.peer_offset % peers.len())
+            .take(count);
+        let calls: Vec<_> = polled.map(|address| self.send(address, &message, timeout)).collect();
         for outcome in join_all(calls).await.into_iter().flatten() {
             digest = Some(outcome.digest);
             for (request, is_cancelled) in outcome.deletions {
@@ -237,7 +241,7 @@ impl Deletions {
         };
         let from_bucket = async { if is_due { read_bucket().await } else { None } };
         let (mut from_bucket, (mut news, digest, is_reached)) =
-            futures::join!(from_bucket, self.ask_peers(progress, is_start));
+            futures::join!(from_bucket, self.poll_peers(progress, is_start));
         let state_of = |id: &Ulid| {
             let found = records.binary_search_by_key(id, |record| record.request.id());
             found.ok().map(|position| records[position].state)
@@ -284,7 +288,7 @@ impl Deletions {
             self.ingester.set_unapplied_deletions(&failed);
         }
         progress.digest = digest.or(progress.digest);
-        progress.turn += PEERS_ASKED;
+        progress.peer_offset += PEERS_POLLED;
         let has_uncovered = || {
             self.ingester
                 .deletion_records()

@@ -1,11 +1,11 @@
-//! What members send each other about deletions, as JSON on the gRPC method that earlier releases use too.
+//! The JSON messages that members exchange about deletions, on the gRPC method that earlier releases also use.
 //!
-//! Those releases read a [`Message::Delete`] as a deletion without an id, and refuse the other messages.
+//! Those releases read a [`Message::Delete`] as a deletion without an id, and reject the other messages.
 
 use super::{Deletions, text};
-use crate::deletion::Order;
+use crate::deletion::ForwardedDeletion;
 use model::{admin::Cancellation, tenant::Tenant, time::Timestamp};
-use proto::grpc::ask::Topic;
+use proto::grpc::unary::Topic;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{sync::Arc, time::Duration};
@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::Xxh3;
 pub(super) enum Message {
     /// Delete from the head, and with `bucket` from the receiver's bucket too.
     Delete { request: DeletionRequest, bucket: bool },
-    /// The same for a cancellation.
+    /// Cancel a deletion in the head, and with `bucket` in the receiver's bucket too.
     Cancel {
         request: DeletionRequest,
         decision: Decision,
@@ -37,11 +37,11 @@ pub(super) enum Message {
 #[serde(default)]
 pub(super) struct Outcome {
     pub(super) series: u64,
-    /// Warnings.
+    /// Warnings about data that the operation did not reach.
     pub(super) unreached: Vec<String>,
     /// Whether the receiver's bucket was included.
     pub(super) bucket: bool,
-    /// False from earlier releases.
+    /// Whether the receiver recorded the deletion under its id. False from earlier releases.
     pub(super) recorded: bool,
     /// Each deletion of a list, and whether it is cancelled.
     pub(super) deletions: Vec<(DeletionRequest, bool)>,
@@ -53,7 +53,7 @@ impl Message {
         let mut json = serde_json::to_value(self).map_err(text)?;
         if let (Self::Delete { request, .. }, Value::Object(members)) = (self, &mut json) {
             let tenant = Tenant::new(request.tenant()).map_err(text)?;
-            let order = Order::new(&tenant, request.matchers().map_err(text)?, request.requested_range());
+            let order = ForwardedDeletion::new(&tenant, request.matchers().map_err(text)?, request.requested_range());
             if let Value::Object(order) = serde_json::to_value(order).map_err(text)? {
                 for (key, value) in order {
                     members.entry(key).or_insert(value);
@@ -161,7 +161,7 @@ mod tests {
     use model::{matcher::Matcher, time::TimeRange};
 
     #[test]
-    fn an_earlier_release_reads_a_deletion_and_nothing_else() {
+    fn earlier_release_parses_delete_but_not_cancel() {
         let (tenant, selectors) = (Tenant::new("a").unwrap(), [vec![Matcher::equal("job", "x")]]);
         let request = DeletionRequest::new(ulid::Ulid(7), &tenant, &selectors, TimeRange::new(1, i64::MAX));
         let request = request.with_cancellation_until(9);
@@ -170,7 +170,7 @@ mod tests {
             bucket: true,
         };
         let bytes = delete.encode().unwrap();
-        let order = serde_json::to_value(serde_json::from_slice::<Order>(&bytes).unwrap()).unwrap();
+        let order = serde_json::to_value(serde_json::from_slice::<ForwardedDeletion>(&bytes).unwrap()).unwrap();
         let expected = serde_json::json!({
             "tenant": "a", "selectors": [[["=", "job", "x"]]], "min": 1, "max": i64::MAX, "bucket": true
         });
@@ -182,6 +182,6 @@ mod tests {
             decision: Decision::cancel(5, Default::default()),
             bucket: true,
         };
-        assert!(serde_json::from_slice::<Order>(&cancel.encode().unwrap()).is_err());
+        assert!(serde_json::from_slice::<ForwardedDeletion>(&cancel.encode().unwrap()).is_err());
     }
 }

@@ -159,11 +159,11 @@ impl SharedLimits {
 
     /// Polls one member after another, for ever.
     pub(crate) async fn follow(&self, peers: &dyn Peers, own: Option<MemberId>, document: impl Fn() -> Arc<Document>) {
-        for turn in 0_usize.. {
+        for round in 0_usize.. {
             let document = document();
             let mut members = Members::of(&document, own, Some(peers));
             if !members.addresses.is_empty() {
-                members.addresses = vec![members.addresses.swap_remove(turn % members.addresses.len())];
+                members.addresses = vec![members.addresses.swap_remove(round % members.addresses.len())];
                 self.fetch(members).await;
             }
             // A process that has just started learns of the ring within moments.

@@ -1,70 +1,73 @@
-//! Tracks the recent minimum node count, so a node's share of a series limit does not shrink as soon as another joins.
+//! Tracks the recent minimum node count, so that a node's share of a series limit does not shrink as soon as another
+//! joins.
 //!
-//! The existing nodes hold the newcomer's series until their next block cut. Heads survive restarts, so this history
+//! The existing nodes hold the new node's series until their next block cut. Heads survive restarts, so this history
 //! does too: one line per node count, with the time until which it held.
 
 use model::time::Timestamp;
 use std::{collections::VecDeque, time::Duration};
 
-/// How long a head may have series that nobody sends to it any more: its window, half of one more, and the cut.
-pub(super) const KEPT: Duration = Duration::from_secs(3 * 3600 + 600);
+/// How long a head may keep series that it no longer receives: 1.5 block windows, plus time for the cut.
+pub(super) const WINDOW: Duration = Duration::from_secs(3 * 3600 + 600);
 
-/// Longest text that is read: more lines than a ring has members.
+/// Maximum size of the history file. Allows more lines than a ring has members.
 pub(super) const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// Numbers of nodes and until when there were no fewer; each number is larger than the one before it. Times are those of a clock that
-/// never goes back, and later by [`KEPT`], so that what was before the process began has a place.
+/// A sliding-window minimum, stored as strictly increasing node counts, each with the time when it was last seen. Times
+/// are monotonic and offset by [`WINDOW`], so that entries from before process start are representable.
 #[derive(Debug, Default)]
 pub(super) struct NodeMinimum {
     seen: VecDeque<(usize, Duration)>,
 }
 
 impl NodeMinimum {
-    /// There are so many nodes at `now`, by a clock that never goes back. Gives the fewest that there were within three hours.
-    pub(super) fn of_late(&mut self, nodes: usize, now: Duration) -> usize {
-        self.note(nodes, now + KEPT)
+    /// Records `nodes` at monotonic time `now` and returns the minimum within [`WINDOW`].
+    pub(super) fn observe(&mut self, nodes: usize, now: Duration) -> usize {
+        self.note(nodes, now + WINDOW)
     }
 
-    /// What an earlier process wrote down, when the clocks show `now` and `wall`. The number that was true at last counts as true until
-    /// now: nobody knows when that process ended. Where the clock of the machine was set back meanwhile, too, numbers are believed for
-    /// longer rather than not long enough.
-    pub(super) fn recall(&mut self, text: &str, now: Duration, wall: Timestamp) {
+    /// Restores the history that an earlier process saved. `now` and `wall` are the current monotonic and wall-clock
+    /// times.
+    ///
+    /// The last count is treated as valid until now, since it is unknown when that process stopped. If the wall clock
+    /// was set back, counts are also kept too long rather than too briefly.
+    pub(super) fn restore(&mut self, text: &str, now: Duration, wall: Timestamp) {
         let line = |line: &str| {
             let (nodes, at) = line.split_once(' ')?;
             Some((nodes.parse::<usize>().ok()?, at.parse::<Timestamp>().ok()?))
         };
-        let mut told: Vec<(usize, Duration)> = Vec::new();
+        let mut entries: Vec<(usize, Duration)> = Vec::new();
         for (nodes, at) in text.lines().filter_map(line).filter(|(nodes, _)| *nodes > 0) {
             let age = Duration::from_millis(u64::try_from(wall.saturating_sub(at)).unwrap_or(0));
-            told.push((nodes, now + KEPT - age.min(KEPT)));
+            entries.push((nodes, now + WINDOW - age.min(WINDOW)));
         }
-        if let Some((_, at)) = told.last_mut() {
-            *at = now + KEPT;
+        if let Some((_, at)) = entries.last_mut() {
+            *at = now + WINDOW;
         }
-        told.sort_by_key(|(_, at)| *at);
-        for (nodes, at) in told {
+        entries.sort_by_key(|(_, at)| *at);
+        for (nodes, at) in entries {
             self.note(nodes, at);
         }
     }
 
-    /// What a later process needs to know, when the clocks show `now` and `wall`.
+    /// Serialises the history for a later process. `now` and `wall` are the current monotonic and wall-clock times.
     pub(super) fn text(&self, now: Duration, wall: Timestamp) -> String {
         let line = |(nodes, at): &(usize, Duration)| {
-            let age = (now + KEPT).saturating_sub(*at);
+            let age = (now + WINDOW).saturating_sub(*at);
             let at = wall.saturating_sub(Timestamp::try_from(age.as_millis()).unwrap_or(Timestamp::MAX));
             format!("{nodes} {at}\n")
         };
         self.seen.iter().map(line).collect()
     }
 
-    /// What of it stays as it is until something happens: all but the time of the last number, at which a later process does not look. The
-    /// text needs to be written anew when this changes and not before.
-    pub(super) fn lasting(&self) -> Vec<(usize, Option<Duration>)> {
-        let mut lasting: Vec<_> = self.seen.iter().map(|(nodes, at)| (*nodes, Some(*at))).collect();
-        if let Some((_, at)) = lasting.last_mut() {
+    /// Returns the history without the last entry's time, which changes constantly and is ignored on restore. The file
+    /// needs rewriting only when this value changes.
+    pub(super) fn stable_state(&self) -> Vec<(usize, Option<Duration>)> {
+        let mut stable_state: Vec<_> = self.seen.iter().map(|(nodes, at)| (*nodes, Some(*at))).collect();
+        if let Some((_, at)) = stable_state.last_mut() {
             *at = None;
         }
-        lasting
+        stable_state
     }
 
     fn note(&mut self, nodes: usize, now: Duration) -> usize {
@@ -72,7 +75,7 @@ impl NodeMinimum {
             self.seen.pop_back();
         }
         self.seen.push_back((nodes, now));
-        while self.seen.front().is_some_and(|(_, last)| *last + KEPT < now) {
+        while self.seen.front().is_some_and(|(_, last)| *last + WINDOW < now) {
             self.seen.pop_front();
         }
         self.seen.front().map_or(nodes, |(fewest, _)| *fewest)
@@ -85,16 +88,16 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_join_counts_when_heads_are_cut_and_a_leave_at_once() {
+    fn minimum_rises_after_the_window_and_drops_immediately() {
         let mut fewest = NodeMinimum::default();
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
-        assert_eq!(fewest.of_late(3, hours(0)), 3);
-        assert_eq!(fewest.of_late(4, hours(1)), 3);
-        assert_eq!(fewest.of_late(4, hours(3)), 3);
-        assert_eq!(fewest.of_late(4, hours(4)), 4);
-        assert_eq!(fewest.of_late(2, hours(5)), 2);
-        assert_eq!(fewest.of_late(4, hours(6)), 2);
-        assert_eq!(fewest.of_late(4, hours(9)), 4);
+        assert_eq!(fewest.observe(3, hours(0)), 3);
+        assert_eq!(fewest.observe(4, hours(1)), 3);
+        assert_eq!(fewest.observe(4, hours(3)), 3);
+        assert_eq!(fewest.observe(4, hours(4)), 4);
+        assert_eq!(fewest.observe(2, hours(5)), 2);
+        assert_eq!(fewest.observe(4, hours(6)), 2);
+        assert_eq!(fewest.observe(4, hours(9)), 4);
     }
 
     const WALL: Timestamp = 1_790_000_000_000;
@@ -104,73 +107,73 @@ mod tests {
         Duration::from_secs(minutes * 60)
     }
 
-    /// The next process of a node that saw a ring of three for hours, and the fourth member for ten minutes before it ended. `away` is how
-    /// long it was stopped by the clock of the machine.
-    fn restarted(away: Timestamp) -> NodeMinimum {
+    /// Returns the restored history of a node that saw three members for hours, then four for its last ten minutes.
+    /// `downtime` is how long it was stopped, in wall-clock milliseconds.
+    fn restarted(downtime: Timestamp) -> NodeMinimum {
         let mut before = NodeMinimum::default();
-        before.of_late(3, minutes(0));
-        before.of_late(3, minutes(300));
-        before.of_late(4, minutes(310));
+        before.observe(3, minutes(0));
+        before.observe(3, minutes(300));
+        before.observe(4, minutes(310));
         let text = before.text(minutes(310), WALL);
-        assert_eq!(before.lasting(), [(3, Some(minutes(300) + KEPT)), (4, None)]);
+        assert_eq!(before.stable_state(), [(3, Some(minutes(300) + WINDOW)), (4, None)]);
         assert_eq!(text.lines().count(), 2);
         let mut after = NodeMinimum::default();
-        after.recall(&text, minutes(0), WALL + away);
+        after.restore(&text, minutes(0), WALL + downtime);
         after
     }
 
     #[test]
-    fn a_restart_forgets_no_join() {
+    fn minimum_from_before_a_join_survives_restart() {
         let mut after = restarted(HOUR / 60);
-        assert_eq!(after.of_late(4, minutes(1)), 3);
-        assert_eq!(after.of_late(4, minutes(170)), 3);
-        assert_eq!(after.of_late(4, minutes(185)), 4);
-        // Away for so long that the heads of the others are cut: this one's is from before the join.
-        assert_eq!(restarted(HOUR * 4).of_late(4, minutes(1)), 4);
-        // A join while it was stopped: it may have stopped a moment ago.
+        assert_eq!(after.observe(4, minutes(1)), 3);
+        assert_eq!(after.observe(4, minutes(170)), 3);
+        assert_eq!(after.observe(4, minutes(185)), 4);
+        // After downtime longer than the window, the count from before the join has expired.
+        assert_eq!(restarted(HOUR * 4).observe(4, minutes(1)), 4);
+        // A node joined during the downtime. The stop time is unknown, so the old count lasts a full window.
         let mut before = NodeMinimum::default();
-        before.of_late(3, minutes(0));
+        before.observe(3, minutes(0));
         let mut after = NodeMinimum::default();
-        after.recall(&before.text(minutes(0), WALL), minutes(0), WALL + 50 * HOUR);
-        assert_eq!(after.of_late(4, minutes(1)), 3);
-        assert_eq!(after.of_late(4, minutes(189)), 3);
-        assert_eq!(after.of_late(4, minutes(191)), 4);
+        after.restore(&before.text(minutes(0), WALL), minutes(0), WALL + 50 * HOUR);
+        assert_eq!(after.observe(4, minutes(1)), 3);
+        assert_eq!(after.observe(4, minutes(189)), 3);
+        assert_eq!(after.observe(4, minutes(191)), 4);
     }
 
     #[test]
-    fn a_clock_that_was_set_forgets_nothing_too_early() {
-        // Back by an hour: believed for longer.
+    fn wall_clock_jump_shifts_expiry_by_at_most_the_jump() {
+        // Clock set back an hour: the old count is kept longer.
         let mut after = restarted(-HOUR);
-        assert_eq!(after.of_late(4, minutes(180)), 3);
-        // Ahead by an hour: an hour less of what is left.
+        assert_eq!(after.observe(4, minutes(180)), 3);
+        // Clock set forward an hour: the old count expires an hour earlier.
         let mut after = restarted(HOUR);
-        assert_eq!(after.of_late(4, minutes(115)), 3);
-        assert_eq!(after.of_late(4, minutes(125)), 4);
+        assert_eq!(after.observe(4, minutes(115)), 3);
+        assert_eq!(after.observe(4, minutes(125)), 4);
     }
 
     #[test]
-    fn what_is_no_text_of_ours_is_passed_over() {
+    fn restore_skips_malformed_lines() {
         let mut fewest = NodeMinimum::default();
-        fewest.recall("", minutes(0), WALL);
+        fewest.restore("", minutes(0), WALL);
         for text in ["x", "3", "0 1", "-1 5", "3 x\n 4 4", "99999999999999999999999 1"] {
-            fewest.recall(text, minutes(0), WALL);
+            fewest.restore(text, minutes(0), WALL);
         }
-        assert_eq!(fewest.of_late(4, minutes(0)), 4);
+        assert_eq!(fewest.observe(4, minutes(0)), 4);
         let wild = format!("7 {}\n5 {}\n6 0\n", Timestamp::MAX, Timestamp::MIN);
-        fewest.recall(&wild, minutes(0), WALL);
-        assert_eq!(fewest.of_late(8, minutes(1)), 4);
+        fewest.restore(&wild, minutes(0), WALL);
+        assert_eq!(fewest.observe(8, minutes(1)), 4);
     }
 
     proptest! {
-        /// The same as looking through all that was told.
+        /// Compares with a linear scan of all observations.
         #[test]
-        fn it_is_the_least_of_what_was_told(told in prop::collection::vec((1..9_usize, 0..9000_u64), 1..50)) {
+        fn matches_brute_force_window_minimum(entries in prop::collection::vec((1..9_usize, 0..9000_u64), 1..50)) {
             let (mut fewest, mut now, mut all) = (NodeMinimum::default(), Duration::ZERO, Vec::new());
-            for (nodes, passed) in told {
+            for (nodes, passed) in entries {
                 now += Duration::from_secs(passed);
                 all.push((nodes, now));
-                let wanted = all.iter().filter(|(_, at)| *at + KEPT >= now).map(|(nodes, _)| *nodes).min();
-                prop_assert_eq!(Some(fewest.of_late(nodes, now)), wanted);
+                let expected = all.iter().filter(|(_, at)| *at + WINDOW >= now).map(|(nodes, _)| *nodes).min();
+                prop_assert_eq!(Some(fewest.observe(nodes, now)), expected);
                 prop_assert!(fewest.seen.len() < 9, "it holds each number once at most");
             }
         }

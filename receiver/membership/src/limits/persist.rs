@@ -8,27 +8,28 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use storage::file;
 use tokio_util::sync::CancellationToken;
 
-/// The file, in the data folder.
+/// Name of the history file in the data directory.
 const FILE: &str = "ring-nodes";
 
-/// How often the ring is looked at, besides when it changes. A process that ends before it wrote down a change is taken to have ended before the change.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// Sampling interval for the node count, which is also sampled on ring changes. If the process stops before saving a
+/// change, the next one treats it as having stopped before that change.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reads what an earlier process knew, then follows the ring until `stop` is cancelled. A file that cannot be read or written is told in
-/// the log and stops nothing: limits may be narrower for some hours.
+/// Restores the saved history, then tracks the ring until `stop` is cancelled. I/O errors are only logged; their effect
+/// is that series limits may be lower for a few hours.
 pub(super) fn follow(book: &Arc<LimitBook>, data_dir: &Path, env: &Env, stop: CancellationToken) {
     let path = data_dir.join(FILE);
     match read(env, &path) {
         Ok(text) => {
             let mut fewest = book.fewest_nodes.lock();
-            fewest.recall(&text, env.clock.monotonic(), env.clock.now());
+            fewest.restore(&text, env.clock.monotonic(), env.clock.now());
         }
         Err(error) => {
             tracing::warn!("cannot read the recent node counts; series limits may be lower for a few hours: {error:#}")
         }
     }
-    let (book, world) = (Arc::clone(book), env.clone());
-    let look = async move {
+    let (book, task_env) = (Arc::clone(book), env.clone());
+    let task = async move {
         let (mut written, mut changes) = (Vec::new(), book.ring.get().map(|ring| ring.changes()));
         loop {
             let changed = async {
@@ -38,12 +39,12 @@ pub(super) fn follow(book: &Arc<LimitBook>, data_dir: &Path, env: &Env, stop: Ca
                 }
             };
             if book.fewest_nodes().is_some() {
-                save(&book, &path, &world, &mut written).await;
+                save(&book, &path, &task_env, &mut written).await;
             }
-            tokio::select! { () = world.clock.sleep(LOOK_EVERY) => {}, () = changed => {}, () = stop.cancelled() => return }
+            tokio::select! { () = task_env.clock.sleep(SAMPLE_INTERVAL) => {}, () = changed => {}, () = stop.cancelled() => return }
         }
     };
-    env.spawn.task("ring-nodes", Box::pin(look));
+    env.spawn.task("ring-nodes", Box::pin(task));
 }
 
 fn read(env: &Env, path: &Path) -> anyhow::Result<String> {
@@ -59,14 +60,14 @@ fn read(env: &Env, path: &Path) -> anyhow::Result<String> {
     String::from_utf8(env.fs.read(path).with_context(shown)?).with_context(shown)
 }
 
-/// Writes the file anew when what lasts is not what was `written`.
+/// Rewrites the file if the history differs from `written`, the last saved state.
 async fn save(book: &LimitBook, path: &Path, env: &Env, written: &mut Vec<(usize, Option<Duration>)>) {
-    let (lasting, text) = {
+    let (stable_state, text) = {
         let fewest = book.fewest_nodes.lock();
         let text = fewest.text(env.clock.monotonic(), env.clock.now());
-        (fewest.lasting(), text)
+        (fewest.stable_state(), text)
     };
-    if lasting == *written {
+    if stable_state == *written {
         return;
     }
     let (fs, path) = (Arc::clone(&env.fs), path.to_owned());
@@ -76,5 +77,5 @@ async fn save(book: &LimitBook, path: &Path, env: &Env, written: &mut Vec<(usize
         }
     };
     env.spawn.blocking("ring-nodes", Box::new(work)).await;
-    *written = lasting;
+    *written = stable_state;
 }

@@ -1,6 +1,6 @@
 //! Turns a cluster-wide series limit into this node's part of it.
 
-use super::node_minimum::KEPT;
+use super::node_minimum::WINDOW;
 use model::tenant::Tenant;
 use std::{collections::HashMap, time::Duration};
 
@@ -35,7 +35,7 @@ impl PeakFractions {
     pub(super) fn note(&mut self, tenant: &Tenant, fraction: f64, now: Duration) -> f64 {
         let lower_since = None;
         let peak = self.0.entry(tenant.clone()).or_insert(Peak { fraction, lower_since });
-        if fraction >= peak.fraction || now >= *peak.lower_since.get_or_insert(now) + KEPT {
+        if fraction >= peak.fraction || now >= *peak.lower_since.get_or_insert(now) + WINDOW {
             *peak = Peak { fraction, lower_since };
         }
         peak.fraction

@@ -26,16 +26,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The progress of the peers' disks is saved once in this many rounds, since that takes an fsync.
+/// Peers' disk progress is saved only once per this many rounds, since saving takes an fsync.
 const ROUNDS_PER_PROGRESS: u32 = 2;
 
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a start waits for its run to be saved.
+/// How long startup waits for this run's id to be saved.
 const SAVE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a start or a shutdown waits for peers to hear of it.
+/// How long startup or shutdown waits for peers to receive its report.
 const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Why a process is not ready, by the reason of its refusal.
@@ -54,7 +54,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         seen: Vec::new(),
     };
     let node = Arc::clone(membership);
-    // Its own loop, so that heartbeats continue while the disk hangs.
+    // A separate loop, so that heartbeats continue while the disk hangs.
     let save = async move {
         let mut has_failed = false;
         for round in (0..ROUNDS_PER_PROGRESS).cycle() {
@@ -79,11 +79,11 @@ struct Check {
     node: Arc<Membership>,
     seeds: Vec<String>,
     has_bucket: bool,
-    /// Where this directory was last admitted.
+    /// The address at which this data directory was last admitted.
     home: String,
     /// The last epoch at which peers confirmed that the ring lists this process.
     listed_at: Option<u64>,
-    /// States of this disk that peers have seen, and that are not compared with the WAL yet.
+    /// States of this disk reported by peers, not yet compared with the WAL.
     seen: Vec<Lineage>,
 }
 
@@ -132,7 +132,7 @@ impl Check {
                 tokio::select! { _ = node.heartbeats.save() => {}, () = node.env.clock.sleep(SAVE_TIME_MAX) => {} }
                 node.report_lineage().await;
                 node.gate.held.store(false, Ordering::Release);
-                node.tell_change();
+                node.notify_change();
                 reach = Reach::All;
                 continue;
             }
@@ -156,7 +156,7 @@ impl Check {
         }
     }
 
-    /// Begins this process's run. Returns false if that was done before.
+    /// Begins this process's run. Returns false if it had already begun.
     fn admit(&mut self) -> bool {
         let node = &self.node;
         {
@@ -216,7 +216,7 @@ impl Check {
         let later = self.seen.iter().find(|seen| !own.covers(seen));
         let twin = findings.twin.as_ref();
         let other = twin.and_then(|twin| twin.lineage.as_ref()).or(later);
-        // The ring misses this very disk if the other process runs on a new one.
+        // If the other process runs on a new disk, the ring counts this disk as missing.
         let is_missed =
             later.is_none() && twin.is_some_and(|twin| twin.disk != node.gossip.id() && node.gossip.own().is_some());
         if is_missed || other.map_or(was_admitted, |other| !other.covers(&own)) {
@@ -234,7 +234,8 @@ impl Check {
 }
 
 impl Membership {
-    /// Where this directory was last admitted. Older versions did not record it, so there the ring says it.
+    /// Returns the address at which this directory was last admitted. Older versions did not record it, so it falls
+    /// back to the ring's record.
     fn last_address(&self) -> String {
         let saved = self.heartbeats.state.lock().saved.address.clone();
         let recorded = || self.gossip.own().map(|disk| disk.address);

@@ -19,32 +19,32 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// How long a member may take to look into its bucket, and how long to ask all.
-const LOOK_TIME_MAX: Duration = Duration::from_secs(3);
-const ASK_TIME_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a peer to look for the marker, and for a whole check across all peers.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What members ask each other. One of an older version refuses to answer.
+/// A request between members about their buckets. Older versions reject it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Question {
-    /// Whether the bucket of the one asked holds this mark of a member.
+enum BucketRequest {
+    /// Asks whether the recipient's bucket holds this marker written by `member`.
     HoldsMark { member: MemberId, mark: String },
-    /// Whether others read the bucket of the one asked.
+    /// Asks whether other members read the recipient's bucket.
     IsShared,
 }
 
-/// Whether members that stay read a member's bucket.
+/// Whether any remaining member reads a member's bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Shared {
     Yes,
-    /// All have looked and none does; with what that means and what to do.
+    /// All members checked and none does. Holds advice for the operator.
     No(String),
-    /// Some cannot say, with the reason.
+    /// Some members could not check. Holds the reason.
     Unknown(String),
 }
 
-/// The bucket of this member.
+/// This member's bucket, with the means to check who else reads it.
 #[derive(Clone)]
 pub(super) struct OwnBucket {
     id: MemberId,
@@ -52,10 +52,10 @@ pub(super) struct OwnBucket {
     bucket: Arc<dyn ObjectStore>,
     peers: Arc<dyn Peers>,
     env: Env,
-    /// How to call it in words.
-    shown: String,
-    /// Held while the mark is there.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// A description of the bucket for messages.
+    description: String,
+    /// Held while the marker object exists, to serialise checks.
+    marker_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl OwnBucket {
@@ -68,42 +68,44 @@ impl OwnBucket {
     ) -> Self {
         let is_named = settings.has_bucket;
         Self {
-            // Without a group the id only names the mark.
+            // Without a group, the id only names the marker object.
             id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
             document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),
             peers,
             env: env.clone(),
-            shown: match is_named {
+            description: match is_named {
                 true => "the bucket of its --objstore.config".to_owned(),
                 false => format!("its local directory {}", settings.data_dir.join("bucket").display()),
             },
-            turn: Arc::default(),
+            marker_lock: Arc::default(),
         }
     }
 
-    /// Answers another member; `None` when it asks something else.
-    pub(super) async fn answer(&self, question: &[u8]) -> Option<Result<Bytes, String>> {
-        let written = match serde_json::from_slice::<Question>(question).ok()? {
-            Question::HoldsMark { member, mark } => match holds_mark(&*self.bucket, member, &mark).await {
+    /// Handles a request from another member. Returns `None` if it is not a bucket request.
+    pub(super) async fn respond(&self, request: &[u8]) -> Option<Result<Bytes, String>> {
+        let written = match serde_json::from_slice::<BucketRequest>(request).ok()? {
+            BucketRequest::HoldsMark { member, mark } => match holds_mark(&*self.bucket, member, &mark).await {
                 Ok(holds) => serde_json::to_vec(&holds),
                 Err(error) => return Some(Err(format!("read the bucket: {error}"))),
             },
-            Question::IsShared => serde_json::to_vec(&self.is_shared().await),
+            BucketRequest::IsShared => serde_json::to_vec(&self.is_shared().await),
         };
         Some(written.map(Bytes::from).map_err(|error| error.to_string()))
     }
 
-    /// Whether others read the bucket of `member`, which may be this one.
+    /// Returns whether other members read the bucket of `member`, which may be this one.
     pub(super) async fn is_shared_of(&self, member: &Member) -> Shared {
         if member.id == self.id {
             return self.is_shared().await;
         }
-        let answer = self.ask(&member.address, &Question::IsShared, ASK_TIME_MAX).await;
-        answer.unwrap_or_else(Shared::Unknown)
+        let response = self
+            .call(&member.address, &BucketRequest::IsShared, CHECK_TIMEOUT)
+            .await;
+        response.unwrap_or_else(Shared::Unknown)
     }
 
-    /// Whether others read the bucket of this member.
+    /// Returns whether another active member reads this member's bucket.
     pub(super) async fn is_shared(&self) -> Shared {
         let document = Arc::clone(&self.document.borrow());
         let others = document.active().filter(|member| member.id != self.id);
@@ -113,21 +115,21 @@ impl OwnBucket {
 
     /// Whether one of the nodes at `addresses` reads the bucket of this node.
     pub(super) async fn is_read_by(&self, addresses: Vec<String>) -> Shared {
-        let _turn = self.turn.lock().await;
+        let _guard = self.marker_lock.lock().await;
         let id = self.id;
-        let object = object_of(id);
+        let object = marker_path(id);
         let mark = format!("{:016x}", self.env.rng.next_u64());
         if let Err(error) = self.bucket.put(&object, mark.clone().into()).await {
-            return Shared::Unknown(format!("cannot write to {}: {error}", self.shown));
+            return Shared::Unknown(format!("cannot write to {}: {error}", self.description));
         }
-        let question = Question::HoldsMark { member: id, mark };
-        let mut answers = FuturesUnordered::new();
+        let request = BucketRequest::HoldsMark { member: id, mark };
+        let mut responses = FuturesUnordered::new();
         for address in &addresses {
-            answers.push(self.ask::<bool>(address, &question, LOOK_TIME_MAX));
+            responses.push(self.call::<bool>(address, &request, LOOKUP_TIMEOUT));
         }
         let mut shared = Shared::No(self.advice());
-        while let Some(answer) = answers.next().await {
-            match answer {
+        while let Some(response) = responses.next().await {
+            match response {
                 Ok(true) => {
                     shared = Shared::Yes;
                     break;
@@ -136,38 +138,39 @@ impl OwnBucket {
                 Err(error) => {
                     shared = Shared::Unknown(format!(
                         "no other member confirms that it reads {}: {error}",
-                        self.shown
+                        self.description
                     ));
                 }
             }
         }
-        // One that stays is written over the next time.
+        // If the delete fails, the next check overwrites the marker.
         let _ = self.bucket.delete(&object).await;
         shared
     }
 
-    /// Whether each node at `addresses` reads the bucket of this node. Those that cannot tell in time are left out.
+    /// Returns, for each node at `addresses`, whether it reads this node's bucket. Nodes that fail or time out are
+    /// omitted.
     pub(super) async fn readers(&self, addresses: Vec<String>) -> BTreeMap<String, bool> {
         let mut readers = BTreeMap::new();
         if addresses.is_empty() {
             return readers;
         }
         let check = async {
-            let _turn = self.turn.lock().await;
-            let (object, mark) = (object_of(self.id), format!("{:016x}", self.env.rng.next_u64()));
+            let _guard = self.marker_lock.lock().await;
+            let (object, mark) = (marker_path(self.id), format!("{:016x}", self.env.rng.next_u64()));
             if self.bucket.put(&object, mark.clone().into()).await.is_err() {
                 return;
             }
-            let question = &Question::HoldsMark { member: self.id, mark };
-            let ask =
-                |address: String| async move { (self.ask::<bool>(&address, question, LOOK_TIME_MAX).await, address) };
-            let mut answers: FuturesUnordered<_> = addresses.into_iter().map(ask).collect();
-            while let Some((answer, address)) = answers.next().await {
-                readers.extend(answer.ok().map(|reads| (address, reads)));
+            let request = &BucketRequest::HoldsMark { member: self.id, mark };
+            let call =
+                |address: String| async move { (self.call::<bool>(&address, request, LOOKUP_TIMEOUT).await, address) };
+            let mut responses: FuturesUnordered<_> = addresses.into_iter().map(call).collect();
+            while let Some((response, address)) = responses.next().await {
+                readers.extend(response.ok().map(|reads| (address, reads)));
             }
             let _ = self.bucket.delete(&object).await;
         };
-        tokio::select! { () = check => {}, () = self.env.clock.sleep(ASK_TIME_MAX) => {} }
+        tokio::select! { () = check => {}, () = self.env.clock.sleep(CHECK_TIMEOUT) => {} }
         readers
     }
 
@@ -177,31 +180,36 @@ impl OwnBucket {
             "member {id} uploads its blocks to {}, which no other member reads, so draining it would lose them. \
              Copy them to the shared bucket and restart it with that bucket (--objstore.config-file), or discard \
              them with `narthex tools ring remove {id} --force`",
-            self.shown
+            self.description
         )
     }
 
-    async fn ask<T: DeserializeOwned>(&self, address: &str, question: &Question, limit: Duration) -> Result<T, String> {
+    async fn call<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        request: &BucketRequest,
+        limit: Duration,
+    ) -> Result<T, String> {
         let to = Destination {
             id: None,
             address: address.to_owned(),
         };
-        let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
-        let answer = tokio::select! {
-            answer = self.peers.send(to, question.into()) => answer.map_err(|error| format!("{address}: {error}"))?,
+        let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+        let response = tokio::select! {
+            response = self.peers.send(to, request.into()) => response.map_err(|error| format!("{address}: {error}"))?,
             () = self.env.clock.sleep(limit) => return Err(format!("{address}: no response within {limit:?}")),
         };
-        serde_json::from_slice(&answer).map_err(|error| format!("{address}: {error}"))
+        serde_json::from_slice(&response).map_err(|error| format!("{address}: {error}"))
     }
 }
 
-/// The object that holds the mark of a member. Readers of blocks pass over it.
-fn object_of(member: MemberId) -> Path {
+/// Returns the path of a member's marker object. Block readers ignore it.
+fn marker_path(member: MemberId) -> Path {
     Path::from(format!("narthex-mark-{member}"))
 }
 
 async fn holds_mark(bucket: &dyn ObjectStore, member: MemberId, mark: &str) -> Result<bool, object_store::Error> {
-    match bucket.get(&object_of(member)).await {
+    match bucket.get(&marker_path(member)).await {
         Ok(found) if found.meta.size != mark.len() as u64 => Ok(false),
         Ok(found) => Ok(found.bytes().await? == mark.as_bytes()),
         Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -219,11 +227,11 @@ mod tests {
     use parking_lot::Mutex;
     use std::collections::HashMap;
 
-    /// Each random number is new.
+    /// An `Rng` that never repeats a number.
     #[derive(Default)]
-    struct Counting(std::sync::atomic::AtomicU64);
+    struct CountingRng(std::sync::atomic::AtomicU64);
 
-    impl model::env::Rng for Counting {
+    impl model::env::Rng for CountingRng {
         fn next_u64(&self) -> u64 {
             self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
         }
@@ -232,34 +240,34 @@ mod tests {
     fn env() -> Env {
         Env {
             clock: TestClock::with(0, Sleep::Forever),
-            rng: Arc::<Counting>::default(),
+            rng: Arc::<CountingRng>::default(),
             spawn: Arc::new(TestSpawn::Tokio),
             fs: Arc::new(model::env::memory::MemoryFs::new()),
         }
     }
 
-    /// Members by address; one that is not here is away.
+    /// Fake peers by address. Any other address is unreachable.
     #[derive(Default)]
-    struct Members(Mutex<HashMap<String, OwnBucket>>);
+    struct FakePeers(Mutex<HashMap<String, OwnBucket>>);
 
-    impl Peers for Members {
-        fn send(&self, to: Destination, question: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+    impl Peers for FakePeers {
+        fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
             let member = self.0.lock().get(&to.address).cloned();
             Box::pin(async move {
                 let member = member.ok_or_else(|| PeerError::Unreachable("nobody".to_owned()))?;
-                let answer = member.answer(&question).await.expect("it is for buckets");
-                answer.map_err(PeerError::Refused)
+                let response = member.respond(&request).await.expect("it is for buckets");
+                response.map_err(PeerError::Refused)
             })
         }
     }
 
     #[tokio::test]
-    async fn a_bucket_is_shared_when_one_that_stays_reads_it() {
+    async fn bucket_is_shared_only_if_an_active_member_reads_it() {
         let ring = r#"{"epoch":7,"replication_factor":1,"members":[{"id":1,"address":"a:1","state":"ACTIVE"},
             {"id":2,"address":"b:1","state":"ACTIVE"},{"id":3,"address":"c:1","state":"LEAVING"}]}"#;
         let ring = Arc::new(Document::from_json(ring.as_bytes()).unwrap());
         let (_sender, document) = watch::channel(ring.clone());
-        let members = Arc::<Members>::default();
+        let members = Arc::<FakePeers>::default();
         let [one, other] = [(); 2].map(|()| Arc::new(InMemory::new()));
         let is = |number: usize, bucket: &Arc<InMemory>| {
             let Member { id, address, .. } = ring.members[number - 1].clone();
@@ -269,8 +277,8 @@ mod tests {
                 bucket: bucket.clone(),
                 peers: members.clone(),
                 env: env(),
-                shown: "/data/bucket".to_owned(),
-                turn: Arc::default(),
+                description: "/data/bucket".to_owned(),
+                marker_lock: Arc::default(),
             };
             members.0.lock().insert(address, member.clone());
             member
@@ -298,7 +306,7 @@ mod tests {
         assert!(matches!(first.is_shared().await, Shared::Unknown(reason) if reason.contains("b:1: nobody")));
         assert!(
             first
-                .answer(br#"{"to":1,"request":{"document":{"newer_than":0}}}"#)
+                .respond(br#"{"to":1,"request":{"document":{"newer_than":0}}}"#)
                 .await
                 .is_none()
         );

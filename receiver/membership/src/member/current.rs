@@ -135,7 +135,8 @@ impl Current {
 }
 
 impl Membership {
-    /// Exchanges the ring's query and selector limits, and the tenants' rates, with the other members until `stop` is cancelled.
+    /// Exchanges the ring's query and selector limits, and the tenants' sample rates, with the other members until
+    /// `stop` is cancelled.
     pub fn share_limits(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
         if self.has_ring() {
             self.share_rates(Arc::clone(&peers), stop.clone());

@@ -96,13 +96,14 @@ impl Membership {
             let missing = self.gossip.disks.read().missing().count();
             let state = (
                 missing,
-                self.document().is_some_and(|ring| self.is_thin_repaired(&ring)),
+                self.document()
+                    .is_some_and(|ring| self.is_under_replication_repaired(&ring)),
             );
             if std::mem::replace(&mut last_state, state) != state {
                 if let Some(gap) = self.gap(TimeRange::ALL) {
                     tracing::warn!("{gap}");
                 }
-                self.tell_change();
+                self.notify_change();
             }
             tokio::select! { () = self.env.clock.sleep(INTERVAL) => {}, _ = changes.changed() => {} }
         }

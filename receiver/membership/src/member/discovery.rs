@@ -12,7 +12,7 @@ use cluster::{
     peers::{PeerError, Peers, identity_request},
 };
 use futures::future::join_all;
-use receiver::reach::GrpcPeers;
+use receiver::replicate::transport::GrpcPeers;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Peers contacted in one round by a node that has lost its ring.

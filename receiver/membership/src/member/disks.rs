@@ -5,19 +5,20 @@
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
 use super::disk_history::History;
-use cluster::document::{Document, Thin};
+use cluster::document::{Document, UnderReplication};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Most disks remembered. Drained and repaired disks are forgotten first, then accepted losses, then the oldest records.
+/// Maximum number of disk records. Drained and repaired disks are evicted first, then accepted losses, then the oldest
+/// records.
 const DISKS_MAX: usize = 2000;
 
-/// Most addresses named in one warning.
+/// Maximum number of addresses named in one warning.
 const NAMED_MAX: usize = 5;
 
-/// What is known of one data directory.
+/// The record of one data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Disk {
     /// Raised by the owner with each update.
@@ -27,7 +28,7 @@ pub(super) struct Disk {
     pub(super) address: String,
     /// Older samples are in a bucket that outlives the disk.
     pub(super) oldest: Timestamp,
-    /// Disks that hold each acknowledged sample.
+    /// The write quorum: how many disks hold each acknowledged sample.
     pub(super) quorum: usize,
     /// Samples up to this time may be on this disk alone.
     pub(super) sole_until: Option<Timestamp>,
@@ -44,7 +45,7 @@ pub(super) struct Disk {
     pub(super) repair: Progress,
     /// The ring's record of under-replicated samples when the owner's last repair upload began. It outlasts restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) uploaded_thin: Option<Thin>,
+    pub(super) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) history: Option<History>,
 }
@@ -52,17 +53,17 @@ pub(super) struct Disk {
 /// A member's part in repairs, in its disk record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// When it last noticed that copies may have been missed.
+    /// When the member last noticed that replicas may have missed writes.
     pub(super) missed_at: Option<Timestamp>,
     /// The [damage](Disks::damage) that an operator wants repaired now.
     pub(super) requested: Option<u64>,
-    /// What it knew when its last finished upload began.
+    /// The damage covered by the member's last completed upload, as known when that upload began.
     pub(super) uploaded: Uploaded,
-    /// Whether its last attempt failed.
+    /// Whether the member's last upload attempt failed.
     pub(super) has_failed: bool,
 }
 
-/// What an upload of all of a member's samples makes up for.
+/// The damage that a full upload of a member's samples repairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Uploaded {
     /// See [`Disks::damage`].
@@ -77,7 +78,7 @@ pub(super) type Records = BTreeMap<u64, Disk>;
 /// Whether the samples that [`Document::thin`] describes are all in the bucket, so that it no longer applies.
 ///
 /// The document itself keeps the record: a command to remove it would stop members of older versions.
-pub(super) fn is_thin_repaired(records: &Records, document: &Document) -> bool {
+pub(super) fn is_under_replication_repaired(records: &Records, document: &Document) -> bool {
     let (live, missing): (Vec<_>, Vec<_>) = records.values().partition(|disk| disk.missing_since.is_none());
     let has_uploaded = |member: String| {
         let disks = live.iter().filter(|disk| disk.member == member);
@@ -225,7 +226,7 @@ impl Disks {
         self.records.iter().filter_map(report).fold(0, u64::wrapping_add)
     }
 
-    /// What an upload that begins now makes up for.
+    /// Returns the damage that an upload starting now would repair.
     pub(super) fn to_upload(&self) -> Uploaded {
         let lost = self
             .records
@@ -373,20 +374,20 @@ mod tests {
             disks.publish(disk_id, disk, 100);
             disks.records.clone()
         };
-        assert!(!is_thin_repaired(&publish(1, 1, document.thin), &document));
-        assert!(!is_thin_repaired(&publish(2, 2, None), &document));
-        assert!(is_thin_repaired(&publish(2, 2, document.thin), &document));
+        assert!(!is_under_replication_repaired(&publish(1, 1, document.thin), &document));
+        assert!(!is_under_replication_repaired(&publish(2, 2, None), &document));
+        assert!(is_under_replication_repaired(&publish(2, 2, document.thin), &document));
         let restarted = publish(2, 2, None);
-        assert!(is_thin_repaired(&restarted, &document));
+        assert!(is_under_replication_repaired(&restarted, &document));
 
         let with_older_samples = join(&document, 3, 400);
         assert_eq!(with_older_samples.thin, document.thin);
-        assert!(!is_thin_repaired(&restarted, &with_older_samples));
+        assert!(!is_under_replication_repaired(&restarted, &with_older_samples));
         let mut later = document.clone();
         later.thin.as_mut().unwrap().until_ms += 1;
-        assert!(!is_thin_repaired(&restarted, &later));
+        assert!(!is_under_replication_repaired(&restarted, &later));
         assert!(
-            !is_thin_repaired(&publish(3, 2, document.thin), &document),
+            !is_under_replication_repaired(&publish(3, 2, document.thin), &document),
             "a disk is missing"
         );
     }

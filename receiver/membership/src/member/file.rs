@@ -7,7 +7,7 @@
 use super::Membership;
 use crate::settings::RingSettings;
 use anyhow::Context;
-use cluster::document::AHEAD_MS;
+use cluster::document::CLOCK_MARGIN_MS;
 use config::{
     Node,
     reload::{self, SettingsFiles},
@@ -28,13 +28,13 @@ use std::{
 };
 use storage::file;
 
-/// The file in the data folder that notes the last change.
-pub(super) const NOTE: &str = "ring-file-since";
+/// The file in the data directory that records the time of the last ring file change.
+pub(super) const CHANGE_TIME_FILE: &str = "ring-file-since";
 
 /// The address of a router without a disk. It never stores samples, even if the file lists an address that leads to it.
 pub const STATELESS_ADDRESS: &str = "stateless-router.invalid:10901";
 
-/// What rings need besides the file.
+/// Ring settings that come from flags rather than from the file.
 #[derive(Clone, Copy)]
 struct Defaults {
     algorithm: Algorithm,
@@ -64,7 +64,7 @@ pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
     rings.map(|rings| rings.labels_by_tenant()).unwrap_or_default()
 }
 
-/// Places series by the file, and again when it changes.
+/// Installs the placement from the ring file, and reinstalls it whenever the file changes.
 pub(super) fn follow(
     membership: &Arc<Membership>,
     path: &Path,
@@ -73,13 +73,13 @@ pub(super) fn follow(
 ) -> anyhow::Result<()> {
     let (membership, path) = (Arc::clone(membership), path.to_owned());
     let defaults = Defaults::of(settings)?;
-    let note = settings.data_dir.join(NOTE);
+    let marker_path = settings.data_dir.join(CHANGE_TIME_FILE);
     let in_use = Mutex::new(Vec::new());
     let apply = move |text: &str| {
         let configs = next_configs(text, &in_use.lock(), defaults)?;
         let rings = Rings::allowing_short(&configs, defaults.algorithm, defaults.copies)?;
         warn(&rings, text);
-        place(&membership, rings, text, &note);
+        install_placement(&membership, rings, text, &marker_path);
         *in_use.lock() = configs;
         Ok(())
     };
@@ -94,7 +94,8 @@ pub(super) fn check(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if the ring file is invalid or a hashring lacks endpoints. A member by itself starts with such a hashring.
+/// Fails if the ring file is invalid or a hashring has too few endpoints. Without this check, a member starts despite
+/// such a hashring.
 pub fn require_full_hashrings(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     if let Some(path) = &settings.ring_file {
         let (text, defaults) = (reload::read(env, path).context("ring file")?, Defaults::of(settings)?);
@@ -173,10 +174,10 @@ fn warn_of_unknown_keys(parent: &str, node: &Node) {
     }
 }
 
-fn place(membership: &Membership, rings: Rings, text: &str, note: &Path) {
+fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_path: &Path) {
     let copies = rings.replication_factor();
     membership.ingester.set_tenant_labels(rings.labels_by_tenant());
-    // 48 bits fit.
+    // The hash has 48 bits, so it fits in the gauge.
     membership.file_hash.set(config_hash(text) as i64);
     let own = rings.nodes().iter().position(|node| node.address == membership.address);
     if own.is_none() {
@@ -191,9 +192,11 @@ fn place(membership: &Membership, rings: Rings, text: &str, note: &Path) {
         let is_kept = |old: &receiver::ring::Node| rings.nodes().iter().any(|node| node.address == old.address);
         before.nodes().len() >= copies && before.nodes().iter().all(is_kept)
     });
-    let unchanged = only_adds.then(|| membership.file_thin_until.load(Ordering::Relaxed));
-    let thin_until = thin_until(&membership.env, note, &ring, unchanged);
-    membership.file_thin_until.store(thin_until, Ordering::Relaxed);
+    let unchanged = only_adds.then(|| membership.file_under_replicated_until.load(Ordering::Relaxed));
+    let under_replicated_until = under_replicated_until(&membership.env, marker_path, &ring, unchanged);
+    membership
+        .file_under_replicated_until
+        .store(under_replicated_until, Ordering::Relaxed);
     let members = rings.nodes().iter().map(|node| node.address.clone()).collect();
     membership
         .gossip
@@ -204,7 +207,7 @@ fn place(membership: &Membership, rings: Rings, text: &str, note: &Path) {
     membership
         .replicator
         .follow(Arc::new(Placement::File(rings)), own.map(|own| own as NodeIndex));
-    membership.tell_change();
+    membership.notify_change();
 }
 
 /// The address under which the ring file lists this node.
@@ -227,25 +230,26 @@ pub(super) fn admit(membership: &Membership, found: Option<String>) {
     }
     let shut = listed_as(membership, alias.as_ref()).is_none();
     if membership.gate.shut.swap(shut, Ordering::AcqRel) != shut {
-        membership.tell_change();
+        membership.notify_change();
     }
 }
 
-/// Until when samples may have fewer copies than `ring` asks for: the time when this node saw it first. That is read from the file `note`, and
-/// written there when the ring is another one. `unchanged` is the time to keep if the change took no copy away.
-fn thin_until(env: &Env, note: &Path, ring: &str, unchanged: Option<Timestamp>) -> Timestamp {
-    let noted = reload::read(env, note).unwrap_or_default();
-    let (before, until) = noted.trim().rsplit_once(' ').unwrap_or_default();
+/// Returns the time before which samples may have fewer replicas than `ring` specifies, based on when this node first
+/// saw that ring. The time is read from `marker_path`, and rewritten there if the ring has changed. `unchanged` is the
+/// time to keep if the change removed no replica.
+fn under_replicated_until(env: &Env, marker_path: &Path, ring: &str, unchanged: Option<Timestamp>) -> Timestamp {
+    let recorded = reload::read(env, marker_path).unwrap_or_default();
+    let (before, until) = recorded.trim().rsplit_once(' ').unwrap_or_default();
     if let Ok(until) = until.parse()
         && before == ring
     {
         return until;
     }
-    // Others may hear later of a change. On a new disk there was nothing to change.
-    let ahead = if noted.is_empty() { 0 } else { AHEAD_MS };
-    let until = unchanged.unwrap_or_else(|| env.clock.now().saturating_add(ahead));
-    if let Err(error) = file::replace(&*env.fs, note, format!("{ring} {until}\n").as_bytes()) {
-        tracing::warn!(%error, path = %note.display(), "cannot record the time of the ring change; the next start will treat the ring as changed");
+    // Add a margin, since other nodes may see the change later. A new disk has no earlier ring and needs none.
+    let margin = if recorded.is_empty() { 0 } else { CLOCK_MARGIN_MS };
+    let until = unchanged.unwrap_or_else(|| env.clock.now().saturating_add(margin));
+    if let Err(error) = file::replace(&*env.fs, marker_path, format!("{ring} {until}\n").as_bytes()) {
+        tracing::warn!(%error, path = %marker_path.display(), "cannot record the time of the ring change; the next start will treat the ring as changed");
     }
     until
 }
@@ -255,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hashring_that_becomes_short_keeps_its_endpoints_and_holds_up_no_other() {
+    fn short_hashring_keeps_its_endpoints_while_others_update() {
         let defaults = Defaults {
             algorithm: Algorithm::Ketama,
             copies: 2,

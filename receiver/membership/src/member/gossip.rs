@@ -4,7 +4,7 @@
 //! and have no record.
 
 use super::{
-    disks::{Disk, Disks, Records, is_thin_repaired},
+    disks::{Disk, Disks, Records, is_under_replication_repaired},
     file_place::{FilePlace, is_foreign},
     history::{lost_zone, restored_until, zones_of_document},
 };
@@ -231,9 +231,9 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// See [`is_thin_repaired`].
-    pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
-        self.epoch == document.epoch && is_thin_repaired(&self.records, document)
+    /// See [`is_under_replication_repaired`].
+    pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
+        self.epoch == document.epoch && is_under_replication_repaired(&self.records, document)
     }
 
     /// See [`lost_zone`].

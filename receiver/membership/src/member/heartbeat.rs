@@ -89,7 +89,7 @@ pub(super) struct Saved {
 }
 
 /// What a peer said last.
-pub(super) struct Heard {
+pub(super) struct PeerReport {
     pub(super) process: u64,
     pub(super) is_disk_hanging: bool,
     /// On the monotonic clock.
@@ -110,7 +110,7 @@ pub(super) struct State {
     /// The addresses that members advertise, as far as they may differ from the listed ones.
     pub(super) leads: BTreeMap<MemberId, String>,
     /// By advertised address.
-    pub(super) heard: BTreeMap<String, Heard>,
+    pub(super) heard: BTreeMap<String, PeerReport>,
 }
 
 pub(super) struct Heartbeats {
@@ -209,7 +209,7 @@ impl Membership {
         }
         self.add_leads(peer.member.map(|id| (id, peer.address.clone())), true);
         let (now, state) = (self.monotonic(), &mut *self.heartbeats.state.lock());
-        let heard = Heard {
+        let heard = PeerReport {
             process: peer.process,
             is_disk_hanging: peer.is_disk_hanging,
             at: now,

@@ -8,7 +8,7 @@ use super::{
     disk_history::History,
     disks::{Disk, Records},
 };
-use cluster::document::{AHEAD_MS, Document};
+use cluster::document::{CLOCK_MARGIN_MS, Document};
 use model::time::Timestamp;
 use querier::fanout::Zone;
 use receiver::ring::Placement;
@@ -56,17 +56,17 @@ pub(super) fn restored_until(records: &Records, document: &Document) -> Option<T
         .filter(is_member)
         .filter_map(|disk| disk.missing_since)
         .max()?;
-    Some(since.saturating_add(AHEAD_MS))
+    Some(since.saturating_add(CLOCK_MARGIN_MS))
 }
 
-/// The zone of the missing disks, if they all have the same. It counts from when nothing else, nor `other_thin_until`,
+/// The zone of the missing disks, if they all have the same. It counts from when nothing else, nor `other_under_replicated_until`,
 /// has left samples with fewer copies.
-pub(super) fn lost_zone(records: &Records, other_thin_until: Timestamp) -> Option<Zone> {
-    let (mut zone, mut since) = (None, other_thin_until);
+pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timestamp) -> Option<Zone> {
+    let (mut zone, mut since) = (None, other_under_replicated_until);
     for disk in records.values().filter(|disk| !disk.repaired && !disk.drained) {
         since = since.max(
             disk.sole_until
-                .map_or(Timestamp::MIN, |until| until.saturating_add(AHEAD_MS)),
+                .map_or(Timestamp::MIN, |until| until.saturating_add(CLOCK_MARGIN_MS)),
         );
         if disk.missing_since.is_some() {
             let history = disk
@@ -82,12 +82,12 @@ pub(super) fn lost_zone(records: &Records, other_thin_until: Timestamp) -> Optio
 /// The newest sample time that disks outside the ring, or repairs that rely on the bucket, account for.
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
-        Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(AHEAD_MS)),
+        Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(CLOCK_MARGIN_MS)),
         // Its later samples are on other members, or are reported as a gap.
         Some(_) => disk.oldest.checked_sub(1),
         None if disk.drained => {
             let own = disk.history.as_ref().and_then(|history| history.drained_until);
-            Some(own.unwrap_or(disk.version.saturating_add(AHEAD_MS)))
+            Some(own.unwrap_or(disk.version.saturating_add(CLOCK_MARGIN_MS)))
         }
         None => None,
     };
@@ -135,7 +135,9 @@ impl Membership {
 
     /// See [`lost_zone`].
     pub(crate) fn lost_zone(&self) -> Option<Zone> {
-        let changed = self.file_thin_until.load(std::sync::atomic::Ordering::Relaxed);
+        let changed = self
+            .file_under_replicated_until
+            .load(std::sync::atomic::Ordering::Relaxed);
         lost_zone(&self.gossip.disks.read().records, changed)
     }
 
@@ -158,7 +160,9 @@ impl Membership {
     /// The time from which the current members hold all copies that the ring acknowledged, apart from those that
     /// they have uploaded and deleted themselves. Older samples may need the bucket.
     pub fn held_since(&self) -> Timestamp {
-        let document = self.document().filter(|document| self.is_thin_repaired(document));
+        let document = self
+            .document()
+            .filter(|document| self.is_under_replication_repaired(document));
         let repaired = document.and_then(|document| Some(document.thin?.until_ms));
         let departed = departed_until(&self.gossip.disks.read().records);
         repaired
@@ -230,15 +234,15 @@ mod tests {
         };
         assert_eq!(until(Disk::default()), None);
         assert_eq!(until(drained(Some(History::default().drained(Some(7))))), Some(7));
-        assert_eq!(until(drained(None)), Some(9 + AHEAD_MS));
-        assert_eq!(until(lost(true)), Some(5 + AHEAD_MS));
+        assert_eq!(until(drained(None)), Some(9 + CLOCK_MARGIN_MS));
+        assert_eq!(until(lost(true)), Some(5 + CLOCK_MARGIN_MS));
         assert_eq!(until(lost(false)), Some(2));
         assert_eq!(
             until(Disk {
                 accepted: true,
                 ..lost(false)
             }),
-            Some(5 + AHEAD_MS)
+            Some(5 + CLOCK_MARGIN_MS)
         );
     }
 }

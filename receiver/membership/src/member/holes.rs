@@ -14,8 +14,8 @@ use model::{env::Clock, label::Labels, tenant::Tenant};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use receiver::{
-    reach::GrpcPeers,
     replicate::quorum::Rule,
+    replicate::transport::GrpcPeers,
     ring::{NodeIndex, Placement, series_hash::SeriesHasher},
 };
 use std::{
@@ -194,7 +194,10 @@ impl Membership {
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (began, damage) = (self.monotonic(), self.gossip.disks.read().damage());
-            if !schedule.is_due(began, (damage, self.away())) || !self.is_storing() || !self.ingester.is_ready() {
+            if !schedule.is_due(began, (damage, self.unreachable_count()))
+                || !self.is_storing()
+                || !self.ingester.is_ready()
+            {
                 continue;
             }
             let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {

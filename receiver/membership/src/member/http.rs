@@ -21,7 +21,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::HashMap, fmt::Write, sync::Arc};
 
-/// The routes.
+/// Returns the routes of the ring page and the ring API.
 pub fn routes(membership: Arc<Membership>) -> Router {
     Router::new()
         .route("/ring", get(page))
@@ -30,11 +30,11 @@ pub fn routes(membership: Arc<Membership>) -> Router {
         .with_state(membership)
 }
 
-/// What a change may name. Only JSON is read, so that no web page can make a browser send one unasked.
+/// The body of a ring change request. Only JSON is accepted, so a web page cannot forge one through a browser (CSRF).
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Wish {
-    /// Id or address of a member.
+struct ChangeRequest {
+    /// A member's id or address.
     member: Option<String>,
     force: bool,
     weight: Option<u32>,
@@ -81,7 +81,10 @@ async fn shown_members(membership: &Membership) -> Value {
     if let Some(limits) = membership.shared_limits() {
         limits.add_to(&mut shown);
     }
-    if let Some(fields) = shown.as_object_mut().filter(|_| membership.is_thin_repaired(&document)) {
+    if let Some(fields) = shown
+        .as_object_mut()
+        .filter(|_| membership.is_under_replication_repaired(&document))
+    {
         fields.remove("thin");
     }
     if let Some(members) = shown["members"].as_array_mut() {
@@ -129,7 +132,7 @@ async fn page(State(membership): State<Arc<Membership>>) -> String {
     text(&shown(&membership).await)
 }
 
-/// The ring as a table, for a page and for the tool.
+/// Formats the ring's JSON status as a text table, for the ring page and the CLI.
 pub fn text(shown: &Value) -> String {
     let plain = |value: &Value| match value {
         Value::String(text) => text.clone(),
@@ -249,8 +252,8 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         Ok(body) => body,
         Err((status, text)) => return refused(status, &text),
     };
-    let wish: Wish = match body.decode() {
-        Ok(wish) => wish,
+    let params: ChangeRequest = match body.decode() {
+        Ok(params) => params,
         Err(error) => return refused(StatusCode::UNPROCESSABLE_ENTITY, &error.to_string()),
     };
     if change == "accept-loss" && membership.has_ring() {
@@ -260,16 +263,16 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         return repair(&membership).await;
     }
     let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
-        return refused(StatusCode::CONFLICT, membership.no_group());
+        return refused(StatusCode::CONFLICT, membership.no_group_reason());
     };
     let extended = (change == "limits").then(|| {
-        let spec = wish.limits.as_ref().map(|limits| limits.extended.clone());
+        let spec = params.limits.as_ref().map(|limits| limits.extended.clone());
         (
-            wish.tenant.as_deref().unwrap_or(DEFAULT).to_owned(),
+            params.tenant.as_deref().unwrap_or(DEFAULT).to_owned(),
             spec.unwrap_or_default(),
         )
     });
-    let mut command = match command(&change, wish, &current.document(), membership.env.clock.now()) {
+    let mut command = match command(&change, params, &current.document(), membership.env.clock.now()) {
         Ok(command) => command,
         Err(text) => return refused(StatusCode::BAD_REQUEST, &text),
     };
@@ -279,7 +282,7 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         // The node may have moved since it was removed.
         member.address.clone_from(&membership.address);
     }
-    if let Err(reason) = would_lose(&membership, group, &command).await {
+    if let Err(reason) = check_no_data_loss(&membership, group, &command).await {
         return refused(StatusCode::CONFLICT, &reason);
     }
     if let Some((key, spec)) = &extended {
@@ -299,8 +302,10 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
                     Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
                 }
             }
-            // So that the answer shows it; it is agreed on even when it does not show in time.
-            membership.wait_placed(epoch, std::time::Duration::from_secs(5)).await;
+            // Wait so that the response reflects the change. It is committed even if the wait times out.
+            membership
+                .wait_for_placement(epoch, std::time::Duration::from_secs(5))
+                .await;
             let mut response = json!({"status": "success", "data": shown(&membership).await});
             if !warnings.is_empty() {
                 response["warnings"] = warnings.into();
@@ -338,11 +343,11 @@ fn unused_keys(change: &str, body: &Node) -> Vec<String> {
         .collect()
 }
 
-/// Errs when it can be told at once that samples would be missing after a change that need not be.
-async fn would_lose(membership: &Membership, group: &Group, command: &Command) -> Result<(), String> {
+/// Fails if the change would evidently and avoidably make samples unavailable.
+async fn check_no_data_loss(membership: &Membership, group: &Group, command: &Command) -> Result<(), String> {
     let document = membership.document().unwrap_or_default();
     match command {
-        Command::Join { member } if !group.reaches(member.id).await => {
+        Command::Join { member } if !group.is_reachable(member.id).await => {
             return Err(format!(
                 "member {} does not respond at {}: start it first, and if it has moved, send this request to the member itself",
                 member.id, member.address
@@ -363,7 +368,7 @@ async fn would_lose(membership: &Membership, group: &Group, command: &Command) -
                 .member(*id)
                 .filter(|member| member.state != member::State::Gone);
             if let Some(Member { state, address, .. }) = member
-                && group.reaches(*id).await
+                && group.is_reachable(*id).await
             {
                 return Err(format!(
                     "member {id} is {state} and responds at {address}: use `narthex tools ring drain {id}`, which \
@@ -394,9 +399,9 @@ fn rejoin(document: &Document, named: &str) -> Option<Command> {
     })
 }
 
-fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> Result<Command, String> {
+fn command(change: &str, params: ChangeRequest, document: &Document, now_ms: Timestamp) -> Result<Command, String> {
     let id = || {
-        let named = wish
+        let named = params
             .member
             .as_deref()
             .ok_or("member is required: give its id or address")?;
@@ -404,25 +409,25 @@ fn command(change: &str, wish: Wish, document: &Document, now_ms: Timestamp) -> 
         Ok::<_, String>(member.ok_or_else(|| format!("no member {named:?} in the ring"))?.id)
     };
     Ok(match change {
-        "join" | "activate" => match wish.member.as_deref().and_then(|named| rejoin(document, named)) {
+        "join" | "activate" => match params.member.as_deref().and_then(|named| rejoin(document, named)) {
             Some(command) => command,
             None => Command::Activate { id: id()? },
         },
         "drain" => Command::Drain { id: id()? },
         "remove" => Command::Remove {
             id: id()?,
-            force: wish.force,
+            force: params.force,
             lost_ms: Some(now_ms),
         },
         "weight" => Command::SetWeight {
             id: id()?,
-            weight: wish.weight.ok_or("weight is required")?,
+            weight: params.weight.ok_or("weight is required")?,
         },
         "replication-factor" => Command::SetReplicationFactor {
-            replication_factor: wish.replication_factor.ok_or("replication_factor is required")?,
+            replication_factor: params.replication_factor.ok_or("replication_factor is required")?,
             at_ms: now_ms,
         },
-        "limits" => match (wish.tenant, wish.limits.map(|limits| limits.basic)) {
+        "limits" => match (params.tenant, params.limits.map(|limits| limits.basic)) {
             (Some(tenant), limits) => Command::SetTenant {
                 tenant,
                 limits: limits.unwrap_or_default(),
@@ -456,42 +461,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_name_a_member_and_what_they_need() {
+    fn change_requests_map_to_commands_or_report_missing_fields() {
         let json = r#"{"epoch":7,"replication_factor":1,"members":[{"id":5,"address":"a:1","state":"ACTIVE"}]}"#;
         let document = Document::from_json(json.as_bytes()).unwrap();
-        let wish = |member: &str| Wish {
+        let params = |member: &str| ChangeRequest {
             member: Some(member.to_owned()),
-            ..Wish::default()
+            ..ChangeRequest::default()
         };
         let five = MemberId::new(5).unwrap();
         assert_eq!(
-            command("drain", wish("a:1"), &document, 5),
+            command("drain", params("a:1"), &document, 5),
             Ok(Command::Drain { id: five })
         );
         assert_eq!(
-            command("join", wish("5"), &document, 5),
+            command("join", params("5"), &document, 5),
             Ok(Command::Activate { id: five })
         );
         assert!(
-            command("drain", Wish::default(), &document, 5)
+            command("drain", ChangeRequest::default(), &document, 5)
                 .unwrap_err()
                 .contains("member is required")
         );
         assert!(
-            command("weight", wish("5"), &document, 5)
+            command("weight", params("5"), &document, 5)
                 .unwrap_err()
                 .contains("weight")
         );
-        assert!(command("drain", wish("b:1"), &document, 5).unwrap_err().contains("b:1"));
         assert!(
-            command("burn", wish("5"), &document, 5)
+            command("drain", params("b:1"), &document, 5)
+                .unwrap_err()
+                .contains("b:1")
+        );
+        assert!(
+            command("burn", params("5"), &document, 5)
                 .unwrap_err()
                 .contains("unknown ring change")
         );
     }
 
     #[test]
-    fn the_table_names_this_node() {
+    fn status_table_marks_the_local_node() {
         let shown = json!({"epoch": 3, "replication_factor": 2, "leader": 5, "source": "consensus", "this": 5, "members": [
             {"id": 5, "address": "a:1", "zone": "z", "state": "ACTIVE", "weight": 100, "voter": true, "reachable": true},
         ]});

@@ -99,7 +99,7 @@ impl Membership {
         } else if self.ingester.is_disk_hanging() {
             Some("the member's disk does not respond")
         } else {
-            self.hindrance()
+            self.unavailable_reason()
         }
     }
 

@@ -18,60 +18,60 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Pause between attempts to do what could not be done.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed step.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long the others get to notice that a node is leaving, before it takes no more pushes.
-const NOTICE: Duration = Duration::from_secs(3);
+/// How long other members get to notice a drain before this node rejects their writes.
+const DRAIN_NOTICE: Duration = Duration::from_secs(3);
 
-/// How long to wait until it is looked again whether others read the bucket of this node.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+/// Interval between checks of whether other members read this node's bucket.
+const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Starts the task.
+/// Spawns the lifecycle task.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let Some((group, current)) = membership.group.clone().zip(membership.current.clone()) else {
         return;
     };
-    let me = Me {
+    let lifecycle = Lifecycle {
         membership: Arc::clone(membership),
         group,
         current,
-        named: settings.cluster_join.clone(),
+        join_addresses: settings.cluster_join.clone(),
         factor: settings.cluster_replication_factor,
         zone: settings.cluster_zone.clone(),
         weight: settings.cluster_weight,
         discovery: settings.store_sync_interval,
     };
     let task = async move {
-        // Who stands in the place of another has no life in the ring any more.
-        tokio::select! { () = me.run() => {}, () = me.watch_others() => {}, () = stop.cancelled() => {} }
+        // The lifecycle ends if this node turns out to occupy the address of another ring's member.
+        tokio::select! { () = lifecycle.run() => {}, () = lifecycle.watch_misplaced() => {}, () = stop.cancelled() => {} }
     };
     membership.env.spawn.task("ring-life", Box::pin(task));
 }
 
-struct Me {
+struct Lifecycle {
     membership: Arc<Membership>,
     group: Group,
     current: Arc<Current>,
-    /// Who belongs to the ring, as the settings say; this node may be among them.
-    named: Vec<String>,
-    /// Copies of each series, if this node founds the ring.
+    /// The addresses in `--cluster.join`, which may include this node's.
+    join_addresses: Vec<String>,
+    /// The replication factor to use if this node bootstraps the ring.
     factor: u32,
     zone: String,
     weight: u32,
-    /// How long readers take to find new blocks in the bucket.
+    /// How long readers take to discover new blocks in the bucket.
     discovery: Duration,
 }
 
-impl Me {
+impl Lifecycle {
     async fn run(&self) {
-        let mut seeds = self.named.clone();
+        let mut seeds = self.join_addresses.clone();
         seeds.retain(|seed| *seed != self.membership.address);
         // The stored document may predate this node's removal.
         self.current.poll(&seeds, usize::MAX).await;
         let poll = async {
             loop {
-                self.membership.env.clock.sleep(cluster::follow::ASK_EVERY).await;
+                self.membership.env.clock.sleep(cluster::follow::POLL_INTERVAL).await;
                 self.current.poll(&seeds, PEERS_PER_ROUND).await;
             }
         };
@@ -79,10 +79,10 @@ impl Me {
             let mut admission = self.membership.heartbeats.admission.subscribe();
             let _ = admission.wait_for(|admission| *admission != Admission::Pending).await;
             let refused = async { drop(admission.wait_for(|admission| *admission == Admission::Refused).await) };
-            let work = async { tokio::join!(self.stay_listed(&seeds), self.live()) };
+            let work = async { tokio::join!(self.stay_listed(&seeds), self.drive_state()) };
             tokio::select! { biased; () = refused => {}, _ = work => {} }
         };
-        tokio::join!(act, self.place(), poll);
+        tokio::join!(act, self.apply_placement(), poll);
     }
 
     /// Announces this node whenever the ring lists it differently than it should.
@@ -109,7 +109,7 @@ impl Me {
         address
     }
 
-    /// Whether it was checked that no other process runs as this member at its listed address.
+    /// Returns whether admission has confirmed that no other process runs as this member at its listed address.
     fn is_cleared(&self, document: &Document) -> bool {
         let listed = document
             .member(self.group.id())
@@ -121,10 +121,11 @@ impl Me {
             .is_some_and(|cleared| moved.is_none_or(|member| cleared.as_ref() == Some(&member.address)))
     }
 
-    /// Tells the ring where this node is, until it has heard. Without a ring it founds one if that is its part.
+    /// Announces this node's address and zone, retrying until the ring has committed them. Bootstraps a ring instead if
+    /// there is none and this node should.
     async fn announce(&self, others: &[String]) {
         let (zone, weight) = (self.zone.as_str(), self.weight);
-        let (mut told, mut cleared) = (None, self.membership.cleared.subscribe());
+        let (mut logged, mut cleared) = (None, self.membership.cleared.subscribe());
         loop {
             let document = self.current.document();
             let (known, address) = (document.member(self.group.id()), &self.free_address(&document));
@@ -133,7 +134,7 @@ impl Me {
             {
                 return;
             }
-            // What a newcomer brings along is known when its log is replayed.
+            // A new member's newest sample is known only after WAL replay.
             let newest_ms = match known {
                 Some(_) => None,
                 None => self.membership.newest_sample().await,
@@ -144,24 +145,29 @@ impl Me {
                 tokio::select! { () = self.pause() => {}, _ = cleared.changed() => {} }
                 continue;
             }
-            let announced = match self.is_to_found().await {
-                true => self.group.found(address, zone, weight, newest_ms, self.factor).await,
+            let announced = match self.should_bootstrap().await {
+                true => {
+                    self.group
+                        .bootstrap(address, zone, weight, newest_ms, self.factor)
+                        .await
+                }
                 false => self.group.join(others, address, zone, weight, newest_ms).await,
             };
             match announced {
                 Ok(epoch) => {
                     tracing::info!(epoch, address, "announced to the ring");
-                    self.membership.wait_placed(epoch, PAUSE * 10).await;
+                    self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
                     return;
                 }
                 // This node's document is outdated; the next one shows which spelling is free.
                 Err(ProposeError::Refused(DocumentError::AddressTaken { .. })) if known.is_some() => {}
-                // It is tried again every second, since somebody may be removing the lost member that is in the way.
-                Err(ProposeError::Refused(error)) if told.as_ref() == Some(&error) => {}
+                // Log each error only once. Retries continue, since an operator may be removing the lost member that
+                // blocks the join.
+                Err(ProposeError::Refused(error)) if logged.as_ref() == Some(&error) => {}
                 Err(ProposeError::Refused(error)) => {
                     tracing::error!(%error, address, "cannot join the ring yet; keep this data directory, since it may already hold replicated \
                          writes");
-                    told = Some(error);
+                    logged = Some(error);
                 }
                 Err(ProposeError::NotAgreed { reason, .. }) => {
                     tracing::warn!(reason, address, "cannot announce this node to the ring; retrying");
@@ -171,20 +177,24 @@ impl Me {
         }
     }
 
-    /// Whether this node has to found a ring. While somebody does not answer who may have one, it waits.
-    async fn is_to_found(&self) -> bool {
-        let mut told = String::new();
+    /// Returns whether this node should bootstrap a ring. Waits while a seed that may have one does not respond.
+    async fn should_bootstrap(&self) -> bool {
+        let mut logged = String::new();
         while self.group.document().epoch == 0 {
-            match self.group.is_to_found(&self.named, &self.membership.address).await {
-                Ok(is_to_found) => return is_to_found,
-                Err(reason) if reason == told => {}
+            match self
+                .group
+                .should_bootstrap(&self.join_addresses, &self.membership.address)
+                .await
+            {
+                Ok(should_bootstrap) => return should_bootstrap,
+                Err(reason) if reason == logged => {}
                 Err(reason) => {
                     tracing::warn!(
                         reason,
                         "this node is first in --cluster.join and will bootstrap the ring once all other listed \
                          nodes confirm that they have none"
                     );
-                    told = reason;
+                    logged = reason;
                 }
             }
             self.pause().await;
@@ -192,8 +202,8 @@ impl Me {
         false
     }
 
-    /// Waits until another ring looks for a member of its own here.
-    async fn watch_others(&self) {
+    /// Waits until another ring expects a member at this address, then excludes this process.
+    async fn watch_misplaced(&self) {
         let mut is_misplaced = self.group.is_misplaced();
         if is_misplaced.wait_for(|is_misplaced| *is_misplaced).await.is_ok() {
             self.membership
@@ -201,8 +211,8 @@ impl Me {
         }
     }
 
-    /// Applies each document to writes and reads at once, even while [`Self::live`] is busy with a drain.
-    async fn place(&self) {
+    /// Applies each document to writes and reads at once, even while [`Self::drive_state`] is busy with a drain.
+    async fn apply_placement(&self) {
         let mut was_removed = false;
         loop {
             let current = self.current.document();
@@ -215,30 +225,32 @@ impl Me {
                 );
             }
             was_removed = is_removed;
-            self.membership.place(Arc::clone(&current), Some(self.group.id())).await;
+            self.membership
+                .apply_placement(Arc::clone(&current), Some(self.group.id()))
+                .await;
             self.current.changed(&current).await;
         }
     }
 
-    /// Follows the document.
-    async fn live(&self) {
-        let mut told = None;
+    /// Acts on this member's state in each new document.
+    async fn drive_state(&self) {
+        let mut logged = None;
         loop {
             self.membership
-                .wait_placed(self.current.document().epoch, PAUSE * 10)
+                .wait_for_placement(self.current.document().epoch, RETRY_DELAY * 10)
                 .await;
             let current = self.current.document();
-            let again = match self.state(&current) {
+            let should_retry = match self.state(&current) {
                 Some(State::Joining) => self.activate().await,
-                Some(State::Leaving) => self.leave(&mut told).await,
+                Some(State::Leaving) => self.leave(&mut logged).await,
                 Some(State::Active) => {
-                    told = None;
+                    logged = None;
                     self.membership.gate.shut.store(false, Ordering::Release);
                     false
                 }
                 Some(State::Gone) | None => false,
             };
-            if again {
+            if should_retry {
                 self.pause().await;
             } else {
                 self.current.changed(&current).await;
@@ -250,16 +262,21 @@ impl Me {
         document.member(self.group.id()).map(|member| member.state)
     }
 
-    /// Takes this node's share once it can; whether to try again.
+    /// Activates this member once its ingester is ready. Returns whether to retry.
     async fn activate(&self) -> bool {
         if !self.membership.ingester.is_ready() {
             return true;
         }
         self.membership.gate.shut.store(false, Ordering::Release);
-        // A reader that does not know this node yet would have to warn. But a ring that lacks copies needs it now.
+        // Give readers time to learn of this node, or they would have to warn. Skip the delay if the ring needs this
+        // node for its replicas.
         let (copies, nodes) = self.membership.copies_and_nodes();
         if nodes >= copies || Rule::new(copies).accept_at() == 1 {
-            self.membership.env.clock.sleep(2 * cluster::follow::ASK_EVERY).await;
+            self.membership
+                .env
+                .clock
+                .sleep(2 * cluster::follow::POLL_INTERVAL)
+                .await;
             if self.state(&self.current.document()) != Some(State::Joining) {
                 return false;
             }
@@ -268,33 +285,34 @@ impl Me {
             .await
     }
 
-    /// Whether others read what this node has shipped. If not, tells why, unless it was `told`, and waits.
-    async fn is_spared(&self, told: &mut Option<String>) -> bool {
+    /// Returns whether another member reads this node's bucket. If not, logs the reason unless it equals `logged`, and
+    /// waits before returning.
+    async fn is_bucket_shared(&self, logged: &mut Option<String>) -> bool {
         let (Shared::No(reason) | Shared::Unknown(reason)) = self.membership.bucket.is_shared().await else {
             return true;
         };
-        if told.as_ref() != Some(&reason) {
+        if logged.as_ref() != Some(&reason) {
             tracing::error!(reason, "this node cannot leave the ring yet and keeps serving reads");
-            *told = Some(reason);
+            *logged = Some(reason);
         }
         let mut document = self.group.watch();
         document.mark_unchanged();
-        let pause = self.membership.env.clock.sleep(LOOK_AGAIN);
+        let pause = self.membership.env.clock.sleep(BUCKET_CHECK_INTERVAL);
         tokio::select! { () = pause => {}, _ = document.changed() => {} }
         false
     }
 
-    /// Ships everything and leaves; whether to try again.
-    async fn leave(&self, told: &mut Option<String>) -> bool {
+    /// Uploads all data and removes this member from the ring. Returns whether to retry.
+    async fn leave(&self, logged: &mut Option<String>) -> bool {
         if self.membership.is_drained() {
             self.membership.gate.shut.store(true, Ordering::Release);
         }
-        if !self.is_spared(told).await {
+        if !self.is_bucket_shared(logged).await {
             return true;
         }
         tracing::info!("draining: uploading all data and refusing new writes");
         let clock = &self.membership.env.clock;
-        clock.sleep(NOTICE).await;
+        clock.sleep(DRAIN_NOTICE).await;
         if self.state(&self.current.document()) != Some(State::Leaving) {
             return true;
         }
@@ -303,8 +321,8 @@ impl Me {
             tracing::error!(error, "cannot upload; this node keeps serving reads and will retry");
             return true;
         }
-        // Who read the same bucket may have gone meanwhile.
-        if !self.is_spared(told).await || self.state(&self.current.document()) != Some(State::Leaving) {
+        // Check again: the members that read this bucket may have left during the upload.
+        if !self.is_bucket_shared(logged).await || self.state(&self.current.document()) != Some(State::Leaving) {
             return true;
         }
         self.membership.report_drained().await;
@@ -313,18 +331,18 @@ impl Me {
             force: false,
             lost_ms: None,
         };
-        let again = self.propose(command, "leave the ring").await;
-        if !again {
+        let should_retry = self.propose(command, "leave the ring").await;
+        if !should_retry {
             tracing::info!("this node has left the ring; its data is in the bucket and it can be stopped");
         }
-        again
+        should_retry
     }
 
-    /// Whether it has to be tried again.
+    /// Proposes `command` and waits until it is applied locally. Returns whether to retry.
     async fn propose(&self, command: Command, what: &str) -> bool {
         match self.group.propose(command).await {
             Ok(epoch) => {
-                self.membership.wait_placed(epoch, PAUSE * 10).await;
+                self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
                 false
             }
             Err(error) => {
@@ -335,6 +353,6 @@ impl Me {
     }
 
     async fn pause(&self) {
-        self.membership.env.clock.sleep(PAUSE).await;
+        self.membership.env.clock.sleep(RETRY_DELAY).await;
     }
 }

@@ -20,7 +20,7 @@ const START_GRACE: Duration = Duration::from_secs(30);
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How long a peer's report of a hanging disk applies.
-const REPORT_LIFE: Duration = Duration::from_secs(5);
+const REPORT_TTL: Duration = Duration::from_secs(5);
 
 const DISK_HANGS: &str = "its disk does not respond";
 
@@ -87,7 +87,7 @@ impl Membership {
     /// Why this node is not ready although it has started, as of the last [`Self::check_writes`].
     pub fn unready_reason(&self) -> Option<String> {
         let hangs = || self.ingester.is_disk_hanging().then_some(DISK_HANGS);
-        let reason = self.hindrance().or_else(hangs).map(str::to_owned);
+        let reason = self.unavailable_reason().or_else(hangs).map(str::to_owned);
         reason.or_else(|| self.readiness.quorum.lock().1.clone())
     }
 
@@ -116,7 +116,7 @@ impl Membership {
         let hanging: Vec<String> = {
             let state = self.heartbeats.state.lock();
             let heard = state.heard.iter();
-            let hanging = heard.filter(|(_, heard)| heard.is_disk_hanging && now < heard.at + REPORT_LIFE);
+            let hanging = heard.filter(|(_, heard)| heard.is_disk_hanging && now < heard.at + REPORT_TTL);
             hanging.map(|(address, _)| address.clone()).collect()
         };
         let is_zoned = placement.is_zoned();

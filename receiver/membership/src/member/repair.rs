@@ -6,11 +6,11 @@
 use super::{
     Membership,
     bucket::Shared,
-    disks::{Progress, is_thin_repaired},
+    disks::{Progress, is_under_replication_repaired},
 };
 use crate::settings::RingSettings;
 use cluster::{
-    document::{Document, Thin},
+    document::{Document, UnderReplication},
     member::State,
 };
 use model::time::TimeRange;
@@ -40,7 +40,7 @@ const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 pub(super) struct Repair {
     pub(super) progress: Mutex<Progress>,
     /// See [`Disk::uploaded_thin`](super::disks::Disk::uploaded_thin).
-    pub(super) uploaded_thin: Mutex<Option<Thin>>,
+    pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
     under_replicated: Gauge,
 }
 
@@ -91,7 +91,7 @@ impl Membership {
 
     async fn repair_when_due(&self, sync_interval: Duration) {
         let (mut damage_seen, mut lost_seen) = ((0, self.monotonic()), (Vec::new(), self.monotonic()));
-        let (mut last_repair, mut thin_seen) = (None::<Duration>, (None, self.monotonic()));
+        let (mut last_repair, mut seen_under_replication) = (None::<Duration>, (None, self.monotonic()));
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (known, is_requested) = {
@@ -106,10 +106,10 @@ impl Membership {
                 lost_seen = (known.lost.clone(), now);
             }
             let thin = self.document().and_then(|document| document.thin);
-            if thin_seen.0 != thin {
-                thin_seen = (thin, now);
+            if seen_under_replication.0 != thin {
+                seen_under_replication = (thin, now);
             }
-            if thin.is_some() && now < thin_seen.1 + PROPAGATION {
+            if thin.is_some() && now < seen_under_replication.1 + PROPAGATION {
                 continue;
             }
             let done = self.repair.progress.lock().uploaded.clone();
@@ -151,9 +151,9 @@ impl Membership {
         Ok(())
     }
 
-    /// See [`is_thin_repaired`].
-    pub(crate) fn is_thin_repaired(&self, document: &Document) -> bool {
-        is_thin_repaired(&self.gossip.disks.read().records, document)
+    /// See [`is_under_replication_repaired`].
+    pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
+        is_under_replication_repaired(&self.gossip.disks.read().records, document)
     }
 
     /// Why redundancy is not whole, as far as this node knows.

@@ -17,10 +17,10 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Rates are counted over spans of this length; the one before and the present one make the figure.
-const SPAN: Duration = Duration::from_secs(2);
+/// Length of a counting window. A rate is estimated from the current and the previous window.
+const WINDOW: Duration = Duration::from_secs(2);
 
-/// Tenants that are counted at the same time.
+/// Maximum number of tenants tracked at once.
 const TENANTS_MAX: usize = 10_000;
 
 /// Marks requests for rates on the ring's gRPC method. Older versions refuse them.
@@ -32,23 +32,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A tenant that has not written here for this long is no longer asked about.
 const POLLED_FOR: Duration = Duration::from_secs(60);
 
-/// Samples of one tenant in two spans.
+/// One tenant's sample counts in the current and the previous window.
 #[derive(Debug, Clone, Copy, Default)]
-struct Counted {
-    /// Number of the present span.
-    span: u64,
-    present: u64,
-    before: u64,
+struct WindowCounts {
+    /// Index of the current window.
+    window: u64,
+    current: u64,
+    previous: u64,
 }
 
-impl Counted {
-    fn go_to(&mut self, span: u64) {
-        self.before = match span.saturating_sub(self.span) {
+impl WindowCounts {
+    fn advance_to(&mut self, window: u64) {
+        self.previous = match window.saturating_sub(self.window) {
             0 => return,
-            1 => self.present,
+            1 => self.current,
             _ => 0,
         };
-        (self.span, self.present) = (span, 0);
+        (self.window, self.current) = (window, 0);
     }
 }
 
@@ -64,12 +64,12 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Another node handed on so many samples at `now`, by a clock that never goes back.
+    /// Counts `samples` replicated from another node at monotonic time `now`.
     pub(super) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
         self.replicated.count(tenant, samples, now);
     }
 
-    /// Samples per second of `tenant` that were handed on to this node lately.
+    /// Returns the recent rate, in samples per second, at which other nodes replicate `tenant` to this one.
     pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
         self.replicated.per_second(tenant, now)
     }
@@ -77,33 +77,33 @@ impl Usage {
 
 /// Counts samples by tenant.
 #[derive(Debug, Default)]
-struct Rates(Mutex<HashMap<Tenant, Counted>>);
+struct Rates(Mutex<HashMap<Tenant, WindowCounts>>);
 
 impl Rates {
     fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
-        let span = span_of(now);
+        let window = window_of(now);
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
             if tenants.len() >= TENANTS_MAX {
-                tenants.retain(|_, counted| counted.span + 1 >= span);
+                tenants.retain(|_, counts| counts.window + 1 >= window);
             }
             if tenants.len() >= TENANTS_MAX {
                 return;
             }
-            tenants.insert(tenant.clone(), Counted::default());
+            tenants.insert(tenant.clone(), WindowCounts::default());
         }
-        let Some(counted) = tenants.get_mut(tenant) else { return };
-        counted.go_to(span);
-        counted.present += samples as u64;
+        let Some(counts) = tenants.get_mut(tenant) else { return };
+        counts.advance_to(window);
+        counts.current += samples as u64;
     }
 
     fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
-        let Some(mut counted) = self.0.lock().get(tenant).copied() else {
+        let Some(mut counts) = self.0.lock().get(tenant).copied() else {
             return 0.0;
         };
-        counted.go_to(span_of(now));
-        let passed = (now.as_secs_f64() / SPAN.as_secs_f64()).fract();
-        (counted.before as f64 * (1.0 - passed) + counted.present as f64) / SPAN.as_secs_f64()
+        counts.advance_to(window_of(now));
+        let passed = (now.as_secs_f64() / WINDOW.as_secs_f64()).fract();
+        (counts.previous as f64 * (1.0 - passed) + counts.current as f64) / WINDOW.as_secs_f64()
     }
 }
 
@@ -201,8 +201,8 @@ impl Membership {
     }
 }
 
-fn span_of(now: Duration) -> u64 {
-    now.as_secs() / SPAN.as_secs()
+fn window_of(now: Duration) -> u64 {
+    now.as_secs() / WINDOW.as_secs()
 }
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_stream_is_told_at_any_moment_and_forgotten_in_two_spans() {
+    fn steady_rate_is_accurate_and_decays_after_two_windows() {
         let usage = Rates::default();
         let [acme, other] = ["acme", "other"].map(|id| Tenant::new(id).unwrap());
         let at = Duration::from_millis;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_those_that_send() {
+    fn idle_tenants_are_evicted_when_the_table_is_full() {
         let usage = Rates::default();
         let tenant = |number: usize| Tenant::new(&format!("t{number}")).unwrap();
         for number in 0..TENANTS_MAX + 5 {

@@ -39,7 +39,7 @@ struct Claim {
 /// The name of a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
-    /// The founder; 0 with a ring file.
+    /// The id of the ring's founder; 0 with a ring file.
     ring: u64,
     disk: u64,
     written: Timestamp,
@@ -71,7 +71,7 @@ pub(super) struct Writers {
     attempted: BTreeSet<u64>,
     /// The time of this process's first claim.
     since: Option<Timestamp>,
-    /// Its current claim; `None` when that must be renewed.
+    /// This process's current claim; `None` when it must be renewed.
     own: Option<(Name, BTreeSet<u64>)>,
     /// Claims never change, so each is read once.
     foreign: BTreeMap<Name, Claim>,
@@ -93,7 +93,7 @@ impl Writers {
         }
     }
 
-    /// The rivals of `node`, if it was time to look and the bucket responded.
+    /// Returns the rivals of `node`, or `None` if no check was due or the bucket failed.
     pub(super) async fn update(&mut self, node: &Membership) -> Option<Rivals> {
         // The ingesters behind a router each have a ring of their own, and are meant to write the same streams.
         let is_routed = node.gate.has_remote_writes.load(Ordering::Relaxed) && node.peer_addresses().is_empty();

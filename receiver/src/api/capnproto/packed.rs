@@ -69,8 +69,8 @@ impl<R: AsyncRead + Unpin> Unpacker<R> {
         } else {
             let (&tag, rest) = buffered.split_first()?;
             let rest = rest.get(..tag.count_ones() as usize + usize::from(matches!(tag, 0 | 0xff)))?;
-            let places = (0..8).filter(|place| tag >> place & 1 == 1);
-            places.zip(rest).for_each(|(place, byte)| word[place] = *byte);
+            let positions = (0..8).filter(|position| tag >> position & 1 == 1);
+            positions.zip(rest).for_each(|(position, byte)| word[position] = *byte);
             match tag {
                 0 => self.zeros = rest[0],
                 0xff => self.unpacked = rest[8],

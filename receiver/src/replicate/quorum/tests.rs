@@ -1,8 +1,8 @@
-//! Every combination of what replicas can say, for one to five copies, against what the words of the promise say.
+//! Checks every combination of replica verdicts, for one to five copies, against a reference model.
 
 use super::*;
 
-/// What is known of one replica.
+/// The state of one replica's vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Replica {
     Written,
@@ -37,22 +37,22 @@ fn decide(copies: usize, replicas: &[Replica]) -> Decision {
     votes.decide(Rule::new(copies), count(replicas, &[Replica::Pending]) as u8)
 }
 
-/// All ways in which the pending replicas may still vote.
+/// Returns every way in which the pending replicas may still vote.
 fn futures(replicas: &[Replica]) -> Vec<Vec<Replica>> {
-    let Some(place) = replicas.iter().position(|replica| *replica == Replica::Pending) else {
+    let Some(position) = replicas.iter().position(|replica| *replica == Replica::Pending) else {
         return vec![replicas.to_vec()];
     };
     let settled = ALL.iter().filter(|replica| **replica != Replica::Pending);
     settled
         .flat_map(|replica| {
             let mut next = replicas.to_vec();
-            next[place] = *replica;
+            next[position] = *replica;
             futures(&next)
         })
         .collect()
 }
 
-/// The promise in words, worked out another way: by looking at every possible end.
+/// The reference model: derives the decision by enumerating all final states.
 fn expected(copies: usize, replicas: &[Replica]) -> Decision {
     let disks = [1, 1, 2, 3, 3][copies - 1];
     let end = |replicas: &[Replica]| {
@@ -95,7 +95,7 @@ fn combinations(copies: usize) -> Vec<Vec<Replica>> {
 }
 
 #[test]
-fn every_combination_of_verdicts_is_decided_as_promised() {
+fn every_verdict_combination_matches_the_reference_model() {
     let mut checked = 0;
     for copies in 1..=5 {
         for replicas in combinations(copies) {
@@ -109,7 +109,7 @@ fn every_combination_of_verdicts_is_decided_as_promised() {
 }
 
 #[test]
-fn a_decision_is_never_taken_back() {
+fn later_verdicts_never_change_a_decision() {
     let kind = |decision| std::mem::discriminant(&decision);
     for copies in 1..=5 {
         for replicas in combinations(copies) {
@@ -125,7 +125,7 @@ fn a_decision_is_never_taken_back() {
 }
 
 #[test]
-fn when_all_have_judged_there_is_always_a_decision() {
+fn sample_is_accepted_or_rejected_once_all_replicas_voted() {
     for copies in 1..=5 {
         for replicas in combinations(copies) {
             if count(&replicas, &[Replica::Silent, Replica::Pending]) == 0 {
@@ -140,7 +140,7 @@ fn when_all_have_judged_there_is_always_a_decision() {
 }
 
 #[test]
-fn nothing_is_acknowledged_without_its_disks() {
+fn acceptance_requires_a_quorum_of_disks() {
     for copies in 1..=5 {
         for replicas in combinations(copies) {
             if matches!(decide(copies, &replicas), Decision::Accepted(_)) {
@@ -151,9 +151,10 @@ fn nothing_is_acknowledged_without_its_disks() {
     }
 }
 
-/// In Thanos two failures of four leave a series without a cause: HTTP says 500, the gRPC handler even says that all is well.
+/// In Thanos, two failures out of four leave a series without an error cause: HTTP returns 500 and gRPC reports
+/// success.
 #[test]
-fn two_lost_replicas_of_four_are_neither_success_nor_nameless() {
+fn two_failed_replicas_of_four_give_unavailable_or_rejected() {
     use Replica::*;
     assert_eq!(decide(4, &[Written, Written, Silent, Silent]), Decision::Unavailable);
     assert_eq!(
@@ -162,10 +163,9 @@ fn two_lost_replicas_of_four_are_neither_success_nor_nameless() {
     );
 }
 
-/// In Thanos a request that was half stored and is sent again conflicts with itself, and with one node down is answered 503 until that
-/// node is back.
+/// In Thanos, a retry of a partly stored request conflicts with itself, and gets 503 for as long as one node is down.
 #[test]
-fn a_retry_that_half_the_replicas_have_is_a_success() {
+fn retry_of_a_partly_stored_sample_is_accepted() {
     use Replica::*;
     assert_eq!(
         decide(3, &[Duplicate, Written, Silent]),
@@ -177,9 +177,9 @@ fn a_retry_that_half_the_replicas_have_is_a_success() {
     );
 }
 
-/// One accepts, one refuses, one is down: another node takes the place of the one that is down and decides.
+/// One replica accepts, one rejects and one is down. A substitute for the third casts the deciding vote.
 #[test]
-fn a_substitute_decides_between_success_and_refusal() {
+fn substitute_breaks_a_split_vote() {
     use Replica::*;
     assert_eq!(decide(3, &[Written, Refused, Silent]), Decision::Unavailable);
     assert_eq!(decide(3, &[Written, Refused, Silent, Pending]), Decision::Open);
@@ -189,9 +189,9 @@ fn a_substitute_decides_between_success_and_refusal() {
     );
 }
 
-/// In Thanos plain failures are always waited for, up to the time-out.
+/// Thanos keeps waiting after plain failures, until its timeout.
 #[test]
-fn the_answer_does_not_wait_for_what_cannot_change_it() {
+fn decision_does_not_wait_for_votes_that_cannot_change_it() {
     use Replica::*;
     assert_eq!(
         decide(3, &[Written, Written, Pending]),
@@ -209,7 +209,7 @@ fn the_answer_does_not_wait_for_what_cannot_change_it() {
 }
 
 #[test]
-fn a_pair_with_one_down_takes_writes_and_refuses_what_can_never_be_stored() {
+fn with_two_copies_one_replica_decides_if_the_other_is_down() {
     use Replica::*;
     assert_eq!(decide(2, &[Written, Silent]), Decision::Accepted(Verdict::Written));
     assert_eq!(decide(2, &[Refused, Silent]), Decision::Rejected(Reason::TooOld));

@@ -1,9 +1,9 @@
-//! Pushes to a receiver of Thanos that a ring file names.
+//! Replicates to a Thanos receiver listed in a ring file.
 //!
-//! Which kind a node is shows when it is dialled: one that knows nothing of push sessions is taken for Thanos, and for ours again when a
-//! session opens after all. Thanos wants labels with every series, so they are kept here by the numbers that we give out. It also wants
-//! to know which copy a series is, since a Thanos node that routes would pass any other copy on; so it never takes series in another
-//! node's place. It answers once for a whole message: what it calls a conflict is found by sending halves.
+//! A node's kind is detected on connection: without push sessions it is treated as Thanos, until a session opens after
+//! all. Thanos needs labels with every series, so this module stores them under the references that it issues. It also
+//! needs each series' replica number, because a routing Thanos node would forward any other replica, so it never acts
+//! as a substitute. Thanos returns one status per message, so conflicting series are found by bisection.
 
 use crate::{
     replicate::{Part, Peer, Pushed},
@@ -37,26 +37,26 @@ use std::{
     time::Duration,
 };
 
-/// The labels kept for one peer take at most this part of the series' share of the budget; beyond, all are forgotten
-/// and come with their labels again.
+/// The labels stored for one peer may use 1/`SHARE_DIVISOR` of the series memory budget. Beyond that, all are dropped
+/// and must be resent.
 const SHARE_DIVISOR: usize = 8;
 
-/// A series without the text of its labels.
+/// Memory per stored series, excluding its label text, in bytes.
 const SERIES_BYTES: usize = 128;
 
-/// Messages for one batch: halving stops there, and what is still in doubt counts as refused.
+/// Maximum messages per batch. Bisection stops there, and the unresolved series count as rejected.
 const MESSAGES_MAX: usize = 64;
 
-/// How long an answer may take.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+/// Timeout for one message.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait before somebody else is asked, too.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long to wait for a response before hedging.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
-/// After a failure nobody asks for so long.
-const PAUSE: Duration = Duration::from_secs(1);
+/// How long the peer counts as down after a failure.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A node that turns out to be ours or Thanos's.
+/// A peer that may turn out to be a Narthex node or a Thanos receiver.
 pub(super) struct MixedPeer {
     pub(super) client: Arc<PushClient>,
     pub(super) thanos: ThanosPeer,
@@ -71,7 +71,7 @@ impl Push for MixedPeer {
         Box::pin(async move {
             if !self.client.is_foreign() {
                 let result = self.client.push(batch, received).await;
-                // It may have shown its kind just now.
+                // This push may have revealed that the peer is Thanos.
                 if result.is_ok() || !self.client.is_foreign() {
                     return result;
                 }
@@ -99,14 +99,14 @@ impl Peer for MixedPeer {
 
     fn life(&self) -> u32 {
         match self.client.is_foreign() {
-            true => self.thanos.labels.lock().life,
+            true => self.thanos.labels.lock().epoch,
             false => self.client.life(),
         }
     }
 
     fn patience(&self) -> Duration {
         match self.client.is_foreign() {
-            true => PATIENCE,
+            true => HEDGE_DELAY,
             false => self.client.patience(),
         }
     }
@@ -124,33 +124,33 @@ impl Peer for MixedPeer {
     }
 
     fn send(&self, batch: &WriteBatch, part: &Part, received: Timestamp) -> Option<Pushed> {
-        // Only while a session is open, which shows that it is one of ours.
+        // Succeeds only with an open push session, which implies a Narthex peer.
         self.client.send(batch, part, received)
     }
 }
 
-/// A receiver of Thanos.
+/// A client for one Thanos receiver.
 pub(super) struct ThanosPeer {
     address: String,
     client: WriteClient,
     clock: Arc<dyn Clock>,
-    lives: Arc<Lives>,
+    session_epochs: Arc<Lives>,
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
-    labels: Mutex<Known>,
-    /// The memory of `labels`.
+    labels: Mutex<StoredLabels>,
+    /// The memory charged for `labels`.
     charge: Charge,
-    /// Milliseconds of the monotonic clock until which nobody asks.
+    /// The monotonic time, in milliseconds, until which the peer counts as down.
     paused_until: AtomicU64,
 }
 
-/// Labels by the numbers that were given out in one life.
+/// The labels of the series whose references were issued in one session epoch.
 #[derive(Default)]
-struct Known {
-    life: u32,
+struct StoredLabels {
+    epoch: u32,
     series: Vec<(Tenant, Labels)>,
 }
 
-/// Series of a batch that are the same copy.
+/// A batch's series, grouped by this peer's replica index for them.
 type Copies<'a> = BTreeMap<usize, Vec<(u32, &'a Labels)>>;
 
 impl ThanosPeer {
@@ -158,18 +158,18 @@ impl ThanosPeer {
         address: &str,
         security: &Security,
         env: &Env,
-        lives: &Arc<Lives>,
+        session_epochs: &Arc<Lives>,
         placement: &Arc<RwLock<Option<Arc<Placement>>>>,
     ) -> Result<Self, String> {
-        let labels = Known {
-            life: lives.next().unwrap_or_default(),
-            ..Known::default()
+        let labels = StoredLabels {
+            epoch: session_epochs.next().unwrap_or_default(),
+            ..StoredLabels::default()
         };
         Ok(Self {
             address: address.to_owned(),
             client: WriteClient::new(address, security)?,
             clock: Arc::clone(&env.clock),
-            lives: Arc::clone(lives),
+            session_epochs: Arc::clone(session_epochs),
             placement: Arc::clone(placement),
             labels: Mutex::new(labels),
             charge: env.memory().charge(Consumer::Series),
@@ -184,7 +184,7 @@ impl ThanosPeer {
     fn unavailable(&self, reason: String) -> PushError {
         PushError::Unavailable {
             reason: format!("{}: {reason}", self.address),
-            retry_after: PAUSE,
+            retry_after: FAILURE_BACKOFF,
         }
     }
 
@@ -205,28 +205,29 @@ impl ThanosPeer {
         Ok(outcome)
     }
 
-    /// The labels of each series; numbers for those that are new, a note of those that are not known any more.
+    /// Returns the labels of each series. Adds references for new series to `outcome`, and lists stale references there
+    /// as unknown.
     fn labels_of(&self, batch: &WriteBatch, outcome: &mut WriteOutcome) -> Vec<Option<Labels>> {
         let mut known = self.labels.lock();
         let is_full = self.charge.bytes() > self.charge.budget().share(Consumer::Series) / SHARE_DIVISOR;
         if is_full || known.series.len() + batch.series.len() > u32::MAX as usize {
             self.charge.set(0);
             known.series = Vec::new();
-            known.life = self.lives.next().unwrap_or_default();
+            known.epoch = self.session_epochs.next().unwrap_or_default();
         }
         let mut found = Vec::with_capacity(batch.series.len());
         for (index, series) in (0u32..).zip(&batch.series) {
             found.push(match &series.id {
                 SeriesId::New(labels) => {
-                    let number = u64::from(known.life) << 32 | known.series.len() as u64;
+                    let number = u64::from(known.epoch) << 32 | known.series.len() as u64;
                     self.charge.grow(SERIES_BYTES + labels.text_len());
                     known.series.push((batch.tenant.clone(), Labels::clone(labels)));
                     outcome.refs.push((index, SeriesRef(number)));
                     Some(Labels::clone(labels))
                 }
                 SeriesId::Known(number) => {
-                    let is_of_life = PushClient::life_of(*number) == known.life;
-                    let entry = known.series.get(number.0 as u32 as usize).filter(|_| is_of_life);
+                    let is_current = PushClient::life_of(*number) == known.epoch;
+                    let entry = known.series.get(number.0 as u32 as usize).filter(|_| is_current);
                     let labels = entry
                         .filter(|(tenant, _)| *tenant == batch.tenant)
                         .map(|(_, labels)| labels.clone());
@@ -240,7 +241,7 @@ impl ThanosPeer {
         found
     }
 
-    /// The series by which copy this node has of them.
+    /// Groups the series by which replica of them this peer holds.
     fn copies<'a>(&self, batch: &WriteBatch, labels: &'a [Option<Labels>]) -> Result<Copies<'a>, PushError> {
         let placement = self.placement.read().clone();
         let placement = placement.ok_or_else(|| self.unavailable("the ring is not known yet".to_owned()))?;
@@ -258,7 +259,7 @@ impl ThanosPeer {
         Ok(copies)
     }
 
-    /// Sends series; gives those that it refuses.
+    /// Sends `series`, bisecting on conflicts, and returns the indices of the rejected ones.
     fn send<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -272,21 +273,21 @@ impl ThanosPeer {
                 return Ok(all());
             }
             let message = write_request(batch.tenant.as_str(), copy as i64 + 1, body(batch, series));
-            let answer = match select(
+            let response = match select(
                 std::pin::pin!(self.client.write(message)),
-                self.clock.sleep(ANSWER_TIME_MAX),
+                self.clock.sleep(RESPONSE_TIMEOUT),
             )
             .await
             {
-                Either::Left((answer, _)) => answer,
+                Either::Left((response, _)) => response,
                 Either::Right(_) => Err(WriteRefusal::Unavailable("timed out".to_owned())),
             };
-            match answer {
+            match response {
                 Ok(()) => Ok(Vec::new()),
                 // Thanos returns InvalidArgument, and stores nothing, when its replication factor is lower than ours. The
                 // samples are valid, so the sender must retry them.
                 Err(WriteRefusal::Unavailable(reason) | WriteRefusal::Invalid(reason)) => {
-                    let until = self.clock.monotonic() + PAUSE;
+                    let until = self.clock.monotonic() + FAILURE_BACKOFF;
                     self.paused_until.store(until.as_millis() as u64, Ordering::Relaxed);
                     Err(self.unavailable(reason))
                 }
@@ -302,7 +303,7 @@ impl ThanosPeer {
     }
 }
 
-/// Series of a batch as a body of remote write 1.0.
+/// Encodes `series` of `batch` as a remote write 1.0 body.
 fn body(batch: &WriteBatch, series: &[(u32, &Labels)]) -> Vec<u8> {
     let mut encoder = V1Encoder::default();
     for (index, labels) in series {
@@ -317,7 +318,7 @@ fn body(batch: &WriteBatch, series: &[(u32, &Labels)]) -> Vec<u8> {
     encoder.finish()
 }
 
-/// Notes the samples of a series as such that can never be stored there. Which of them, Thanos does not say.
+/// Marks all samples of a series as rejected, since Thanos does not say which ones conflicted.
 fn refuse(batch: &WriteBatch, series: u32, outcome: &mut WriteOutcome) {
     let [floats, histograms, _] = crate::decode::columns(batch, series as usize);
     for (kind, column) in [(SampleKind::Float, floats), (SampleKind::Histogram, histograms)] {

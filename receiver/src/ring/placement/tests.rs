@@ -1,4 +1,5 @@
-//! What placement promises: distinct members, distinct zones, fair shares, few moves, and the same answer for ever.
+//! Tests placement's guarantees: distinct members and zones, even load, minimal movement, and stability across
+//! versions.
 
 use super::{super::series_hash::series_hash, *};
 use cluster::{
@@ -9,12 +10,12 @@ use model::label::Labels;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// Ids as they come: any number, always the same one for the same seed.
+/// Returns a pseudo-random member id derived from `seed`.
 fn id(seed: u64) -> MemberId {
     MemberId::from_random(xxhash_rust::xxh64::xxh64(&seed.to_le_bytes(), 1))
 }
 
-/// A ring of active members: for each its seed, zone and weight.
+/// Returns a document with one active member per `(seed, zone, weight)`.
 fn document(replication_factor: u32, members: &[(u64, &str, u32)]) -> Document {
     let newcomer = |&(seed, zone, weight): &(u64, &str, u32)| Newcomer {
         id: id(seed),
@@ -39,7 +40,7 @@ fn document(replication_factor: u32, members: &[(u64, &str, u32)]) -> Document {
     document
 }
 
-/// Members of usual weight, numbered on from `first`, their zones taken in turn.
+/// Returns `count` members of default weight, numbered from `first` and assigned to `zones` round-robin.
 fn members<'a>(first: u64, count: u64, zones: &[&'a str]) -> Vec<(u64, &'a str, u32)> {
     (first..first + count)
         .map(|seed| (seed, zones[(seed % zones.len() as u64) as usize], WEIGHT_NORMAL))
@@ -54,7 +55,7 @@ fn everyone(ring: &Ring) -> TenantRing<'_> {
     ring.tenant(&Tenant::default())
 }
 
-/// The owners by id, so that two rings can be compared.
+/// Returns the owners' member ids, which are comparable across rings.
 fn ids(ring: &Ring, owners: &Owners) -> BTreeSet<MemberId> {
     owners
         .iter()
@@ -62,7 +63,7 @@ fn ids(ring: &Ring, owners: &Owners) -> BTreeSet<MemberId> {
         .collect()
 }
 
-/// The exact share of all copies that each member holds, as a multiple of an even share, by member.
+/// Returns each member's exact load, as a multiple of an even share.
 fn loads(ring: &Ring) -> BTreeMap<MemberId, f64> {
     let tokens: Vec<u64> = ring.circle.iter().map(|(token, _)| token).collect();
     let mut loads: BTreeMap<MemberId, f64> = ring.nodes.iter().map(|node| (node.id.unwrap(), 0.0)).collect();
@@ -76,7 +77,7 @@ fn loads(ring: &Ring) -> BTreeMap<MemberId, f64> {
     loads
 }
 
-/// The share of copies that lie elsewhere in `after`.
+/// Returns the fraction of replicas that move between `before` and `after`.
 fn moved(before: &Ring, after: &Ring) -> f64 {
     let (mut moved, mut all) = (0, 0);
     for hash in hashes() {
@@ -96,10 +97,10 @@ fn distinct(owners: &Owners) -> usize {
     owners.iter().collect::<HashSet<_>>().len()
 }
 
-/// The places of some series in a ring of members 1 to 7 in zones b, c, a, b, c, a, b; worked out by another program from the rules
-/// alone. Whoever changes one of these moves the data of every cluster that is running.
+/// The owners of some series in a ring of members 1 to 7 in zones b, c, a, b, c, a, b, computed by an independent
+/// implementation. Changing any of them would move the data of every running cluster.
 #[test]
-fn places_stay_what_they_were() {
+fn owners_match_the_golden_vectors() {
     let newcomer = |number: u64| Newcomer {
         id: MemberId::new(number).unwrap(),
         address: format!("n{number}:1"),
@@ -142,7 +143,7 @@ fn places_stay_what_they_were() {
     ] {
         let hash = series_hash(tenant, &labels);
         let tenant = Tenant::new(tenant).unwrap();
-        let places = |ring: &Ring| -> Vec<u64> {
+        let owner_ids = |ring: &Ring| -> Vec<u64> {
             let owners = ring.tenant(&tenant).owners(hash);
             owners
                 .iter()
@@ -150,14 +151,14 @@ fn places_stay_what_they_were() {
                 .collect()
         };
         assert_eq!(
-            (places(&rings[0]), places(&rings[1]), places(&rings[2])),
+            (owner_ids(&rings[0]), owner_ids(&rings[1]), owner_ids(&rings[2])),
             (three.into(), five.into(), sharded.into()),
             "{tenant}{labels}"
         );
     }
 }
 
-/// A ring of members in three zones where each tenant has a shard of `size`.
+/// Returns a ring of `count` members in three zones, with shard size `size` for all tenants.
 fn limited(replication_factor: u32, count: u64, size: u32) -> Document {
     let limits = Limits {
         shard_size: Some(size),
@@ -187,7 +188,7 @@ fn only_active_members_own_series() {
 }
 
 #[test]
-fn a_ring_smaller_than_the_factor_gives_all_it_has() {
+fn ring_smaller_than_the_factor_returns_all_members() {
     let ring = Ring::new(document(3, &members(1, 1, &[""])));
     assert_eq!(&*everyone(&ring).owners(7), &[0]);
     let nobody = Ring::new(Document::default());
@@ -211,14 +212,14 @@ fn weights_are_honoured() {
 }
 
 #[test]
-fn a_dead_owner_is_replaced_at_its_place_in_its_zone() {
+fn dead_owner_is_replaced_in_position_from_its_own_zone() {
     let ring = Ring::new(document(3, &members(1, 9, &["a", "b", "c"])));
     for hash in hashes().take(2000) {
         let owners = everyone(&ring).owners(hash);
         for dead in 0..3 {
             let now = everyone(&ring).owners_among(hash, |node| node != owners[dead]);
-            for place in 0..3 {
-                assert_eq!(now[place] == owners[place], place != dead);
+            for position in 0..3 {
+                assert_eq!(now[position] == owners[position], position != dead);
             }
             assert_eq!((distinct(&now), zones_of(&ring, &now).len()), (3, 3));
         }
@@ -226,7 +227,7 @@ fn a_dead_owner_is_replaced_at_its_place_in_its_zone() {
 }
 
 #[test]
-fn a_dead_zone_is_replaced_by_what_is_left() {
+fn dead_zone_is_replaced_from_the_remaining_zones() {
     let ring = Ring::new(document(3, &members(1, 9, &["a", "b", "c"])));
     let alive = |node: NodeIndex| ring.nodes()[node as usize].zone != "b";
     for hash in hashes().take(2000) {
@@ -237,7 +238,7 @@ fn a_dead_zone_is_replaced_by_what_is_left() {
 }
 
 #[test]
-fn a_write_never_has_two_copies_in_one_of_enough_zones() {
+fn zoned_write_never_puts_two_copies_in_one_zone() {
     for (zones, is_zoned) in [
         (&["a", "b", "c"][..], true),
         (&["a", "b", "c", "d"], true),
@@ -249,21 +250,21 @@ fn a_write_never_has_two_copies_in_one_of_enough_zones() {
             let alive = |node: NodeIndex| dead >> node & 1 == 0;
             let zone = |node: NodeIndex| &ring.nodes()[node as usize].zone;
             let owners = everyone(&ring).substituted(hash, Zoning::Keep, alive);
-            let asked = Vec::from_iter(owners.iter().copied().filter(|owner| alive(*owner)));
+            let targets = Vec::from_iter(owners.iter().copied().filter(|owner| alive(*owner)));
             let live_zones: HashSet<_> = (0..8).filter(|node| alive(*node)).map(zone).collect();
             let possible = if is_zoned {
                 live_zones.len()
             } else {
                 8 - dead.count_ones() as usize
             };
-            assert_eq!(asked.len(), possible.min(3));
-            assert!(!is_zoned || asked.iter().copied().map(zone).collect::<HashSet<_>>().len() == asked.len());
+            assert_eq!(targets.len(), possible.min(3));
+            assert!(!is_zoned || targets.iter().copied().map(zone).collect::<HashSet<_>>().len() == targets.len());
         }
     }
 }
 
 #[test]
-fn an_owner_that_nobody_can_replace_keeps_its_place() {
+fn owner_without_a_replacement_stays_in_the_list() {
     let ring = Ring::new(document(3, &members(1, 4, &[""])));
     for hash in hashes().take(200) {
         let owners = everyone(&ring).owners(hash);
@@ -274,7 +275,7 @@ fn an_owner_that_nobody_can_replace_keeps_its_place() {
 }
 
 #[test]
-fn a_shard_holds_all_series_of_its_tenant() {
+fn tenant_series_stay_within_a_zone_balanced_shard() {
     let document = limited(3, 30, 6);
     let ring = Ring::new(document);
     let mut shards = HashSet::new();
@@ -310,7 +311,7 @@ fn a_shard_holds_all_series_of_its_tenant() {
 }
 
 #[test]
-fn a_shard_goes_outside_only_when_nobody_inside_is_left() {
+fn substitute_is_outside_the_shard_only_if_none_is_left_inside() {
     let ring = Ring::new(limited(3, 12, 4));
     let tenant = Tenant::new("a").unwrap();
     let view = ring.tenant(&tenant);
@@ -318,10 +319,10 @@ fn a_shard_goes_outside_only_when_nobody_inside_is_left() {
     let (mut inside, mut outside) = (0, 0);
     for hash in hashes().take(500) {
         let owners = view.owners(hash);
-        let spare = *shard.iter().find(|node| !owners.contains(node)).unwrap();
-        assert_eq!(view.owners_among(hash, |node| node != owners[0])[0], spare);
+        let unused = *shard.iter().find(|node| !owners.contains(node)).unwrap();
+        assert_eq!(view.owners_among(hash, |node| node != owners[0])[0], unused);
         inside += 1;
-        let now = view.owners_among(hash, |node| node != owners[0] && node != spare);
+        let now = view.owners_among(hash, |node| node != owners[0] && node != unused);
         assert!(!shard.contains(&now[0]));
         outside += 1;
     }
@@ -329,7 +330,7 @@ fn a_shard_goes_outside_only_when_nobody_inside_is_left() {
 }
 
 #[test]
-fn a_tenant_of_its_own_size_and_one_of_all() {
+fn per_tenant_shard_size_overrides_the_default_and_is_clamped() {
     let mut document = limited(3, 9, 3);
     for (tenant, size) in [("big", 6), ("all", 0), ("tiny", 1), ("huge", 900)] {
         let limits = Limits {
@@ -354,7 +355,7 @@ fn a_tenant_of_its_own_size_and_one_of_all() {
 }
 
 #[test]
-fn a_shard_that_grows_keeps_its_members_and_a_newcomer_changes_few() {
+fn shards_are_stable_when_resized_or_when_a_member_joins() {
     let small = Ring::new(limited(3, 30, 4));
     let large = Ring::new(limited(3, 30, 7));
     let newcomer = Ring::new(limited(3, 31, 4));
@@ -370,11 +371,11 @@ fn a_shard_that_grows_keeps_its_members_and_a_newcomer_changes_few() {
         assert!(shard(&small).is_subset(&shard(&large)));
         changed += shard(&small).difference(&shard(&newcomer)).count();
     }
-    // An even share of the 2000 shard places is 65.
+    // An even share of the 2,000 shard slots is 65.
     assert!(changed > 20 && changed < 130, "{changed} of 2000 shard places changed");
 }
 
-/// Any ring of 1 to 40 members in up to four zones of any sizes, with any weights.
+/// Generates 1 to 39 members in up to four zones, with varied weights.
 fn any_members() -> impl Strategy<Value = Vec<(u64, &'static str, u32)>> {
     let zones = prop::sample::select(vec!["", "a", "b", "c"]);
     let weight = prop::sample::select(vec![100_u32, 100, 100, 50, 200]);
@@ -389,9 +390,10 @@ fn any_members() -> impl Strategy<Value = Vec<(u64, &'static str, u32)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Copies lie on distinct members always, and no zone has two more than another that has members to spare.
+    /// Replicas are always on distinct members, and no zone has two more than another zone that still has unused
+    /// members.
     #[test]
-    fn copies_are_spread(members in any_members(), factor in 1..6_u32, shard in 0..12_u32) {
+    fn copies_are_spread_over_distinct_members_and_zones(members in any_members(), factor in 1..6_u32, shard in 0..12_u32) {
         let limits = Limits { shard_size: Some(shard), ..Limits::default() };
         let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits }).unwrap());
         let view = everyone(&ring);
@@ -415,7 +417,7 @@ proptest! {
         }
     }
 
-    /// With members dead at random: live owners keep their places, the others are replaced by live members as long as there are any.
+    /// With random members down, live owners keep their positions and dead ones are replaced while live members remain.
     #[test]
     fn dead_owners_are_replaced(members in any_members(), factor in 1..5_u32, dead in prop::collection::vec(any::<bool>(), 40), shard in 0..6_u32) {
         let limits = Limits { shard_size: Some(shard), ..Limits::default() };
@@ -432,9 +434,9 @@ proptest! {
         }
     }
 
-    /// A member that joins takes copies and moves no other; leaving is the same backwards.
+    /// A joining member takes over replicas and no others move. By symmetry, the same holds for a leave.
     #[test]
-    fn a_newcomer_moves_only_what_it_takes(members in any_members(), factor in 1..5_u32) {
+    fn join_moves_replicas_only_to_the_new_member(members in any_members(), factor in 1..5_u32) {
         prop_assume!(members.len() > factor as usize);
         let (newcomer, rest) = members.split_last().unwrap();
         let (before, after) = (Ring::new(document(factor, rest)), Ring::new(document(factor, &members)));
@@ -448,9 +450,9 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// Members alike in zones alike: no load strays by a tenth, and a newcomer moves what is its share.
+    /// With equal weights and zone sizes, every load is within 10 % of even, and a join moves about one member's share.
     #[test]
-    fn shares_are_fair_and_moves_few(first in 0..1_000_000_u64, per_zone in 1..12_u64, zone_count in 1..4_usize, factor in 1..4_u32) {
+    fn load_is_even_and_a_join_moves_about_one_share(first in 0..1_000_000_u64, per_zone in 1..12_u64, zone_count in 1..4_usize, factor in 1..4_u32) {
         let zones = &["a", "b", "c"][..zone_count];
         let count = per_zone * zones.len() as u64;
         prop_assume!(count > u64::from(factor));
@@ -466,7 +468,7 @@ proptest! {
     }
 }
 
-/// `cargo test --release -p receiver ring_costs -- --ignored --nocapture`
+/// Prints ring build and lookup times. Run with `cargo test --release -p receiver ring_costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, for release builds"]
 #[expect(clippy::disallowed_methods, reason = "measures")]

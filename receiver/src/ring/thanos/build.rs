@@ -1,10 +1,10 @@
-//! From the text of a ring file to rings that work.
+//! Builds and validates the hashrings of a parsed ring file.
 //!
-//! What Thanos accepts and then fails on with each write, hangs on, or crashes on is refused here, with the reason. What it ignores is
-//! told in a warning.
+//! Configurations that Thanos accepts but then fails, hangs or crashes on are rejected with a reason. Settings that
+//! Thanos ignores produce a warning.
 
 use super::{
-    Algorithm, Cache, Endpoint, Fault, Glob, Ketama, Method, OneRing, Rings, RingsError, Shuffle, Tenants,
+    Algorithm, Cache, Endpoint, Fault, Glob, Hashring, Ketama, Method, Rings, RingsError, Shuffle, Tenants,
     file::{RingConfig, ShuffleConfig},
     ketama::Entry,
     shard::Sharding,
@@ -15,17 +15,17 @@ use crate::ring::{
 };
 use std::collections::{HashMap, HashSet};
 
-/// Most nodes in all rings of a file together.
+/// Maximum number of nodes across all hashrings of a file.
 const NODES_MAX: usize = 1000;
 
-/// Shards that are kept in memory when the file does not say.
-const SHARDS_KEPT: usize = 100;
+/// Default size of the shard cache.
+const SHARD_CACHE_SIZE: usize = 100;
 
-/// Most shards that are kept in memory, whatever the file says: one of ten nodes takes 200 kB.
-const SHARDS_KEPT_MAX: usize = 1000;
+/// Upper bound on the size of the shard cache. A ten-node shard takes 200 kB.
+const SHARD_CACHE_SIZE_MAX: usize = 1000;
 
-/// Builds the rings of a file; `algorithm` is that of rings which name none. With `allows_short`, a ring that lacks
-/// endpoints makes do with those it has.
+/// Builds the hashrings of a file. `algorithm` is the default for those that specify none. With `allows_short`, a
+/// hashring with too few endpoints uses those that it has.
 pub(super) fn build(
     configs: &[RingConfig],
     algorithm: Algorithm,
@@ -40,7 +40,7 @@ pub(super) fn build(
     let mut warnings = Vec::new();
     for (index, config) in configs.iter().enumerate() {
         let name = describe(index, config);
-        if let Some(before) = rings.iter().position(|ring: &OneRing| ring.tenants.everyone()) {
+        if let Some(before) = rings.iter().position(|ring: &Hashring| ring.tenants.everyone()) {
             let before = describe(before, &configs[before]);
             warnings.push(format!(
                 "{name} is never used: the earlier {before} matches every tenant"
@@ -71,7 +71,7 @@ pub(super) fn build(
     })
 }
 
-/// Whether more endpoints would make it valid.
+/// Returns whether more endpoints would fix `fault`.
 fn is_shortage(fault: &Fault) -> bool {
     matches!(
         fault,
@@ -84,7 +84,7 @@ pub(super) fn is_short(config: &RingConfig, algorithm: Algorithm, copies: usize)
 }
 
 /// A ring without shards. With fewer endpoints than copies, each gets every series.
-fn build_short(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<OneRing, Fault> {
+fn build_short(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<Hashring, Fault> {
     let mut config = config.clone();
     config.shuffle_sharding = ShuffleConfig::default();
     if config.endpoints.len() < copies {
@@ -101,7 +101,7 @@ fn describe(index: usize, config: &RingConfig) -> String {
     }
 }
 
-/// Nodes of all rings, each address once.
+/// The nodes of all hashrings, deduplicated by address.
 #[derive(Default)]
 struct Nodes {
     list: Vec<Node>,
@@ -127,7 +127,7 @@ impl Nodes {
     }
 }
 
-fn build_ring(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<OneRing, Fault> {
+fn build_ring(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<Hashring, Fault> {
     let algorithm = match config.algorithm.as_str() {
         "" => algorithm,
         name => name.parse().map_err(|()| Fault::Algorithm(name.to_owned()))?,
@@ -160,7 +160,7 @@ fn build_ring(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &
         true => Some(build_shuffle(&config.shuffle_sharding, &entries, copies)?),
         false => None,
     };
-    Ok(OneRing {
+    Ok(Hashring {
         tenants: Tenants::new(&config.tenants, &config.tenant_matcher_type, true)?,
         named: config.tenants.clone(),
         external_labels: config.external_labels.clone(),
@@ -182,7 +182,7 @@ pub(super) fn entries(endpoints: &[(NodeIndex, Endpoint)]) -> Vec<Entry<'_>> {
         .collect()
 }
 
-/// The order in which hashmod counts: by the bytes of the address.
+/// Returns the nodes in hashmod order: sorted by the bytes of their address.
 pub(super) fn hashmod(entries: &[Entry<'_>]) -> Vec<NodeIndex> {
     let mut sorted = entries.to_vec();
     sorted.sort_by_key(|entry| entry.address);
@@ -216,16 +216,17 @@ fn build_shuffle(config: &ShuffleConfig, entries: &[Entry<'_>], copies: usize) -
     let kept = usize::try_from(config.cache_size)
         .ok()
         .filter(|size| *size > 0)
-        .unwrap_or(SHARDS_KEPT);
+        .unwrap_or(SHARD_CACHE_SIZE);
     Ok(Shuffle {
         sharding: sharding(config.shard_size)?,
         overrides,
-        cache: Cache::new(kept.min(SHARDS_KEPT_MAX)),
+        cache: Cache::new(kept.min(SHARD_CACHE_SIZE_MAX)),
     })
 }
 
 impl Tenants {
-    /// `is_ring`: in a ring no list means everyone and no type means exact; in an override both mean nobody.
+    /// Parses a tenant list. In a hashring (`is_ring`), an empty list matches everyone and the default matcher is
+    /// exact. In an override, an empty list matches no one and a missing matcher is an error.
     fn new(list: &[String], matcher: &str, is_ring: bool) -> Result<Self, Fault> {
         let glob = |pattern: &String| Glob::new(pattern).map_err(|_| Fault::Pattern(pattern.clone()));
         match matcher {
@@ -246,7 +247,7 @@ fn check_matcher(matcher: &str) -> Result<(), Fault> {
     }
 }
 
-/// What stands in the configuration of a ring without effect.
+/// Returns warnings for the settings of a hashring that have no effect.
 fn ignored(config: &RingConfig) -> Vec<&'static str> {
     let mut ignored = Vec::new();
     if !config.external_labels.is_empty() && config.tenants.is_empty() {

@@ -1,18 +1,18 @@
-//! The text of a ring file: Thanos Receive's hashring schema.
+//! Parses a ring file in Thanos Receive's hashring schema.
 //!
-//! It is read as Thanos reads it: keys in any letter case, keys that nobody knows passed over, `null` as absent, endpoints as strings or
-//! objects. What Thanos would read by accident is an error: a key that duplicate key mixes the two values there. Whether the rings can
-//! work is not asked here but where they are built.
+//! As in Thanos, keys are case-insensitive, unknown keys are ignored, `null` means absent, and endpoints are strings or
+//! objects. A duplicate key, whose values Thanos would merge by accident, is an error. The hashrings are validated
+//! later, when they are built.
 
 use super::json::Json;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// Longest ring file that is read.
+/// Maximum size of a ring file, in bytes.
 pub const FILE_BYTES_MAX: usize = 16 << 20;
 
-/// The number by which Thanos shows in its metrics which file a process uses: 48 bits of its SHA-256 sum, so that processes that differ are
-/// found by comparing theirs with ours.
+/// Returns the file hash that Thanos exports as a metric: 48 bits of the SHA-256 sum. Using the same hash lets
+/// operators compare the files of Thanos and Narthex processes.
 pub fn config_hash(text: &str) -> u64 {
     let sum: [u8; 32] = Sha256::digest(text.as_bytes()).into();
     sum[..6]
@@ -21,96 +21,96 @@ pub fn config_hash(text: &str) -> u64 {
         .fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// One ring of the file. Absent values are empty.
+/// One hashring as configured in the file. Absent values are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RingConfig {
-    /// Its name, for messages.
+    /// The hashring's name, used in messages.
     pub hashring: String,
-    /// Tenants that it serves; all when empty.
+    /// The tenants that the hashring serves; empty means all.
     pub tenants: Vec<String>,
-    /// How `tenants` are compared: `exact` (also when empty) or `glob`.
+    /// How `tenants` are matched: `exact` (the default) or `glob`.
     pub tenant_matcher_type: String,
-    /// Its nodes.
+    /// The hashring's nodes.
     pub endpoints: Vec<Endpoint>,
-    /// `hashmod` or `ketama`; when empty what the process is told.
+    /// `hashmod` or `ketama`; empty means the process's default.
     pub algorithm: String,
-    /// Labels for blocks of the tenants that `tenants` names literally.
+    /// External labels for the blocks of tenants that `tenants` lists literally.
     pub external_labels: BTreeMap<String, String>,
-    /// How many nodes a tenant gets.
+    /// The shuffle sharding settings.
     pub shuffle_sharding: ShuffleConfig,
 }
 
 /// A node of a ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Where its gRPC listener is reached; hashed as it is written.
+    /// The gRPC address, hashed exactly as written.
     pub address: String,
-    /// Its zone, or empty.
+    /// The availability zone, or empty.
     pub zone: String,
 }
 
-/// How many nodes of its ring a tenant gets.
+/// The shuffle sharding settings of a hashring.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ShuffleConfig {
-    /// Nodes of a tenant; all when not positive.
+    /// Nodes per tenant. Zero or negative disables sharding.
     pub shard_size: i64,
-    /// Tenants whose nodes are kept in memory; 0 leaves it to the process.
+    /// Number of tenants whose shards are cached; 0 means the default.
     pub cache_size: i64,
-    /// Whether the nodes are drawn from the whole ring rather than as many from each zone.
+    /// Whether to draw nodes from the whole ring rather than equally from each zone.
     pub zone_awareness_disabled: bool,
-    /// Other sizes for some tenants; the first that fits.
+    /// Per-tenant shard sizes. The first match applies.
     pub overrides: Vec<OverrideConfig>,
 }
 
-/// Another shard size for some tenants.
+/// A shard size override for some tenants.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OverrideConfig {
-    /// Nodes of each of the tenants.
+    /// Nodes per matching tenant.
     pub shard_size: i64,
-    /// Which tenants.
+    /// The tenants that the override applies to.
     pub tenants: Vec<String>,
-    /// How they are compared: `exact` or `glob`.
+    /// How `tenants` are matched: `exact` or `glob`.
     pub tenant_matcher_type: String,
 }
 
-/// Why a text is no ring file.
+/// An error in parsing a ring file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// Not JSON.
+    /// The text is not valid JSON, or is too large.
     #[error("not JSON: {0}")]
     Syntax(String),
-    /// A value of the wrong kind.
+    /// A value has the wrong JSON type.
     #[error("{place}: expected {expected}, found {found}")]
     Kind {
-        /// Where it stands.
+        /// The path of the value.
         place: String,
-        /// What may stand there.
+        /// The expected type.
         expected: &'static str,
-        /// What does.
+        /// The actual type.
         found: &'static str,
     },
-    /// A key twice in one object.
+    /// An object has a duplicate key.
     #[error("{place}: duplicate key {key:?}")]
     Repeated {
-        /// Where the object stands.
+        /// The path of the object.
         place: String,
         /// The key.
         key: String,
     },
-    /// An endpoint that cannot be reached.
+    /// An endpoint's address is empty or contains invalid characters.
     #[error("{place}: invalid address {address:?}")]
     Address {
-        /// Where it stands.
+        /// The path of the endpoint.
         place: String,
-        /// What it is.
+        /// The invalid address.
         address: String,
     },
-    /// No rings at all.
+    /// The file lists no hashrings.
     #[error("the list of hashrings is empty")]
     NoRings,
 }
 
-/// Reads the rings of a file.
+/// Parses the hashrings of a ring file.
 pub fn parse(text: &str) -> Result<Vec<RingConfig>, FileError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(FileError::Syntax(format!(
@@ -119,7 +119,7 @@ pub fn parse(text: &str) -> Result<Vec<RingConfig>, FileError> {
         )));
     }
     let json: Json = serde_json::from_str(text).map_err(|error| FileError::Syntax(error.to_string()))?;
-    let file = Place {
+    let file = Located {
         name: "the file".into(),
         json: &json,
     };
@@ -131,8 +131,8 @@ pub fn parse(text: &str) -> Result<Vec<RingConfig>, FileError> {
     }
 }
 
-fn ring(place: &Place<'_>) -> Result<RingConfig, FileError> {
-    let fields = place.fields()?;
+fn ring(node: &Located<'_>) -> Result<RingConfig, FileError> {
+    let fields = node.fields()?;
     Ok(RingConfig {
         hashring: fields.get("hashring")?.text()?,
         tenants: fields.get("tenants")?.texts()?,
@@ -149,42 +149,42 @@ fn ring(place: &Place<'_>) -> Result<RingConfig, FileError> {
     })
 }
 
-fn endpoint(place: &Place<'_>) -> Result<Endpoint, FileError> {
-    let endpoint = match place.json {
+fn endpoint(node: &Located<'_>) -> Result<Endpoint, FileError> {
+    let endpoint = match node.json {
         Json::Text(address) => Endpoint {
             address: address.clone(),
             zone: String::new(),
         },
         Json::Null | Json::Object(_) => {
-            let fields = place.fields()?;
+            let fields = node.fields()?;
             Endpoint {
                 address: fields.get("address")?.text()?,
                 zone: fields.get("az")?.text()?,
             }
         }
-        _ => return Err(place.wrong("a string or an object")),
+        _ => return Err(node.wrong("a string or an object")),
     };
     let odd = |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
     if endpoint.address.is_empty() || endpoint.address.contains(odd) {
         return Err(FileError::Address {
-            place: place.name.clone(),
+            place: node.name.clone(),
             address: endpoint.address,
         });
     }
     Ok(endpoint)
 }
 
-fn labels(place: &Place<'_>) -> Result<BTreeMap<String, String>, FileError> {
+fn labels(node: &Located<'_>) -> Result<BTreeMap<String, String>, FileError> {
     let mut labels = BTreeMap::new();
-    for (name, value) in place.fields()?.entries {
-        let value = Place {
-            name: format!("{}.{name}", place.name),
+    for (name, value) in node.fields()?.entries {
+        let value = Located {
+            name: format!("{}.{name}", node.name),
             json: value,
         }
         .text()?;
         if labels.insert(name.to_owned(), value).is_some() {
             return Err(FileError::Repeated {
-                place: place.name.clone(),
+                place: node.name.clone(),
                 key: name.to_owned(),
             });
         }
@@ -192,8 +192,8 @@ fn labels(place: &Place<'_>) -> Result<BTreeMap<String, String>, FileError> {
     Ok(labels)
 }
 
-fn shuffle_sharding(place: &Place<'_>) -> Result<ShuffleConfig, FileError> {
-    let fields = place.fields()?;
+fn shuffle_sharding(node: &Located<'_>) -> Result<ShuffleConfig, FileError> {
+    let fields = node.fields()?;
     Ok(ShuffleConfig {
         shard_size: fields.get("shard_size")?.integer()?,
         cache_size: fields.get("cache_size")?.integer()?,
@@ -207,8 +207,8 @@ fn shuffle_sharding(place: &Place<'_>) -> Result<ShuffleConfig, FileError> {
     })
 }
 
-fn shard_override(place: &Place<'_>) -> Result<OverrideConfig, FileError> {
-    let fields = place.fields()?;
+fn shard_override(node: &Located<'_>) -> Result<OverrideConfig, FileError> {
+    let fields = node.fields()?;
     Ok(OverrideConfig {
         shard_size: fields.get("shard_size")?.integer()?,
         tenants: fields.get("tenants")?.texts()?,
@@ -216,8 +216,8 @@ fn shard_override(place: &Place<'_>) -> Result<OverrideConfig, FileError> {
     })
 }
 
-/// A value and where it stands.
-struct Place<'a> {
+/// A JSON value with its path, for error messages.
+struct Located<'a> {
     name: String,
     json: &'a Json,
 }
@@ -228,7 +228,7 @@ struct Fields<'a> {
     entries: Vec<(&'a str, &'a Json)>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> Located<'a> {
     fn wrong(&self, expected: &'static str) -> FileError {
         FileError::Kind {
             place: self.name.clone(),
@@ -261,7 +261,7 @@ impl<'a> Place<'a> {
         }
     }
 
-    fn items(&self) -> Result<Vec<Place<'a>>, FileError> {
+    fn items(&self) -> Result<Vec<Located<'a>>, FileError> {
         let items = match self.json {
             Json::Null => &[][..],
             Json::List(items) => items,
@@ -270,7 +270,7 @@ impl<'a> Place<'a> {
         Ok(items
             .iter()
             .enumerate()
-            .map(|(index, json)| Place {
+            .map(|(index, json)| Located {
                 name: format!("{}[{index}]", self.name),
                 json,
             })
@@ -278,7 +278,7 @@ impl<'a> Place<'a> {
     }
 
     fn texts(&self) -> Result<Vec<String>, FileError> {
-        self.items()?.iter().map(Place::text).collect()
+        self.items()?.iter().map(Located::text).collect()
     }
 
     fn fields(&self) -> Result<Fields<'_>, FileError> {
@@ -300,8 +300,8 @@ impl<'a> Place<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// The value of a key, in any letter case; null when it is absent.
-    fn get(&self, key: &str) -> Result<Place<'a>, FileError> {
+    /// Returns the value of `key`, matched case-insensitively, or null if it is absent.
+    fn get(&self, key: &str) -> Result<Located<'a>, FileError> {
         let mut values = self.entries.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key));
         let json = values.next().map_or(&Json::Null, |(_, value)| *value);
         if values.next().is_some() {
@@ -310,7 +310,7 @@ impl<'a> Fields<'a> {
                 key: key.to_owned(),
             });
         }
-        Ok(Place {
+        Ok(Located {
             name: format!("{}.{key}", self.name),
             json,
         })
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_read() {
+    fn parses_every_field() {
         let text = r#"[{"hashring": "r", "tenants": ["a", "b"], "tenant_matcher_type": "glob", "algorithm": "ketama",
             "endpoints": ["x:1", {"address": "y:1", "az": "z", "capnproto_address": "y:2"}],
             "external_labels": {"n": "v"}, "unknown": [{}],
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_where() {
+    fn errors_include_the_json_path() {
         for (text, expected) in [
             ("", "not JSON"),
             ("[{\"endpoints\":[\"a:1\"]}] x", "not JSON: trailing characters"),

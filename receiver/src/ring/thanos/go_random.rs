@@ -1,33 +1,34 @@
-//! The seeded random numbers of Go's `math/rand`, by which Thanos draws the nodes of a tenant.
+//! Go's seeded `math/rand` generator, which Thanos uses to draw a tenant's shard.
 //!
-//! Go froze this generator: an additive lagged Fibonacci sequence, `y[k] = y[k-607] + y[k-273]` on 64 bits. A seed gives the first 607
-//! words, each mixed with a constant. Go carries these constants as a table; they are what the same generator holds after 7.8e12 steps
-//! from seed 1, and because the recurrence is linear that state can be computed rather than copied.
+//! Go has frozen this algorithm: an additive lagged Fibonacci generator, `y[k] = y[k-607] + y[k-273]` on 64 bits. A
+//! seed produces the first 607 words, each XORed with a constant. Go ships these constants as a table. They are the
+//! generator's state after 7.8e12 steps from seed 1, and since the recurrence is linear, this module computes them
+//! rather than copying them.
 
 use std::sync::LazyLock;
 
-/// Words of state.
+/// Number of words of state, and the longer lag.
 const LEN: usize = 607;
 
-/// The nearer of the two terms of the recurrence.
+/// The shorter lag of the recurrence.
 const TAP: usize = 273;
 
-/// Steps between seed 1 and the constants.
+/// Number of steps from seed 1 to the state that provides the constants.
 const STEPS: u64 = 7_800_000_000_000;
 
 type Words = [u64; LEN];
 
-/// A generator as Go's `rand.NewSource` gives it.
+/// A generator equivalent to Go's `rand.NewSource`.
 pub(super) struct GoRandom {
     words: Box<Words>,
-    /// Where the next word is taken from and put back.
+    /// Index of the word that was last updated.
     feed: usize,
-    /// Where the other term lies.
+    /// Index of the other term of the recurrence.
     tap: usize,
 }
 
 impl GoRandom {
-    /// The generator for a seed.
+    /// Creates the generator for `seed`.
     pub(super) fn new(seed: i64) -> Self {
         static CONSTANTS: LazyLock<Box<Words>> = LazyLock::new(|| advance(&seed_words(1, [20, 10]), STEPS));
         let mut words = seed_words(seed, [40, 20]);
@@ -41,7 +42,7 @@ impl GoRandom {
         }
     }
 
-    /// The next number, as Go's `Uint64`.
+    /// Returns the next number, like Go's `Uint64`.
     pub(super) fn next_u64(&mut self) -> u64 {
         self.feed = (self.feed + LEN - 1) % LEN;
         self.tap = (self.tap + LEN - 1) % LEN;
@@ -51,7 +52,8 @@ impl GoRandom {
     }
 }
 
-/// The words that a seed gives: three numbers of Lehmer's generator each, put side by side with the first two shifted.
+/// Expands a seed into the initial words. Each word XORs three outputs of a Lehmer generator, the first two shifted
+/// left by `shifts`.
 fn seed_words(seed: i64, shifts: [u32; 2]) -> Box<Words> {
     const MODULUS: i64 = (1 << 31) - 1;
     let mut x = match seed % MODULUS {
@@ -73,13 +75,13 @@ fn seed_words(seed: i64, shifts: [u32; 2]) -> Box<Words> {
     words
 }
 
-/// Where number `k` of the sequence is kept, negative numbers being the words of the seed.
+/// Returns the state index of sequence element `k`. Negative `k` are the seed words.
 fn slot(k: i64) -> usize {
     (LEN as i64 - TAP as i64 - 1 - k).rem_euclid(LEN as i64) as usize
 }
 
-/// The state after `steps` numbers. With x^steps reduced to a polynomial below degree 607 by x^607 = x^334 + 1, which is the recurrence,
-/// number k + steps is the sum of the polynomial's coefficients times the numbers from k on.
+/// Returns the state after `steps` outputs. Reducing x^steps by the recurrence, x^607 = x^334 + 1, gives a polynomial
+/// of degree below 607. Element k + steps is the dot product of its coefficients with the elements from k on.
 fn advance(words: &Words, steps: u64) -> Box<Words> {
     let mut numbers: Vec<u64> = (0..LEN).map(|index| words[slot(index as i64 - LEN as i64)]).collect();
     for index in LEN..2 * LEN {
@@ -97,7 +99,7 @@ fn advance(words: &Words, steps: u64) -> Box<Words> {
     advanced
 }
 
-/// x^exponent modulo x^607 - x^334 - 1, by squaring.
+/// Returns x^exponent modulo x^607 - x^334 - 1, by repeated squaring.
 fn power_of_x(exponent: u64) -> Box<Words> {
     let mut power = Box::new([0; LEN]);
     power[0] = 1;
@@ -105,7 +107,8 @@ fn power_of_x(exponent: u64) -> Box<Words> {
         power = square(&power);
         if exponent >> bit & 1 == 1 {
             power.rotate_right(1);
-            // What was the highest coefficient stands at 0 now, for x^607 = x^334 + 1.
+            // The rotation moved the highest coefficient to degree 0. Since x^607 = x^334 + 1, add it to degree 334
+            // too.
             power[LEN - TAP] = power[LEN - TAP].wrapping_add(power[0]);
         }
     }
@@ -134,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_lands_where_single_steps_do() {
+    fn jump_ahead_matches_single_steps() {
         for steps in [0_u64, 1, 2, 272, 273, 606, 607, 608, 5000] {
             let mut walked = GoRandom {
                 words: seed_words(7, [20, 10]),
@@ -152,10 +155,9 @@ mod tests {
         }
     }
 
-    /// What `rand.New(rand.NewSource(seed)).Uint64()` gives in Go; the numbers of seed 1 are those that every Go program without a seed
-    /// used to print.
+    /// The outputs of `rand.New(rand.NewSource(seed)).Uint64()` in Go. Seed 1 is the default seed of older Go versions.
     #[test]
-    fn numbers_are_those_of_go() {
+    fn output_matches_go_math_rand() {
         let mut one = GoRandom::new(1);
         assert_eq!(
             [one.next_u64(), one.next_u64()],

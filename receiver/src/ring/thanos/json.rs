@@ -1,9 +1,9 @@
-//! JSON as a ring file may hold it, with what an ordinary reader hides: keys that stand twice, and the difference of 1 and 1.0.
+//! A JSON value that preserves what ordinary parsers hide: duplicate keys, and the difference between 1 and 1.0.
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// A JSON value. Its depth is bounded by the reader (128).
+/// A JSON value. The parser limits nesting to 128 levels.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Json {
     Null,
@@ -13,12 +13,12 @@ pub(super) enum Json {
     Float,
     Text(String),
     List(Vec<Json>),
-    /// Keys in the order of the file.
+    /// The entries in file order, including duplicates.
     Object(Vec<(String, Json)>),
 }
 
 impl Json {
-    /// What it is, for messages.
+    /// Returns the name of the value's type, for error messages.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Json::Null => "null",

@@ -1,7 +1,7 @@
-//! Ketama as Thanos Receive builds it, bit by bit.
+//! Ketama consistent hashing, exactly as in Thanos Receive.
 //!
-//! Each endpoint has a thousand sections at xxh64 of `address:number`, numbers from 1. A series belongs to the first section at or above
-//! its hash; the section's owners are found by walking on from it.
+//! Each endpoint has 1,000 sections, positioned at the xxh64 of `address:number` with numbers from 1. A series belongs
+//! to the first section at or above its hash, and that section's owners are found by walking onward from it.
 
 use super::Fault;
 use crate::ring::{
@@ -10,10 +10,10 @@ use crate::ring::{
 };
 use xxhash_rust::xxh64::xxh64;
 
-/// Sections of one endpoint.
+/// Number of sections per endpoint.
 const SECTIONS: usize = 1000;
 
-/// An endpoint as an algorithm needs it. Two entries of one address are two endpoints.
+/// An endpoint as input to a placement algorithm. Two entries with the same address count as two endpoints.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) node: NodeIndex,
@@ -21,11 +21,11 @@ pub(super) struct Entry<'a> {
     pub(super) zone: &'a str,
 }
 
-/// A ketama ring with its owners worked out.
+/// A ketama ring with precomputed owners.
 #[derive(Debug, Clone)]
 pub(super) struct Ketama {
     circle: Circle,
-    /// Owners for each section, `copies` of them.
+    /// The owners, `copies` per section.
     owners: Vec<NodeIndex>,
     copies: usize,
 }
@@ -51,13 +51,13 @@ impl Ketama {
         sections.sort_by_key(|(hash, _)| *hash);
         let mut owners = Vec::with_capacity(sections.len() * copies);
         for start in 0..sections.len() {
-            let way = sections[start..]
+            let walk = sections[start..]
                 .iter()
                 .chain(&sections[..start])
                 .map(|(_, index)| *index);
             owners.extend(
                 zones
-                    .walk(way.cycle(), copies)
+                    .walk(walk.cycle(), copies)
                     .into_iter()
                     .map(|index| entries[index].node),
             );
@@ -72,7 +72,7 @@ impl Ketama {
         Owners::new(&self.owners[first..first + self.copies])
     }
 
-    /// The nodes of all sections, once round, from the one that `hash` belongs to.
+    /// Iterates once around the ring from the section that owns `hash`, yielding each section's node.
     pub(super) fn walk(&self, hash: u64) -> impl Iterator<Item = NodeIndex> + Clone + '_ {
         self.circle.walk(self.circle.find(hash))
     }
@@ -81,7 +81,7 @@ impl Ketama {
         self.circle.walk(0).any(|other| other == node)
     }
 
-    /// Sections in order, each with its owners.
+    /// Iterates over the sections in order, each with its owners.
     #[cfg(test)]
     pub(super) fn sections(&self) -> impl Iterator<Item = (u64, &[NodeIndex])> {
         self.circle
@@ -91,7 +91,7 @@ impl Ketama {
     }
 }
 
-/// The zones of the entries of one ring, an empty name being a zone like any other.
+/// The zones of one ring's entries. The empty name counts as a zone.
 struct Zones {
     of_entry: Vec<usize>,
     sizes: Vec<usize>,
@@ -111,8 +111,9 @@ impl Zones {
         Self { of_entry, sizes }
     }
 
-    /// The most copies that the walk can place. A zone takes another copy only while it has no more than the emptiest one; when the
-    /// smallest zone, of `m` endpoints, is used up, no other gets beyond `m + 1`. (Thanos walks on for ever in search of more.)
+    /// Returns the most replicas that the walk can place. A zone takes another replica only while it has no more than
+    /// the emptiest zone. Once the smallest zone's `m` endpoints are used, no other zone can exceed `m + 1`. Thanos
+    /// loops forever if asked for more.
     fn copies_max(&self) -> usize {
         match (self.sizes.len(), self.sizes.iter().min()) {
             (2.., Some(smallest)) => self.sizes.iter().map(|size| (*size).min(smallest + 1)).sum(),
@@ -120,12 +121,12 @@ impl Zones {
         }
     }
 
-    /// The first `copies` entries on the way that are not taken yet and whose zone has no more than the emptiest zone. It ends when
-    /// `copies` is at most [`Zones::copies_max`].
-    fn walk(&self, way: impl Iterator<Item = usize>, copies: usize) -> Vec<usize> {
+    /// Returns the first `copies` distinct entries on `walk` whose zone has no more replicas than the emptiest zone.
+    /// Terminates only if `copies` is at most [`Zones::copies_max`].
+    fn walk(&self, walk: impl Iterator<Item = usize>, copies: usize) -> Vec<usize> {
         let mut chosen = Vec::with_capacity(copies);
         let mut taken = vec![0; self.sizes.len()];
-        for entry in way {
+        for entry in walk {
             if chosen.len() == copies {
                 break;
             }

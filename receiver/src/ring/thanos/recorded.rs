@@ -1,5 +1,5 @@
-//! Agreement with Thanos: every recorded vector of a real Thanos Receive. The recordings lie outside the repository, in `thanos-hashring`
-//! below `golden` of the folder that `NARTHEX_SHARED` names.
+//! Checks agreement with vectors recorded from a real Thanos Receive. The recordings are outside the repository, in
+//! `$NARTHEX_SHARED/golden/thanos-hashring`.
 
 use super::{
     build::{self, entries},
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 mod measured;
 mod tenants;
 
-/// The folder of recordings, if it is there.
+/// Returns the directory of recordings, if it exists.
 fn recordings() -> Option<PathBuf> {
     let shared = std::env::var_os("NARTHEX_SHARED").map(PathBuf::from);
     let shared = shared.unwrap_or_else(|| PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared")));
@@ -31,7 +31,7 @@ fn recordings() -> Option<PathBuf> {
     Some(folder)
 }
 
-/// The lines of one recording.
+/// Reads one JSON Lines recording.
 #[expect(clippy::disallowed_methods, reason = "reads test data")]
 fn lines(folder: &std::path::Path, name: &str) -> Vec<Value> {
     let bytes = std::fs::read(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -68,7 +68,7 @@ fn hash(tenant: &str, labels: &Value) -> u64 {
     SeriesHasher::new(tenant).hash(pairs(labels))
 }
 
-/// Endpoints of a recording, each entry a node of its own even when an address stands twice.
+/// Parses recorded endpoints. Each entry becomes its own node, even if its address is a duplicate.
 fn endpoints(value: &Value) -> Vec<(NodeIndex, Endpoint)> {
     let endpoint = |value: &Value| Endpoint {
         address: text(value, "address").into(),
@@ -81,7 +81,7 @@ fn endpoints(value: &Value) -> Vec<(NodeIndex, Endpoint)> {
         .collect()
 }
 
-/// The addresses of owners, given the entries that the node numbers count.
+/// Returns the addresses of `owners`, which are indices into `entries`.
 fn addresses<'a>(entries: &[Entry<'a>], owners: &[NodeIndex]) -> Vec<&'a str> {
     owners.iter().map(|&owner| entries[owner as usize].address).collect()
 }
@@ -92,7 +92,7 @@ fn hashmod_owners(order: &[NodeIndex], hash: u64, copies: usize) -> Vec<NodeInde
         .collect()
 }
 
-/// Counts comparisons and says how many there were, so that an empty recording does not pass for agreement.
+/// Counts comparisons, so that an empty recording cannot pass as agreement.
 struct Tally(&'static str, usize);
 
 impl Tally {
@@ -108,7 +108,7 @@ impl Tally {
     }
 }
 
-/// Hashes, in the order of the series' numbers.
+/// Returns the hashes of the recorded series, indexed by series id.
 fn series(folder: &std::path::Path) -> Vec<u64> {
     lines(folder, "series.jsonl")
         .iter()
@@ -117,7 +117,7 @@ fn series(folder: &std::path::Path) -> Vec<u64> {
 }
 
 #[test]
-fn hashes_agree() {
+fn series_and_section_hashes_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("series and sections", 0);
     for line in lines(&folder, "series.jsonl") {
@@ -141,7 +141,7 @@ fn hashes_agree() {
 }
 
 #[test]
-fn whole_rings_agree() {
+fn ketama_ring_digests_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("whole rings", 0);
     let digest = |ring: &Ketama, entries: &[Entry<'_>], shown: usize| {
@@ -181,7 +181,7 @@ fn whole_rings_agree() {
 }
 
 #[test]
-fn placements_agree() {
+fn placements_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("placements", 0);
     let hashes = series(&folder);
@@ -214,14 +214,14 @@ fn placements_agree() {
         }
         let duplicates = endpoints.iter().map(|(_, e)| &e.address).collect::<HashSet<_>>().len() < endpoints.len();
         if !duplicates {
-            through_a_file(line, &rings[name], &hashes, &mut tally);
+            check_through_ring_file(line, &rings[name], &hashes, &mut tally);
         }
     }
     tally.done(2 * 20_000);
 }
 
-/// The same placements once more, asked the way the receiver asks.
-fn through_a_file(line: &Value, ring: &Value, hashes: &[u64], tally: &mut Tally) {
+/// Checks the same placements through a ring file, as the receiver would.
+fn check_through_ring_file(line: &Value, ring: &Value, hashes: &[u64], tally: &mut Tally) {
     let file = serde_json::json!([{"endpoints": ring["endpoints"], "algorithm": ring["algorithm"]}]).to_string();
     let rings = Rings::from_json(&file, Algorithm::Hashmod, line["rf"].as_u64().unwrap() as usize).unwrap();
     let view = rings.tenant("whoever").unwrap();
@@ -236,7 +236,7 @@ fn through_a_file(line: &Value, ring: &Value, hashes: &[u64], tally: &mut Tally)
 }
 
 #[test]
-fn numbers_of_nodes_and_copies_that_thanos_refuses_or_dies_of_are_refused() {
+fn node_and_replica_counts_that_fail_in_thanos_are_rejected() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("nodes and copies", 0);
     let zero = hash_of_series_zero(&folder);
@@ -248,10 +248,10 @@ fn numbers_of_nodes_and_copies_that_thanos_refuses_or_dies_of_are_refused() {
         let endpoints: Vec<String> = (0..nodes).map(|node| format!("rcv-{node}:10901")).collect();
         let file = serde_json::json!([{"endpoints": endpoints, "algorithm": line["algorithm"]}]).to_string();
         let built = Rings::from_json(&file, Algorithm::Hashmod, copies);
-        // What Thanos answers for each copy that the factor asks for; nothing else is ever asked of a ring that works.
-        let answers: Vec<&str> = texts(&line["get"]).into_iter().take(copies).collect();
+        // Thanos's result for each replica up to the replication factor. A working ring is never asked for more.
+        let results: Vec<&str> = texts(&line["get"]).into_iter().take(copies).collect();
         let works =
-            text(line, "build").is_empty() && copies > 0 && answers.iter().all(|answer| answer.starts_with("ok "));
+            text(line, "build").is_empty() && copies > 0 && results.iter().all(|result| result.starts_with("ok "));
         tally.same(&line.to_string(), built.is_ok(), works);
         if let Ok(rings) = built {
             let owners = rings.tenant("t").unwrap().owners(zero);
@@ -262,7 +262,7 @@ fn numbers_of_nodes_and_copies_that_thanos_refuses_or_dies_of_are_refused() {
             tally.same(
                 &line.to_string(),
                 ours,
-                answers.iter().map(|answer| (*answer).to_owned()).collect(),
+                results.iter().map(|result| (*result).to_owned()).collect(),
             );
         }
     }
@@ -274,7 +274,7 @@ fn hash_of_series_zero(folder: &std::path::Path) -> u64 {
 }
 
 #[test]
-fn zones_on_which_thanos_hangs_are_refused() {
+fn zone_layouts_that_hang_thanos_are_rejected() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("zone layouts", 0);
     for line in lines(&folder, "az_termination.jsonl") {
@@ -303,7 +303,7 @@ fn zones_on_which_thanos_hangs_are_refused() {
 }
 
 #[test]
-fn random_numbers_agree() {
+fn random_numbers_and_shard_seeds_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("random numbers", 0);
     for line in lines(&folder, "go_rand.jsonl") {
@@ -324,7 +324,7 @@ fn random_numbers_agree() {
 }
 
 #[test]
-fn shards_agree() {
+fn shuffle_shards_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("shuffle sharding", 0);
     let hashes = lines(&folder, "series.jsonl");
@@ -385,7 +385,7 @@ fn shards_agree() {
     tally.done(248 * 9 + 80);
 }
 
-/// Tenants for whom each write fails in Thanos: here the file is refused, for the reason that theirs comes from.
+/// Checks the tenants whose writes all fail in Thanos: Narthex rejects the file, for the corresponding reason.
 fn shards_on_which_thanos_fails(line: &Value, entries: &[Entry<'_>], whole: &Ketama, copies: usize, tally: &mut Tally) {
     for tenant in list(&line["tenants"])
         .iter()

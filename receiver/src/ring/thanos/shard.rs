@@ -1,7 +1,8 @@
-//! The nodes of one tenant in a ring with shuffle sharding, drawn as Thanos Receive draws them.
+//! Draws a tenant's shuffle shard, exactly as Thanos Receive does.
 //!
-//! From each zone the same number of nodes, or from the whole ring when zones are not to count. A zone and the tenant seed a generator;
-//! each number it gives is a place on the ring, and the next node of the zone from there on that was not drawn yet is taken.
+//! Each zone contributes the same number of nodes; without zone awareness they come from the whole ring. The tenant and
+//! zone seed a generator. Each output is a position on the ring, and the next undrawn node of that zone from there is
+//! taken.
 
 use super::{
     Fault,
@@ -10,17 +11,18 @@ use super::{
 };
 use md5::{Digest, Md5};
 
-/// How a ring shares out its nodes.
+/// The parameters of a shuffle shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sharding {
-    /// Nodes of a tenant; rounded up to the same number for each zone.
+    /// Nodes per tenant, rounded up to an equal number per zone.
     pub(super) size: usize,
-    /// Whether as many nodes come from each zone.
+    /// Whether each zone contributes the same number of nodes.
     pub(super) zone_aware: bool,
 }
 
 impl Sharding {
-    /// The zones to draw from, the nodes to draw from each, and the fewest distinct addresses in any of them.
+    /// Returns the zones to draw from, the number of nodes to draw from each, and the fewest distinct addresses in any
+    /// of them.
     fn plan<'a>(self, entries: &[Entry<'a>]) -> (Vec<Option<&'a str>>, usize, usize) {
         let mut zones: Vec<Option<&str>> = match self.zone_aware {
             true => entries.iter().map(|entry| Some(entry.zone)).collect(),
@@ -43,7 +45,7 @@ impl Sharding {
         (zones, each, smallest)
     }
 
-    /// Whether every tenant can get its nodes and they can hold `copies` copies.
+    /// Checks that a shard can be drawn for every tenant and can hold `copies` replicas.
     pub(super) fn check(self, entries: &[Entry<'_>], copies: usize) -> Result<(), Fault> {
         let (zones, each, smallest) = self.plan(entries);
         if each > smallest {
@@ -55,8 +57,8 @@ impl Sharding {
                 copies,
             });
         }
-        // Drawn without regard to zones, a shard may have one node in all zones but one. Such zones hold three copies whatever their
-        // number, but not always four.
+        // Without zone awareness, a shard may have a single node in all zones but one. Such a layout always holds three
+        // replicas, but not always four.
         let zoned = entries.iter().any(|entry| entry.zone != entries[0].zone);
         if !self.zone_aware && zoned && copies > 3 {
             return Err(Fault::UnevenShards { copies });
@@ -64,7 +66,7 @@ impl Sharding {
         Ok(())
     }
 
-    /// The indices of the entries that `tenant` gets.
+    /// Returns the indices of the entries in the shard of `tenant`.
     pub(super) fn draw(self, ring: &Ketama, entries: &[Entry<'_>], tenant: &str) -> Result<Vec<usize>, Fault> {
         let (zones, each, smallest) = self.plan(entries);
         if each > smallest {
@@ -76,17 +78,17 @@ impl Sharding {
             for _ in 0..each {
                 let free =
                     |index: &usize| zone.is_none_or(|zone| zone == entries[*index].zone) && !drawn.contains(index);
-                let mut way = ring
+                let mut walk = ring
                     .walk(random.next_u64())
                     .filter_map(|node| entries.iter().position(|e| e.node == node));
-                drawn.extend(way.find(free));
+                drawn.extend(walk.find(free));
             }
         }
         Ok(drawn)
     }
 }
 
-/// The seed of a tenant's draws from a zone: the first eight bytes of an MD5 sum.
+/// Returns the seed for a tenant's draws from a zone: the first eight bytes of an MD5 sum.
 pub(super) fn seed(tenant: &str, zone: &str) -> i64 {
     let mut sum = Md5::new();
     sum.update(tenant);

@@ -1,10 +1,9 @@
-//! The tenant taken from a label of the series rather than from the request.
+//! Takes a series' tenant from one of its labels rather than from the request.
 
 use model::tenant::{Tenant, TenantError};
 
-/// Takes the tenant out of the labels of a series: the value of the label called `name`, if it is there and not empty. The label is
-/// removed then, labels with an empty value with it, and the others keep their order. Otherwise nothing is touched and the tenant of the
-/// request stands.
+/// Returns the tenant named by the label `name`, and removes that label and all empty-valued ones, preserving order. If
+/// the label is absent or empty, returns `None` and changes nothing, so the request's tenant applies.
 pub fn split_tenant(name: &str, labels: &mut Vec<(&str, &str)>) -> Option<Result<Tenant, TenantError>> {
     let tenant = labels
         .iter()
@@ -38,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_tenant_is_an_error() {
+    fn invalid_tenant_name_is_an_error() {
         for hostile in ["a/b", "..", "/"] {
             assert!(split_tenant("t", &mut vec![("t", hostile)]).unwrap().is_err());
         }

@@ -1,4 +1,4 @@
-//! What a ring file does, in small rings; needs no recordings.
+//! Tests ring file behaviour on small rings. Needs no recordings.
 
 use super::*;
 use crate::ring::series_hash::series_hash;
@@ -25,26 +25,30 @@ fn up(job: &str) -> u64 {
 }
 
 #[test]
-fn places_stay_what_they_were() {
+fn owners_match_the_golden_vectors() {
     let ketama = rings(&format!("{ZONED}}}]"), 3);
     let sharded = rings(
         &format!(r#"{ZONED}, "shuffle_sharding_config": {{"shard_size": 3}}}}]"#),
         3,
     );
     let hashmod = rings(r#"[{"algorithm": "hashmod", "endpoints": ["c:1", "a:1", "b:1"]}]"#, 2);
-    let place = |rings: &Rings, job| names(rings, &rings.tenant("team-a").unwrap().owners(up(job))).join(" ");
+    let owners_of = |rings: &Rings, job| names(rings, &rings.tenant("team-a").unwrap().owners(up(job))).join(" ");
     for (job, three, shard, two) in [
         ("node", "north-1 south-0 west-1", "north-2 west-1 south-2", "b c"),
         ("api", "west-2 south-1 north-0", "west-1 north-2 south-2", "c a"),
         ("etcd", "south-0 north-0 west-0", "south-2 west-1 north-2", "b c"),
     ] {
-        let places = [place(&ketama, job), place(&sharded, job), place(&hashmod, job)];
-        assert_eq!(places, [three, shard, two], "job {job}");
+        let actual = [
+            owners_of(&ketama, job),
+            owners_of(&sharded, job),
+            owners_of(&hashmod, job),
+        ];
+        assert_eq!(actual, [three, shard, two], "job {job}");
     }
 }
 
 #[test]
-fn the_first_ring_that_fits_serves_the_tenant() {
+fn first_matching_hashring_serves_the_tenant() {
     let rings = rings(
         r#"[{"tenants": ["a"], "endpoints": ["one:1"]},
             {"tenants": ["team-*"], "tenant_matcher_type": "glob", "endpoints": ["two:1"]}]"#,
@@ -57,7 +61,7 @@ fn the_first_ring_that_fits_serves_the_tenant() {
 }
 
 #[test]
-fn a_dead_node_is_replaced_at_its_place() {
+fn dead_owner_is_replaced_in_position() {
     for (text, zoned) in [
         (format!("{ZONED}}}]"), true),
         (
@@ -82,7 +86,7 @@ fn a_dead_node_is_replaced_at_its_place() {
 }
 
 #[test]
-fn a_shard_is_left_only_when_nobody_inside_is_alive() {
+fn substitute_is_outside_the_shard_only_if_none_is_left_inside() {
     let rings = rings(
         &format!(r#"{ZONED}, "shuffle_sharding_config": {{"shard_size": 6}}}}]"#),
         3,
@@ -96,31 +100,31 @@ fn a_shard_is_left_only_when_nobody_inside_is_alive() {
         let hash = up(&job.to_string());
         let owners = view.owners(hash);
         assert!(shard.contains(&view.owners_among(hash, |node| node != owners[0])[0]));
-        let spare: Vec<NodeIndex> = shard.iter().copied().filter(|node| !owners.contains(node)).collect();
-        let now = view.owners_among(hash, |node| node != owners[0] && !spare.contains(&node));
+        let unused: Vec<NodeIndex> = shard.iter().copied().filter(|node| !owners.contains(node)).collect();
+        let now = view.owners_among(hash, |node| node != owners[0] && !unused.contains(&node));
         assert!(!shard.contains(&now[0]));
     }
 }
 
 #[test]
-fn memory_of_shards_is_bounded_and_forgetting_changes_nothing() {
+fn shard_cache_is_bounded_and_eviction_does_not_change_placement() {
     let rings = rings(
         &format!(r#"{ZONED}, "shuffle_sharding_config": {{"shard_size": 3, "cache_size": 2}}}}]"#),
         3,
     );
-    let place = |tenant: &str| rings.tenant(tenant).unwrap().owners(7);
-    let first = place("tenant-0");
+    let owners_of = |tenant: &str| rings.tenant(tenant).unwrap().owners(7);
+    let first = owners_of("tenant-0");
     for tenant in 0..20 {
-        place(&format!("tenant-{tenant}"));
+        owners_of(&format!("tenant-{tenant}"));
         let cache = &rings.rings[0].shuffle.as_ref().unwrap().cache;
         let kept = cache.kept.lock();
         assert!(kept.shards.len() <= 2 && kept.order.len() == kept.shards.len());
     }
-    assert_eq!(place("tenant-0"), first);
+    assert_eq!(owners_of("tenant-0"), first);
 }
 
 #[test]
-fn rings_that_cannot_work_are_refused_with_the_reason() {
+fn invalid_hashrings_are_rejected_with_a_reason() {
     let two = r#""endpoints": ["a:1", "b:1"]"#;
     for (text, copies, expected) in [
         ("{".to_owned(), 1, "not JSON"),
@@ -165,7 +169,7 @@ fn rings_that_cannot_work_are_refused_with_the_reason() {
 }
 
 #[test]
-fn what_has_no_effect_is_told() {
+fn ineffective_settings_produce_warnings() {
     let rings = rings(
         r#"[{"hashring": "all", "endpoints": ["a:1"], "external_labels": {"x": "1"}},
             {"endpoints": ["a:1"], "tenants": ["t*"], "tenant_matcher_type": "glob", "external_labels": {"x": "1"},

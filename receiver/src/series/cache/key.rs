@@ -1,87 +1,89 @@
-//! What a spelling is known by: a hash of its bytes with a secret, wide enough that two spellings never share one.
+//! The series cache's key: a secret-keyed hash of a series' encoded bytes, wide enough to rule out collisions.
 //!
-//! It is a sum of products: the bytes as pairs of words of 64 bits, to each word its own secret number added, each pair multiplied to 128
-//! bits, all added up (NH, as in UMAC). Two given byte strings of which nobody knows the secret meet with a chance of at most 2^-63,
-//! mostly far below, also when a known number is added to one of them, as the length is; and nobody outside sees a hash from which the
-//! secret could be learnt. A product takes in 16 bytes, and none waits for another: a series of remote write 1.0 costs 13 % fewer
-//! instructions up to the commit than with XXH3 of 128 bits. Bits are spread evenly only where an index asks for it ([`Key::spread`]): a
-//! series that is guessed needs none.
+//! The hash is NH, as in UMAC: the input is split into pairs of 64-bit words, a secret is added to each word, each pair
+//! is multiplied to 128 bits, and the products are summed. For an unknown secret, two given inputs collide with
+//! probability at most 2^-63, even when a known value such as the length is added. Hashes are never exposed, so the
+//! secret cannot be inferred.
+//!
+//! Each product consumes 16 bytes and is independent of the others, which makes a remote write 1.0 series 13 % cheaper
+//! in instructions, up to the commit, than with 128-bit XXH3. The bits are mixed only for index lookups
+//! ([`Key::spread`]); a predicted series skips that.
 
 use model::env::Rng;
 
-/// Identifies a spelling.
+/// The 128-bit hash that identifies one encoding of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     low: u64,
     high: u64,
 }
 
-/// Products in a block; behind it the secrets are used again.
-const PLACES: usize = 64;
+/// Number of products per block. The secrets repeat after that.
+const LANES: usize = 64;
 
-/// Bytes that a product takes in.
+/// Input bytes per product.
 const PAIR_BYTES: usize = 16;
 
-/// Bytes of a block.
-const BLOCK_BYTES: usize = PLACES * PAIR_BYTES;
+/// Input bytes per block.
+const BLOCK_BYTES: usize = LANES * PAIR_BYTES;
 
-/// Places for what stands beside the references in the key of a series of remote write 2.0, at the end of the block.
-const TABLE_PLACE: usize = PLACES - 2;
-const METADATA_PLACE: usize = PLACES - 1;
+/// The last two lanes of a block, reserved for the symbol table and the metadata in a remote write 2.0 key.
+const TABLE_LANE: usize = LANES - 2;
+const METADATA_LANE: usize = LANES - 1;
 
-/// Products that are computed in one turn of the loop.
-const TOGETHER: usize = 4;
+/// Number of products computed per loop iteration.
+const UNROLL: usize = 4;
 
-/// Hashes with random secrets, so that nobody can make two spellings meet on purpose.
+/// A hasher with random secrets, so that senders cannot craft collisions.
 #[derive(Clone)]
 pub(crate) struct KeyHasher(Box<Secret>);
 
 #[derive(Clone)]
 struct Secret {
-    /// For each place in a block.
-    places: [(u64, u64); PLACES],
-    /// Between blocks, odd.
+    /// A pair of secret words for each lane of a block.
+    lanes: [(u64, u64); LANES],
+    /// The odd multiplier applied between blocks.
     step: u128,
 }
 
 impl KeyHasher {
     pub(super) fn new(rng: &dyn Rng) -> Self {
-        let places = std::array::from_fn(|_| (rng.next_u64(), rng.next_u64()));
+        let lanes = std::array::from_fn(|_| (rng.next_u64(), rng.next_u64()));
         let step = (u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())) | 1;
-        Self(Box::new(Secret { places, step }))
+        Self(Box::new(Secret { lanes, step }))
     }
 
-    /// The key of a byte string.
+    /// Returns the key of a byte string.
     #[inline(always)]
     pub(crate) fn key(&self, bytes: &[u8]) -> Key {
         let secret = &*self.0;
         let mut sum = bytes.len() as u128;
         let mut rest = bytes;
-        while let Some((block, behind)) = rest.split_at_checked(BLOCK_BYTES) {
+        while let Some((block, remainder)) = rest.split_at_checked(BLOCK_BYTES) {
             sum = sum.wrapping_add(secret.block(block)).wrapping_mul(secret.step);
-            rest = behind;
+            rest = remainder;
         }
         Key::from_wide(sum.wrapping_add(secret.block(rest)))
     }
 
-    /// Begins the keys of series of remote write 2.0 that refer to the symbol table with this key.
+    /// Returns a hasher for remote write 2.0 series that refer to the symbol table with key `table`.
     #[inline]
     pub(crate) fn references(&self, table: Key) -> ReferencesHasher<'_> {
         let secret = &*self.0;
         ReferencesHasher {
             secret,
-            table: secret.product(TABLE_PLACE, (table.low, table.high)),
+            table: secret.product(TABLE_LANE, (table.low, table.high)),
         }
     }
 
-    /// The key of two keys in this order.
+    /// Returns the key of an ordered pair of keys.
     #[inline(always)]
     pub(crate) fn combine(&self, first: Key, second: Key) -> Key {
-        let first = self.0.product(TABLE_PLACE, (first.low, first.high));
-        Key::from_wide(first.wrapping_add(self.0.product(METADATA_PLACE, (second.low, second.high))))
+        let first = self.0.product(TABLE_LANE, (first.low, first.high));
+        Key::from_wide(first.wrapping_add(self.0.product(METADATA_LANE, (second.low, second.high))))
     }
 
-    /// Begins the key of a list of keys.
+    /// Starts hashing a list of keys.
     #[inline]
     pub(crate) fn mixer(&self) -> Mixer<'_> {
         Mixer {
@@ -92,7 +94,7 @@ impl KeyHasher {
     }
 }
 
-/// Makes keys of series by the bytes of their references and of their metadata.
+/// Computes series keys from the raw bytes of their label references and metadata.
 #[derive(Clone, Copy)]
 pub(crate) struct ReferencesHasher<'a> {
     secret: &'a Secret,
@@ -100,59 +102,60 @@ pub(crate) struct ReferencesHasher<'a> {
 }
 
 impl ReferencesHasher<'_> {
-    /// The key of a series; `None` when it has more references or metadata than any that is worth it.
+    /// Returns the key of a series, or `None` if its references or metadata are too long for this fast path.
     #[inline(always)]
     pub(crate) fn key(&self, references: &[u8], metadata: &[u8]) -> Option<Key> {
-        if references.len() > TABLE_PLACE * PAIR_BYTES || metadata.len() > PAIR_BYTES {
+        if references.len() > TABLE_LANE * PAIR_BYTES || metadata.len() > PAIR_BYTES {
             return None;
         }
         let lengths = (references.len() << 8 | metadata.len()) as u128;
         let mut sum = self.table.wrapping_add(lengths);
         if !metadata.is_empty() {
-            sum = sum.wrapping_add(self.secret.product(METADATA_PLACE, pair(metadata)));
+            sum = sum.wrapping_add(self.secret.product(METADATA_LANE, pair(metadata)));
         }
-        let references = pair_by_pair(references, references, &self.secret.places);
+        let references = pair_by_pair(references, references, &self.secret.lanes);
         Some(Key::from_wide(sum.wrapping_add(references)))
     }
 }
 
 impl Secret {
-    /// The products of at most a block of bytes.
+    /// Returns the sum of products of at most one block of bytes.
     #[inline(always)]
     fn block(&self, bytes: &[u8]) -> u128 {
-        let (groups, rest) = bytes.as_chunks::<{ TOGETHER * PAIR_BYTES }>();
-        let (places, _) = self.places.as_chunks::<TOGETHER>();
+        let (groups, rest) = bytes.as_chunks::<{ UNROLL * PAIR_BYTES }>();
+        let (lanes, _) = self.lanes.as_chunks::<UNROLL>();
         let mut sum = 0u128;
-        for (group, places) in groups.iter().zip(places) {
-            for (words, place) in group.as_chunks().0.iter().zip(places) {
-                sum = sum.wrapping_add(product(words_of(words), *place));
+        for (group, lanes) in groups.iter().zip(lanes) {
+            for (words, lane) in group.as_chunks().0.iter().zip(lanes) {
+                sum = sum.wrapping_add(product(words_of(words), *lane));
             }
         }
-        let places = &self.places[(groups.len() * TOGETHER).min(PLACES)..];
-        sum.wrapping_add(pair_by_pair(bytes, rest, places))
+        let lanes = &self.lanes[(groups.len() * UNROLL).min(LANES)..];
+        sum.wrapping_add(pair_by_pair(bytes, rest, lanes))
     }
 
     #[inline(always)]
-    fn product(&self, place: usize, words: (u64, u64)) -> u128 {
-        product(words, self.places[place % PLACES])
+    fn product(&self, lane: usize, words: (u64, u64)) -> u128 {
+        product(words, self.lanes[lane % LANES])
     }
 }
 
-/// The products of few bytes, which are the last ones of `all`.
+/// Returns the sum of products of `bytes`, a suffix of `all`, one word pair at a time.
 #[inline(always)]
-fn pair_by_pair(all: &[u8], mut bytes: &[u8], places: &[(u64, u64)]) -> u128 {
+fn pair_by_pair(all: &[u8], mut bytes: &[u8], lanes: &[(u64, u64)]) -> u128 {
     let mut sum = 0u128;
-    for place in places {
-        let Some((words, behind)) = bytes.split_first_chunk() else {
+    for lane in lanes {
+        let Some((words, remainder)) = bytes.split_first_chunk() else {
             if !bytes.is_empty() {
-                // The last bytes once more with some before them: the length, which is in the sum as well, tells which are new.
+                // Hash the last 16 bytes, overlapping earlier ones. The length is part of the sum, so the overlap is
+                // unambiguous.
                 let words = all.last_chunk().map_or_else(|| pair(bytes), words_of);
-                sum = sum.wrapping_add(product(words, *place));
+                sum = sum.wrapping_add(product(words, *lane));
             }
             break;
         };
-        sum = sum.wrapping_add(product(words_of(words), *place));
-        bytes = behind;
+        sum = sum.wrapping_add(product(words_of(words), *lane));
+        bytes = remainder;
     }
     sum
 }
@@ -168,7 +171,7 @@ fn words_of(bytes: &[u8; PAIR_BYTES]) -> (u64, u64) {
     (wide as u64, (wide >> 64) as u64)
 }
 
-/// At most 16 bytes as two words; others of the same length give others.
+/// Packs at most 16 bytes into two words. Distinct inputs of equal length give distinct results.
 #[inline]
 fn pair(bytes: &[u8]) -> (u64, u64) {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
@@ -181,8 +184,8 @@ fn pair(bytes: &[u8]) -> (u64, u64) {
     (word, 0)
 }
 
-/// The key of a list of keys in their order: a sum of products with a secret for each place, so that the additions of
-/// one list need not wait for each other. The keys are hashes with a secret already, which nobody outside can choose.
+/// Hashes an ordered list of keys as a sum of products with one secret per lane, so that the products are independent
+/// of each other. The inputs are already keyed hashes, which senders cannot choose.
 #[derive(Clone, Copy)]
 pub(crate) struct Mixer<'a> {
     secret: &'a Secret,
@@ -193,21 +196,21 @@ pub(crate) struct Mixer<'a> {
 impl Mixer<'_> {
     #[inline]
     pub(crate) fn add(&mut self, key: Key) {
-        let place = self.count % PLACES;
-        if place == 0 {
+        let lane = self.count % LANES;
+        if lane == 0 {
             self.sum = self.sum.wrapping_mul(self.secret.step);
         }
-        self.sum = self.sum.wrapping_add(self.secret.product(place, (key.low, key.high)));
+        self.sum = self.sum.wrapping_add(self.secret.product(lane, (key.low, key.high)));
         self.count += 1;
     }
 
-    /// How many keys were added.
+    /// Returns the number of keys added.
     #[inline]
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
-    /// The key of the list. Its length is a part of it.
+    /// Returns the key of the list, which includes its length.
     #[inline]
     pub(crate) fn finish(self) -> Key {
         Key::from_wide(self.sum.wrapping_add(self.count as u128))
@@ -215,7 +218,7 @@ impl Mixer<'_> {
 }
 
 impl Key {
-    /// A key that stands for a small number in a [`Mixer`].
+    /// Returns a key that represents a small number in a [`Mixer`].
     pub(crate) fn from_number(number: u64) -> Self {
         Key {
             low: number,
@@ -223,10 +226,11 @@ impl Key {
         }
     }
 
-    /// A hash whose bits are all as good: high ones of products are better than low ones.
+    /// Returns a well-mixed 64-bit hash. The raw key is unsuitable, since a product's low bits are weaker than its high
+    /// bits.
     #[inline]
     pub(super) fn spread(self) -> u64 {
-        // Two odd numbers without a pattern, so that few keys make a factor small.
+        // XOR with two arbitrary odd constants, so that few keys produce a small factor.
         let wide = u128::from(self.low ^ 0x9e37_79b9_7f4a_7c15) * u128::from(self.high ^ 0xd1b5_4a32_d192_ed03);
         (wide >> 64) as u64 ^ wide as u64
     }
@@ -251,20 +255,20 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn byte_strings_that_differ_in_anything_differ_in_their_keys() {
+    fn any_difference_in_bytes_or_length_changes_the_key() {
         let hasher = hasher();
         let mut keys = HashSet::new();
         let mut count = 0;
         for len in (0..200).chain([1_000, 1_023, 1_024, 1_025, 1_039, 1_040, 2_047, 2_048, 2_049, 5_000]) {
             let mut bytes = vec![0; len];
             keys.insert(hasher.key(&bytes));
-            for place in (0..len).filter(|place| len < 200 || place % 7 == 0 || place + 20 > len) {
+            for offset in (0..len).filter(|offset| len < 200 || offset % 7 == 0 || offset + 20 > len) {
                 for value in [1, 0x80] {
-                    bytes[place] = value;
+                    bytes[offset] = value;
                     keys.insert(hasher.key(&bytes));
                     count += 1;
                 }
-                bytes[place] = 0;
+                bytes[offset] = 0;
             }
             count += 1;
         }
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_change_places_change_the_key() {
+    fn reordering_words_changes_the_key() {
         let hasher = hasher();
         let mut bytes: Vec<u8> = (0..64).collect();
         let key = hasher.key(&bytes);
@@ -287,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_spread() {
+    fn spread_is_evenly_distributed() {
         let hasher = hasher();
         let mut buckets = [0u32; 256];
         for number in 0..25_600u32 {
@@ -297,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn references_are_known_by_table_bytes_and_metadata() {
+    fn reference_key_depends_on_table_references_and_metadata() {
         let hasher = hasher();
         let tables = [hasher.key(b"one"), hasher.key(b"other")];
         let mut keys = HashSet::new();

@@ -1,63 +1,64 @@
-//! The routes of one tenant: slots in first-seen order, found by prediction or through a hash index.
+//! One tenant's series cache: slots in first-seen order, found by prediction or through a hash index.
 //!
-//! A remote write shard sends its series in the same order each time, so the series behind the last one is guessed from
-//! what followed it before, and the guess is checked against the stored hash: one comparison of memory that lies next to
-//! the last one, where an index would go to a random place. A wrong guess costs the index lookup and corrects the guess.
+//! A remote write shard sends its series in the same order every time. So the next series is predicted from what
+//! followed the previous one last time, and checked against the stored key. That reads adjacent memory, where the index
+//! would cause a random access. A misprediction costs an index lookup and corrects the prediction.
 //!
-//! When guesses keep being wrong, as for a sender whose order is another one each time, the reader is *lost*: then the caller collects
-//! keys and has them looked up together ([`RouteReader::find_lost`]). Each look-up waits for two places in memory, one of the index and
-//! the slot. Those of many keys are fetched before, place by place ([`Half::fetch`]), so that the waits happen at the same time.
+//! If predictions keep failing, as with a sender that varies its order, the caller switches to batched lookups
+//! ([`CacheReader::find_batch`]). Each lookup has two cache misses, one in the index and one on the slot. Prefetching
+//! them for many keys at once ([`Generation::fetch`]) overlaps the waits.
 
 use super::Key;
 use model::{cpu::prefetch::prefetch, push::SeriesRef, slots::SlotTable};
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// Number of a slot in its half.
-type SlotNumber = u32;
+/// The index of a slot within its generation.
+type SlotIndex = u32;
 
-/// No slot has this number.
-const NO_SLOT: SlotNumber = SlotNumber::MAX;
+/// An index that refers to no slot.
+const NO_SLOT: SlotIndex = SlotIndex::MAX;
 
 struct Slot {
     key: Key,
-    /// The taker's number of the series; replaced in place when the taker numbers anew.
+    /// The appender's reference for the series. Updated in place if the appender issues a new one.
     reference: AtomicU64,
-    /// The slot that followed when this one was last used.
+    /// The slot that followed this one when it was last used.
     next: AtomicU32,
-    /// Where in its message the labels of the series end, or 0. Part of the key's bytes, so it never changes.
+    /// The offset in the series' message at which its labels end, or 0 if unknown. Determined by the hashed bytes, so
+    /// it never changes.
     labels_end: AtomicU32,
 }
 
 const _: () = assert!(size_of::<Slot>() == 32, "two slots share a cache line");
 
-/// By which the index knows a key.
+/// Returns the hash under which the index stores `key`.
 #[inline]
 fn hash(key: Key) -> u32 {
     (key.spread() >> 32) as u32
 }
 
-/// One generation of routes.
+/// One generation of cache entries.
 #[derive(Default)]
-pub(crate) struct Half {
+pub(crate) struct Generation {
     slots: Vec<Slot>,
     index: SlotTable,
 }
 
-impl Half {
-    fn find(&self, key: Key) -> Option<SlotNumber> {
+impl Generation {
+    fn find(&self, key: Key) -> Option<SlotIndex> {
         self.index
             .find(hash(key), |number| self.slots[number as usize].key == key)
     }
 
-    /// Has fetched what the look-ups of some keys will read: first the index for all of them, then the slots. Gives for each the number
-    /// of the slot that is it most likely.
+    /// Prefetches what lookups of `keys` will read: first the index for all of them, then the slots. Returns the most
+    /// likely slot for each key.
     #[inline(never)]
-    fn fetch(&self, keys: impl Iterator<Item = Key> + Clone) -> [SlotNumber; FETCHED_MAX] {
+    fn fetch(&self, keys: impl Iterator<Item = Key> + Clone) -> [SlotIndex; PREFETCH_BATCH] {
         keys.clone().for_each(|key| self.index.prefetch(hash(key)));
-        let mut numbers = [NO_SLOT; FETCHED_MAX];
+        let mut numbers = [NO_SLOT; PREFETCH_BATCH];
         for (number, key) in numbers.iter_mut().zip(keys) {
-            // The first one whose hash looks right, without looking at its slot.
+            // Take the first hash match without reading its slot.
             *number = self.index.find(hash(key), |_| true).unwrap_or(NO_SLOT);
             if let Some(slot) = self.slots.get(*number as usize) {
                 prefetch(slot);
@@ -66,7 +67,7 @@ impl Half {
         numbers
     }
 
-    /// Adds a route or renews it; whether it was added.
+    /// Inserts or updates an entry. Returns whether it was inserted.
     fn put(&mut self, key: Key, reference: SeriesRef) -> bool {
         if let Some(number) = self.find(key) {
             self.slots[number as usize]
@@ -74,8 +75,8 @@ impl Half {
                 .store(reference.0, Ordering::Relaxed);
             return false;
         }
-        let number = self.slots.len() as SlotNumber;
-        // What is learnt together stood together in a request, so the next slot is the first guess.
+        let number = self.slots.len() as SlotIndex;
+        // Entries inserted together were adjacent in a request, so the next slot is the initial prediction.
         self.slots.push(Slot {
             key,
             reference: AtomicU64::new(reference.0),
@@ -88,111 +89,112 @@ impl Half {
 }
 
 #[derive(Default)]
-struct Halves {
-    young: Half,
-    old: Half,
-    /// Whether they rotated since [`Routes::age`]: twice in a row would forget what is in use.
+struct Generations {
+    young: Generation,
+    old: Generation,
+    /// Whether a rotation happened since [`TenantCache::age`]. Two in quick succession would evict live entries.
     has_rotated: bool,
 }
 
-/// The routes of one tenant.
+/// One tenant's series cache.
 #[derive(Default)]
-pub(crate) struct Routes {
-    halves: RwLock<Halves>,
+pub(crate) struct TenantCache {
+    generations: RwLock<Generations>,
 }
 
-impl Routes {
-    /// For looking up the series of one request; others may do so at the same time.
-    pub(crate) fn reader(&self) -> RouteReader<'_> {
-        RouteReader {
-            halves: self.halves.read(),
+impl TenantCache {
+    /// Returns a reader for the series of one request. Several readers may be active at once.
+    pub(crate) fn reader(&self) -> CacheReader<'_> {
+        CacheReader {
+            generations: self.generations.read(),
             last: NO_SLOT,
             expected: NO_SLOT,
-            guessed: false,
-            strays: 0,
+            was_predicted: false,
+            mispredictions: 0,
         }
     }
 
-    /// Adds and renews routes; answers how many were added.
-    pub(super) fn learn(&self, learnt: &[(Key, SeriesRef)]) -> usize {
-        let young = &mut self.halves.write().young;
+    /// Inserts or updates entries, and returns how many were inserted.
+    pub(super) fn learn(&self, inserts: &[(Key, SeriesRef)]) -> usize {
+        let young = &mut self.generations.write().young;
         let mut added = 0;
-        for near in learnt.chunks(FETCHED_MAX) {
-            young.fetch(near.iter().map(|(key, _)| *key));
-            let new = near.iter().filter(|(key, reference)| young.put(*key, *reference));
+        for chunk in inserts.chunks(PREFETCH_BATCH) {
+            young.fetch(chunk.iter().map(|(key, _)| *key));
+            let new = chunk.iter().filter(|(key, reference)| young.put(*key, *reference));
             added += new.count();
         }
         added
     }
 
-    /// Makes the young half the old one. The one forgotten is handed out, to be dropped where no lock is held.
-    pub(super) fn rotate(&self) -> Half {
-        let mut halves = self.halves.write();
-        halves.has_rotated = true;
-        let young = std::mem::take(&mut halves.young);
-        std::mem::replace(&mut halves.old, young)
+    /// Makes the young generation the old one. Returns the evicted generation, so that the caller can drop it outside
+    /// any lock.
+    pub(super) fn rotate(&self) -> Generation {
+        let mut generations = self.generations.write();
+        generations.has_rotated = true;
+        let young = std::mem::take(&mut generations.young);
+        std::mem::replace(&mut generations.old, young)
     }
 
     /// Rotates, unless that has happened since the last call.
-    pub(super) fn age(&self) -> Option<Half> {
-        let has_rotated = self.halves.read().has_rotated;
+    pub(super) fn age(&self) -> Option<Generation> {
+        let has_rotated = self.generations.read().has_rotated;
         let forgotten = (!has_rotated).then(|| self.rotate());
-        self.halves.write().has_rotated = false;
+        self.generations.write().has_rotated = false;
         forgotten
     }
 
     pub(super) fn young_len(&self) -> usize {
-        self.halves.read().young.slots.len()
+        self.generations.read().young.slots.len()
     }
 
     pub(super) fn len(&self) -> usize {
-        let halves = self.halves.read();
-        halves.young.slots.len() + halves.old.slots.len()
+        let generations = self.generations.read();
+        generations.young.slots.len() + generations.old.slots.len()
     }
 }
 
-/// What is known of a spelling.
+/// The result of a cache lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Its series has this number.
+    /// A hit in the young generation.
     Known(SeriesRef),
-    /// The same, but it is about to be forgotten and should be learnt again.
-    Fading(SeriesRef),
-    /// Nothing.
+    /// A hit in the old generation. The entry must be reinserted or it will be evicted.
+    Expiring(SeriesRef),
+    /// A cache miss.
     Missing,
 }
 
-/// Looks up the series of one request in their order.
-pub(crate) struct RouteReader<'a> {
-    halves: RwLockReadGuard<'a, Halves>,
-    /// Slot of the series before.
-    last: SlotNumber,
-    /// Slot of the series that followed that one when it was last used.
-    expected: SlotNumber,
-    /// Whether the one before had been guessed.
-    guessed: bool,
-    /// Wrong guesses, less the right ones since.
-    strays: u32,
+/// Looks up the series of one request in order.
+pub(crate) struct CacheReader<'a> {
+    generations: RwLockReadGuard<'a, Generations>,
+    /// The slot of the previous series.
+    last: SlotIndex,
+    /// The predicted slot of the next series.
+    expected: SlotIndex,
+    /// Whether the previous series was predicted correctly.
+    was_predicted: bool,
+    /// Number of recent mispredictions, reduced by correct predictions.
+    mispredictions: u32,
 }
 
-/// Goes from one series to the one that is expected behind it. Small enough to stay in registers.
+/// A cursor that follows the predicted order of series. Small enough to stay in registers.
 #[derive(Clone, Copy)]
-pub(crate) struct Steps<'a> {
+pub(crate) struct PredictionCursor<'a> {
     slots: &'a [Slot],
-    last: SlotNumber,
-    expected: SlotNumber,
+    last: SlotIndex,
+    expected: SlotIndex,
 }
 
-impl Steps<'_> {
-    /// The number of the next series, if it is the one that is expected. If not, nothing changes.
+impl PredictionCursor<'_> {
+    /// If `key` matches the prediction, advances and returns its reference. Otherwise changes nothing.
     #[inline(always)]
-    pub(crate) fn go_on(&mut self, key: Key) -> Option<SeriesRef> {
+    pub(crate) fn advance(&mut self, key: Key) -> Option<SeriesRef> {
         let slot = self.slots.get(self.expected as usize).filter(|slot| slot.key == key)?;
         (self.last, self.expected) = (self.expected, slot.next.load(Ordering::Relaxed));
         Some(SeriesRef(slot.reference.load(Ordering::Relaxed)))
     }
 
-    /// Where the labels end of the series that is expected next, if that is known.
+    /// Returns the offset at which the predicted series' labels end, if known.
     #[inline(always)]
     pub(crate) fn expected_labels_end(&self) -> Option<usize> {
         let slot = self.slots.get(self.expected as usize)?;
@@ -202,43 +204,44 @@ impl Steps<'_> {
         }
     }
 
-    /// The last slot, and the one that is expected.
+    /// Returns the previous and the predicted slot.
     #[inline(always)]
-    pub(crate) fn place(&self) -> (SlotNumber, SlotNumber) {
+    pub(crate) fn position(&self) -> (SlotIndex, SlotIndex) {
         (self.last, self.expected)
     }
 }
 
-/// After so many wrong guesses a reader is lost. At the beginning of a request, and where a target came or went, there are a few.
-const LOST: u32 = 8;
+/// Number of mispredictions after which prediction counts as failing. A few are normal at the start of a request and
+/// where a target was added or removed.
+const MISPREDICTIONS_MAX: u32 = 8;
 
-/// So many look-ups are prepared together at most. Processors wait for ten to twenty places in memory at a time.
-pub(crate) const FETCHED_MAX: usize = 32;
+/// Maximum number of lookups prefetched together. CPUs overlap ten to twenty cache misses.
+pub(crate) const PREFETCH_BATCH: usize = 32;
 
-impl RouteReader<'_> {
-    /// The slot that is expected next.
+impl CacheReader<'_> {
+    /// Returns the predicted slot.
     #[inline(always)]
     fn expected(&self) -> Option<&Slot> {
-        self.halves.young.slots.get(self.expected as usize)
+        self.generations.young.slots.get(self.expected as usize)
     }
 
-    /// Where the labels end of the series that is expected next, if that is known. While guesses are wrong, as in a new order, nothing
-    /// is expected: trying would cost a hash each time.
+    /// Returns the offset at which the predicted series' labels end, if known. Returns `None` after a misprediction,
+    /// since each wrong attempt would waste a hash.
     #[inline(always)]
     pub(crate) fn expected_labels_end(&self) -> Option<usize> {
-        self.steps().expected_labels_end().filter(|_| self.guessed)
+        self.cursor().expected_labels_end().filter(|_| self.was_predicted)
     }
 
-    /// Whether the series that is expected next has this key.
+    /// Returns whether the predicted series has this key.
     #[inline]
     pub(crate) fn is_expected(&self, key: Key) -> bool {
         self.expected().is_some_and(|slot| slot.key == key)
     }
 
-    /// Remembers where the labels end of the series that was just found.
+    /// Records where the labels of the series just found end.
     #[inline]
     pub(crate) fn note_labels_end(&self, end: usize) {
-        if let Some(slot) = self.halves.young.slots.get(self.last as usize)
+        if let Some(slot) = self.generations.young.slots.get(self.last as usize)
             && let Ok(end) = u32::try_from(end)
             && slot.labels_end.load(Ordering::Relaxed) != end
         {
@@ -246,92 +249,95 @@ impl RouteReader<'_> {
         }
     }
 
-    /// The number of the next series, if it is the one that is expected. If not, nothing changes.
+    /// If `key` matches the prediction, advances and returns its reference. Otherwise changes nothing.
     #[inline(always)]
-    fn go_on(&mut self, key: Key) -> Option<SeriesRef> {
-        let mut steps = self.steps();
-        let reference = steps.go_on(key)?;
-        let place = steps.place();
-        self.went_on(place);
+    fn advance(&mut self, key: Key) -> Option<SeriesRef> {
+        let mut cursor = self.cursor();
+        let reference = cursor.advance(key)?;
+        let position = cursor.position();
+        self.resume_at(position);
         Some(reference)
     }
 
-    /// For a row of series that are expected; [`Self::went_on`] takes note of the place that it ends at.
+    /// Returns a cursor for a run of predicted series. Pass its final position to [`Self::resume_at`].
     #[inline(always)]
-    pub(crate) fn steps(&self) -> Steps<'_> {
-        Steps {
-            slots: &self.halves.young.slots,
+    pub(crate) fn cursor(&self) -> PredictionCursor<'_> {
+        PredictionCursor {
+            slots: &self.generations.young.slots,
             last: self.last,
             expected: self.expected,
         }
     }
 
-    /// Takes note of at least one series that was expected.
+    /// Moves to a cursor's position after at least one correct prediction.
     #[inline(always)]
-    pub(crate) fn went_on(&mut self, (last, expected): (SlotNumber, SlotNumber)) {
+    pub(crate) fn resume_at(&mut self, (last, expected): (SlotIndex, SlotIndex)) {
         (self.last, self.expected) = (last, expected);
-        (self.guessed, self.strays) = (true, 0);
+        (self.was_predicted, self.mispredictions) = (true, 0);
     }
 
-    /// The route of the next series.
+    /// Looks up the next series, trying the prediction first.
     #[inline]
     pub(crate) fn find(&mut self, key: Key) -> Found {
-        match self.go_on(key) {
+        match self.advance(key) {
             Some(reference) => Found::Known(reference),
             None => self.search(key, NO_SLOT),
         }
     }
 
-    /// Whether guessing does not work at the moment.
+    /// Returns whether predictions are currently failing.
     #[inline]
-    pub(crate) fn is_lost(&self) -> bool {
-        self.strays >= LOST
+    pub(crate) fn is_mispredicting(&self) -> bool {
+        self.mispredictions >= MISPREDICTIONS_MAX
     }
 
-    /// Looks up some keys, at most [`FETCHED_MAX`], without trying guesses: each would wait for one more place in memory. But whether they
-    /// would have been right is noted, so that the reader finds its way again.
-    pub(crate) fn find_lost(&mut self, keys: impl Iterator<Item = Key> + Clone) -> [Found; FETCHED_MAX] {
-        let likely = self.halves.young.fetch(keys.clone());
-        let mut all = [Found::Missing; FETCHED_MAX];
+    /// Looks up at most [`PREFETCH_BATCH`] keys without trying predictions, each of which would cost another cache miss.
+    /// Still records whether they would have been right, so that prediction can resume.
+    pub(crate) fn find_batch(&mut self, keys: impl Iterator<Item = Key> + Clone) -> [Found; PREFETCH_BATCH] {
+        let likely = self.generations.young.fetch(keys.clone());
+        let mut all = [Found::Missing; PREFETCH_BATCH];
         for ((found, key), likely) in all.iter_mut().zip(keys).zip(likely) {
             let guess = self.expected;
             *found = self.search(key, likely);
             if guess == self.last && guess != NO_SLOT {
-                self.guessed = true;
-                self.strays = self.strays.saturating_sub(2);
+                self.was_predicted = true;
+                self.mispredictions = self.mispredictions.saturating_sub(2);
             }
         }
         all
     }
 
-    /// Without a guess, or after a wrong one; apart, so that the loops around stay short. `likely` is the slot that the index has for the key, if that was asked already.
+    /// Looks up `key` in the index and corrects the prediction. Kept out of line so that callers' loops stay small.
+    /// `likely` is the slot from an earlier prefetch, or `NO_SLOT`.
     #[inline(never)]
-    fn search(&mut self, key: Key, likely: SlotNumber) -> Found {
-        self.guessed = false;
-        self.strays = (self.strays + 1).min(2 * LOST);
-        let young = &self.halves.young;
-        let is_it = young.slots.get(likely as usize).is_some_and(|slot| slot.key == key);
-        let number = if is_it { Some(likely) } else { young.find(key) };
+    fn search(&mut self, key: Key, likely: SlotIndex) -> Found {
+        self.was_predicted = false;
+        self.mispredictions = (self.mispredictions + 1).min(2 * MISPREDICTIONS_MAX);
+        let young = &self.generations.young;
+        let is_match = young.slots.get(likely as usize).is_some_and(|slot| slot.key == key);
+        let number = if is_match { Some(likely) } else { young.find(key) };
         let Some(number) = number else {
             (self.last, self.expected) = (NO_SLOT, NO_SLOT);
-            return match self.halves.old.find(key) {
-                Some(number) => Found::Fading(self.halves.old.reference(number)),
+            return match self.generations.old.find(key) {
+                Some(number) => Found::Expiring(self.generations.old.reference(number)),
                 None => Found::Missing,
             };
         };
-        if let Some(last) = self.halves.young.slots.get(self.last as usize) {
+        if let Some(last) = self.generations.young.slots.get(self.last as usize) {
             last.next.store(number, Ordering::Relaxed);
         }
         (self.last, self.expected) = (
             number,
-            self.halves.young.slots[number as usize].next.load(Ordering::Relaxed),
+            self.generations.young.slots[number as usize]
+                .next
+                .load(Ordering::Relaxed),
         );
-        Found::Known(self.halves.young.reference(number))
+        Found::Known(self.generations.young.reference(number))
     }
 }
 
-impl Half {
-    fn reference(&self, number: SlotNumber) -> SeriesRef {
+impl Generation {
+    fn reference(&self, number: SlotIndex) -> SeriesRef {
         SeriesRef(self.slots[number as usize].reference.load(Ordering::Relaxed))
     }
 }

@@ -1,161 +1,164 @@
-//! Routes are found, corrected, renewed and forgotten.
+//! Tests lookup, prediction, update and eviction in the series cache.
 
-use super::{testing::Counting, *};
+use super::{testing::TestRng, *};
 
-fn resolver(spellings_max: usize, tenants_max: usize) -> Resolver {
-    Resolver::new(&Counting::new(1), spellings_max, tenants_max)
+fn series_cache(entries_max: usize, tenants_max: usize) -> SeriesCache {
+    SeriesCache::new(&TestRng::new(1), entries_max, tenants_max)
 }
 
-fn key(resolver: &Resolver, number: u64) -> Key {
-    resolver.hasher().key(&number.to_le_bytes())
+fn key(series_cache: &SeriesCache, number: u64) -> Key {
+    series_cache.hasher().key(&number.to_le_bytes())
 }
 
 fn tenant(id: &str) -> Tenant {
     Tenant::new(id).unwrap()
 }
 
-/// Teaches the series `numbers`, each with its own number for a ref.
-fn learn(resolver: &Resolver, routes: &Routes, numbers: impl IntoIterator<Item = u64>) {
-    let learnt: Vec<_> = numbers
+/// Inserts the series `numbers`, each with its own number as its reference.
+fn learn(series_cache: &SeriesCache, cache: &TenantCache, numbers: impl IntoIterator<Item = u64>) {
+    let inserts: Vec<_> = numbers
         .into_iter()
-        .map(|number| (key(resolver, number), SeriesRef(number)))
+        .map(|number| (key(series_cache, number), SeriesRef(number)))
         .collect();
-    resolver.learn(routes, &learnt);
+    series_cache.learn(cache, &inserts);
 }
 
 #[test]
 fn series_are_found_in_any_order() {
-    let resolver = resolver(10_000, 10);
-    let routes = resolver.routes(&tenant("a"));
-    learn(&resolver, &routes, 0..1_000);
+    let series_cache = series_cache(10_000, 10);
+    let cache = series_cache.tenant(&tenant("a"));
+    learn(&series_cache, &cache, 0..1_000);
     for step in [1, 7, 333, 999] {
         for _ in 0..2 {
-            let mut reader = routes.reader();
+            let mut reader = cache.reader();
             for index in 0..1_000 {
                 let number = index * step % 1_000;
                 assert_eq!(
-                    reader.find(key(&resolver, number)),
+                    reader.find(key(&series_cache, number)),
                     Found::Known(SeriesRef(number)),
                     "step {step}"
                 );
             }
         }
     }
-    assert_eq!(routes.reader().find(key(&resolver, 1_000)), Found::Missing);
+    assert_eq!(cache.reader().find(key(&series_cache, 1_000)), Found::Missing);
 }
 
 #[test]
-fn a_series_that_repeats_or_is_missing_does_not_confuse_those_behind_it() {
-    let resolver = resolver(100, 10);
-    let routes = resolver.routes(&tenant("a"));
-    learn(&resolver, &routes, 0..5);
+fn repeated_or_missing_series_do_not_affect_later_lookups() {
+    let series_cache = series_cache(100, 10);
+    let cache = series_cache.tenant(&tenant("a"));
+    learn(&series_cache, &cache, 0..5);
     for _ in 0..3 {
-        let mut reader = routes.reader();
+        let mut reader = cache.reader();
         for number in [0, 0, 1, 77, 2, 1, 4, 4, 3] {
             let expected = if number == 77 {
                 Found::Missing
             } else {
                 Found::Known(SeriesRef(number))
             };
-            assert_eq!(reader.find(key(&resolver, number)), expected);
+            assert_eq!(reader.find(key(&series_cache, number)), expected);
         }
     }
 }
 
 #[test]
-fn another_number_replaces_the_first() {
-    let resolver = resolver(100, 10);
-    let routes = resolver.routes(&tenant("a"));
-    learn(&resolver, &routes, [5]);
-    resolver.learn(&routes, &[(key(&resolver, 5), SeriesRef(50))]);
-    assert_eq!(routes.reader().find(key(&resolver, 5)), Found::Known(SeriesRef(50)));
-    assert_eq!(resolver.spellings(), 1);
+fn new_reference_replaces_the_old_one() {
+    let series_cache = series_cache(100, 10);
+    let cache = series_cache.tenant(&tenant("a"));
+    learn(&series_cache, &cache, [5]);
+    series_cache.learn(&cache, &[(key(&series_cache, 5), SeriesRef(50))]);
+    assert_eq!(cache.reader().find(key(&series_cache, 5)), Found::Known(SeriesRef(50)));
+    assert_eq!(series_cache.entries(), 1);
 }
 
 #[test]
-fn tenants_share_nothing() {
-    let resolver = resolver(100, 10);
-    learn(&resolver, &resolver.routes(&tenant("a")), [5]);
+fn tenants_have_separate_caches() {
+    let series_cache = series_cache(100, 10);
+    learn(&series_cache, &series_cache.tenant(&tenant("a")), [5]);
     assert_eq!(
-        resolver.routes(&tenant("b")).reader().find(key(&resolver, 5)),
+        series_cache.tenant(&tenant("b")).reader().find(key(&series_cache, 5)),
         Found::Missing
     );
     assert!(matches!(
-        resolver.routes(&tenant("a")).reader().find(key(&resolver, 5)),
+        series_cache.tenant(&tenant("a")).reader().find(key(&series_cache, 5)),
         Found::Known(_)
     ));
 }
 
 #[test]
-fn spellings_are_bounded_and_what_is_used_stays() {
-    let resolver = resolver(1_000, 10);
-    let routes = resolver.routes(&tenant("a"));
-    learn(&resolver, &routes, 0..10);
+fn cache_is_bounded_and_keeps_entries_in_use() {
+    let series_cache = series_cache(1_000, 10);
+    let cache = series_cache.tenant(&tenant("a"));
+    learn(&series_cache, &cache, 0..10);
     for round in 1..100u64 {
-        learn(&resolver, &routes, round * 100..round * 100 + 100);
+        learn(&series_cache, &cache, round * 100..round * 100 + 100);
         for number in 0..10 {
-            let found = routes.reader().find(key(&resolver, number));
+            let found = cache.reader().find(key(&series_cache, number));
             match found {
-                Found::Fading(reference) => resolver.learn(&routes, &[(key(&resolver, number), reference)]),
+                Found::Expiring(reference) => series_cache.learn(&cache, &[(key(&series_cache, number), reference)]),
                 found => assert_eq!(found, Found::Known(SeriesRef(number)), "round {round}"),
             }
         }
         assert!(
-            resolver.spellings() <= 1_000 + 110,
+            series_cache.entries() <= 1_000 + 110,
             "{} spellings",
-            resolver.spellings()
+            series_cache.entries()
         );
     }
-    assert_eq!(routes.reader().find(key(&resolver, 150)), Found::Missing);
+    assert_eq!(cache.reader().find(key(&series_cache, 150)), Found::Missing);
 }
 
 #[test]
-fn churning_tenants_evict_only_their_own_routes_and_stay_within_the_charge() {
+fn churning_tenants_evict_only_their_own_entries_and_are_charged() {
     let memory = Budget::new(1 << 30);
-    let resolver = resolver(1_000, 10).charged_to(&memory);
-    learn(&resolver, &resolver.routes(&tenant("quiet")), 0..100);
+    let series_cache = series_cache(1_000, 10).charged_to(&memory);
+    learn(&series_cache, &series_cache.tenant(&tenant("quiet")), 0..100);
     for round in 0..200u64 {
-        let noisy = resolver.routes(&tenant(&format!("noisy-{}", round % 3)));
-        learn(&resolver, &noisy, round * 70..round * 70 + 70);
-        assert!(resolver.spellings() <= 1_000);
-        assert_eq!(memory.charged(Consumer::Series), resolver.spellings() * SPELLING_BYTES);
+        let noisy = series_cache.tenant(&tenant(&format!("noisy-{}", round % 3)));
+        learn(&series_cache, &noisy, round * 70..round * 70 + 70);
+        assert!(series_cache.entries() <= 1_000);
+        assert_eq!(
+            memory.charged(Consumer::Series),
+            series_cache.entries() * CACHE_ENTRY_BYTES
+        );
     }
-    let quiet = resolver.routes(&tenant("quiet"));
+    let quiet = series_cache.tenant(&tenant("quiet"));
     for number in 0..100 {
         assert_eq!(
-            quiet.reader().find(key(&resolver, number)),
+            quiet.reader().find(key(&series_cache, number)),
             Found::Known(SeriesRef(number))
         );
     }
-    resolver.forget();
+    series_cache.forget();
     assert_eq!(memory.used(), 0);
 }
 
 #[test]
-fn a_flood_of_tenants_makes_room_only_now_and_then() {
-    let resolver = resolver(1_000, 3);
+fn flood_of_new_tenants_evicts_only_idle_tenants() {
+    let series_cache = series_cache(1_000, 3);
     for id in ["a", "b", "c"] {
-        learn(&resolver, &resolver.routes(&tenant(id)), [1]);
+        learn(&series_cache, &series_cache.tenant(&tenant(id)), [1]);
     }
-    // Served without being kept, until so many came that the idle ones had to go: aged once, then forgotten.
+    // New tenants are served uncached. Every third one causes a rotation, and two rotations evict the idle tenants.
     for flood in 0..5 {
-        let routes = resolver.routes(&tenant(&format!("flood-{flood}")));
-        learn(&resolver, &routes, 100..600);
-        assert_eq!(routes.reader().find(key(&resolver, 1)), Found::Missing);
+        let cache = series_cache.tenant(&tenant(&format!("flood-{flood}")));
+        learn(&series_cache, &cache, 100..600);
+        assert_eq!(cache.reader().find(key(&series_cache, 1)), Found::Missing);
         let expected = if flood == 2 {
-            Found::Fading(SeriesRef(1))
+            Found::Expiring(SeriesRef(1))
         } else {
             Found::Known(SeriesRef(1))
         };
         assert_eq!(
-            resolver.routes(&tenant("a")).reader().find(key(&resolver, 1)),
+            series_cache.tenant(&tenant("a")).reader().find(key(&series_cache, 1)),
             expected,
             "after {flood}"
         );
-        learn(&resolver, &resolver.routes(&tenant("a")), [1]);
+        learn(&series_cache, &series_cache.tenant(&tenant("a")), [1]);
     }
-    resolver.routes(&tenant("flood-5"));
-    let kept: Vec<_> = resolver
+    series_cache.tenant(&tenant("flood-5"));
+    let kept: Vec<_> = series_cache
         .tenants
         .read()
         .keys()
@@ -163,36 +166,39 @@ fn a_flood_of_tenants_makes_room_only_now_and_then() {
         .collect();
     assert_eq!(kept, ["a"]);
     assert!(matches!(
-        resolver.routes(&tenant("a")).reader().find(key(&resolver, 1)),
-        Found::Fading(_)
+        series_cache.tenant(&tenant("a")).reader().find(key(&series_cache, 1)),
+        Found::Expiring(_)
     ));
 }
 
 #[test]
-fn routes_that_nobody_asks_for_grow_old() {
-    let resolver = resolver(10, 10);
-    let age = |minutes: u64| resolver.age(Duration::from_secs(60 * minutes));
-    let routes = resolver.routes(&tenant("a"));
-    let find = |number| routes.reader().find(key(&resolver, number));
-    let all = [1, 2].map(|number| (key(&resolver, number), SeriesRef(number)));
+fn unused_entries_expire_after_two_rotations() {
+    let series_cache = series_cache(10, 10);
+    let age = |minutes: u64| series_cache.age(Duration::from_secs(60 * minutes));
+    let cache = series_cache.tenant(&tenant("a"));
+    let find = |number| cache.reader().find(key(&series_cache, number));
+    let all = [1, 2].map(|number| (key(&series_cache, number), SeriesRef(number)));
     age(100);
-    resolver.learn(&routes, &all);
+    series_cache.learn(&cache, &all);
     age(129);
     assert_eq!([1, 2].map(find), [1, 2].map(|number| Found::Known(SeriesRef(number))));
     age(130);
-    assert_eq!([1, 2].map(find), [1, 2].map(|number| Found::Fading(SeriesRef(number))));
+    assert_eq!(
+        [1, 2].map(find),
+        [1, 2].map(|number| Found::Expiring(SeriesRef(number)))
+    );
     // One of them is still in use.
-    resolver.learn(&routes, &all[..1]);
+    series_cache.learn(&cache, &all[..1]);
     age(131);
-    assert_eq!(resolver.spellings(), 3);
+    assert_eq!(series_cache.entries(), 3);
     age(161);
-    assert_eq!([1, 2].map(find), [Found::Fading(SeriesRef(1)), Found::Missing]);
+    assert_eq!([1, 2].map(find), [Found::Expiring(SeriesRef(1)), Found::Missing]);
 }
 
 #[test]
-fn another_secret_gives_other_keys() {
-    let one = Resolver::new(&Counting::new(1), 10, 10);
-    let two = Resolver::new(&Counting::new(2), 10, 10);
+fn different_secrets_give_different_keys() {
+    let one = SeriesCache::new(&TestRng::new(1), 10, 10);
+    let two = SeriesCache::new(&TestRng::new(2), 10, 10);
     for len in [1, 16, 17, 128, 129, 240, 241, 1_000] {
         let bytes = vec![7u8; len];
         assert_ne!(one.hasher().key(&bytes), two.hasher().key(&bytes), "{len} bytes");
@@ -200,10 +206,10 @@ fn another_secret_gives_other_keys() {
 }
 
 #[test]
-fn lists_of_keys_have_keys_of_their_own() {
-    let resolver = resolver(10, 10);
-    let hasher = resolver.hasher();
-    let keys: Vec<Key> = (0..200).map(|number| key(&resolver, number)).collect();
+fn distinct_key_lists_have_distinct_keys() {
+    let series_cache = series_cache(10, 10);
+    let hasher = series_cache.hasher();
+    let keys: Vec<Key> = (0..200).map(|number| key(&series_cache, number)).collect();
     let mix = |list: &[Key]| {
         let mut mixer = hasher.mixer();
         list.iter().for_each(|key| mixer.add(*key));
@@ -214,11 +220,11 @@ fn lists_of_keys_have_keys_of_their_own() {
         assert!(seen.insert(mix(&keys[..len])), "{len} keys");
         assert!(len == 0 || seen.insert(mix(&keys[len..])), "all but {len} keys");
     }
-    // Exchanged neighbours, and exchanged blocks.
-    for place in 0..199 {
+    // Swapping neighbours or whole blocks changes the key.
+    for position in 0..199 {
         let mut swapped = keys.clone();
-        swapped.swap(place, place + 1);
-        assert!(seen.insert(mix(&swapped)), "{place} exchanged");
+        swapped.swap(position, position + 1);
+        assert!(seen.insert(mix(&swapped)), "{position} exchanged");
     }
     let mut blocks = keys.clone();
     blocks[..128].rotate_left(64);
@@ -226,15 +232,15 @@ fn lists_of_keys_have_keys_of_their_own() {
     assert_eq!(mix(&keys), mix(&keys.clone()));
 }
 
-/// The index looks at the low bits of a key and at its highest seven of the lower half.
+/// Hash indexes rely on the low bits of `spread` being evenly distributed.
 #[test]
-fn keys_of_lists_are_spread_in_their_low_bits() {
-    let resolver = resolver(10, 10);
+fn list_keys_are_evenly_spread_in_their_low_bits() {
+    let series_cache = series_cache(10, 10);
     let mut buckets = [0u32; 256];
     for number in 0..25_600 {
-        let mut mixer = resolver.hasher().mixer();
-        mixer.add(key(&resolver, 1));
-        mixer.add(key(&resolver, number));
+        let mut mixer = series_cache.hasher().mixer();
+        mixer.add(key(&series_cache, 1));
+        mixer.add(key(&series_cache, number));
         buckets[(mixer.finish().spread() & 0xff) as usize] += 1;
     }
     assert!(buckets.iter().all(|count| (40..200).contains(count)), "{buckets:?}");

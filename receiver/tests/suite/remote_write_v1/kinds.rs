@@ -31,14 +31,14 @@ fn with_histogram(labels: &[(&str, &str)], histogram: Histogram) -> Vec<u8> {
     encoder.finish()
 }
 
-fn stored(stand: &Stand, labels: &[(&str, &str)]) -> Option<Stored> {
+fn stored(fixture: &Fixture, labels: &[(&str, &str)]) -> Option<Stored> {
     let labels = Labels::new(labels.iter().copied()).unwrap();
-    let series = stand.taker.series(&Tenant::default(), &labels)?;
+    let series = fixture.sink.series(&Tenant::default(), &labels)?;
     series.samples.into_values().next()
 }
 #[test]
-fn metadata_alone_is_a_success_and_kept() {
-    let stand = Stand::default();
+fn metadata_only_request_is_stored() {
+    let fixture = Fixture::default();
     let metadata = Metadata {
         family: "up".into(),
         kind: MetricType::Gauge,
@@ -47,13 +47,13 @@ fn metadata_alone_is_a_success_and_kept() {
     };
     let mut encoder = V1Encoder::default();
     encoder.metadata(&metadata);
-    assert_eq!(stand.v1(&encoder.finish()).status, 204);
-    assert_eq!(stand.taker.metadata(&Tenant::default(), "up"), Some(metadata));
+    assert_eq!(fixture.v1(&encoder.finish()).status, 204);
+    assert_eq!(fixture.sink.metadata(&Tenant::default(), "up"), Some(metadata));
 }
 
 #[test]
-fn metadata_that_is_unusable_fails_nothing() {
-    let stand = Stand::default();
+fn invalid_metadata_is_dropped_without_an_error() {
+    let fixture = Fixture::default();
     let mut encoder = V1Encoder::default();
     encoder.metadata(&Metadata::default());
     encoder.metadata(&Metadata {
@@ -63,14 +63,14 @@ fn metadata_that_is_unusable_fails_nothing() {
     });
     let mut message = encoder.finish();
     message.extend(v1_floats(&[(UP, &[(NOW, 1.0)])]));
-    assert_eq!(stand.v1(&message).status, 204);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
-    assert_eq!(stand.metric("narthex_receiver_metadata_dropped_total"), 2.0);
+    assert_eq!(fixture.v1(&message).status, 204);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
+    assert_eq!(fixture.metric("narthex_receiver_metadata_dropped_total"), 2.0);
 }
 
 #[test]
 fn exemplars_never_fail_a_request() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let exemplar = |labels: &[(&str, &str)], at| Exemplar {
         labels: Labels::new(labels.iter().copied()).unwrap(),
         value: 1.0,
@@ -98,19 +98,19 @@ fn exemplars_never_fail_a_request() {
             ..Points::default()
         },
     );
-    let answer = stand.v1(&encoder.finish());
-    assert_eq!(answer.status, 204, "{}", answer.body);
-    let series = stand
-        .taker
+    let response = fixture.v1(&encoder.finish());
+    assert_eq!(response.status, 204, "{}", response.body);
+    let series = fixture
+        .sink
         .series(&Tenant::default(), &Labels::new(UP.iter().copied()).unwrap())
         .unwrap();
     assert_eq!(series.exemplars, exemplars[..1]);
-    assert_eq!(stand.metric("narthex_receiver_exemplars_dropped_total"), 3.0);
+    assert_eq!(fixture.metric("narthex_receiver_exemplars_dropped_total"), 3.0);
 }
 
 #[test]
 fn an_exemplar_without_a_timestamp_takes_that_of_its_sample() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let exemplar = Exemplar {
         labels: Labels::new([("trace_id", "a")]).unwrap(),
         value: 1.0,
@@ -123,17 +123,17 @@ fn an_exemplar_without_a_timestamp_takes_that_of_its_sample() {
         ..Points::default()
     };
     encoder.series(UP.iter().copied(), points);
-    assert_eq!(stand.v1(&encoder.finish()).status, 204);
-    let series = stand
-        .taker
+    assert_eq!(fixture.v1(&encoder.finish()).status, 204);
+    let series = fixture
+        .sink
         .series(&Tenant::default(), &Labels::new(UP.iter().copied()).unwrap())
         .unwrap();
     assert_eq!(series.exemplars[0].at, NOW);
 }
 
 #[test]
-fn exemplars_may_come_in_entries_of_their_own() {
-    let stand = Stand::default();
+fn exemplars_may_be_sent_in_separate_entries() {
+    let fixture = Fixture::default();
     let exemplar = Exemplar {
         labels: Labels::new([("trace_id", "a")]).unwrap(),
         value: 1.0,
@@ -154,9 +154,9 @@ fn exemplars_may_come_in_entries_of_their_own() {
             ..Points::default()
         },
     );
-    assert_eq!(stand.v1(&encoder.finish()).status, 204);
-    let series = stand
-        .taker
+    assert_eq!(fixture.v1(&encoder.finish()).status, 204);
+    let series = fixture
+        .sink
         .series(&Tenant::default(), &Labels::new(UP.iter().copied()).unwrap())
         .unwrap();
     assert_eq!((series.samples.len(), series.exemplars), (1, vec![exemplar]));
@@ -199,19 +199,19 @@ fn native_histograms_of_all_kinds_are_stored() {
         negative,
         zero_only,
     ] {
-        let stand = Stand::default();
-        let answer = stand.v1(&with_histogram(UP, expected.clone()));
-        assert_eq!(answer.status, 204, "{}", answer.body);
-        assert_eq!(stored(&stand, UP), Some(Stored::Histogram(Arc::new(expected))));
+        let fixture = Fixture::default();
+        let response = fixture.v1(&with_histogram(UP, expected.clone()));
+        assert_eq!(response.status, 204, "{}", response.body);
+        assert_eq!(stored(&fixture, UP), Some(Stored::Histogram(Arc::new(expected))));
     }
 }
 
 #[test]
-fn histograms_finer_than_stored_are_merged() {
+fn histogram_schemas_above_8_are_reduced_to_8() {
     for schema in [9, 20, 52] {
-        let stand = Stand::default();
-        assert_eq!(stand.v1(&with_histogram(UP, histogram(schema))).status, 204);
-        let Some(Stored::Histogram(merged)) = stored(&stand, UP) else {
+        let fixture = Fixture::default();
+        assert_eq!(fixture.v1(&with_histogram(UP, histogram(schema))).status, 204);
+        let Some(Stored::Histogram(merged)) = stored(&fixture, UP) else {
             panic!("nothing stored")
         };
         assert_eq!((merged.schema, merged.positive_buckets.iter().sum::<f64>()), (8, 6.0));
@@ -219,7 +219,7 @@ fn histograms_finer_than_stored_are_merged() {
 }
 
 #[test]
-fn a_histogram_that_contradicts_itself_is_400_and_the_rest_stored() {
+fn inconsistent_histogram_is_400_and_the_rest_stored() {
     let cases: [(Histogram, &str); 6] = [
         (
             Histogram {
@@ -263,15 +263,15 @@ fn a_histogram_that_contradicts_itself_is_400_and_the_rest_stored() {
 }
 
 #[test]
-fn a_stale_histogram_is_stored_as_such() {
-    let stand = Stand::default();
+fn stale_histogram_is_stored_as_a_stale_marker() {
+    let fixture = Fixture::default();
     let stale = Histogram {
         sum: f64::from_bits(STALE_NAN_BITS),
         count: -1.0,
         ..histogram(77)
     };
-    assert_eq!(stand.v1(&with_histogram(UP, stale)).status, 204);
-    let Some(Stored::Histogram(stored)) = stored(&stand, UP) else {
+    assert_eq!(fixture.v1(&with_histogram(UP, stale)).status, 204);
+    let Some(Stored::Histogram(stored)) = stored(&fixture, UP) else {
         panic!("nothing stored")
     };
     assert!(stored.is_stale());

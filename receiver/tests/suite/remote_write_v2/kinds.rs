@@ -17,7 +17,7 @@ fn histogram(schema: i32) -> Histogram {
 #[test]
 fn start_timestamps_are_carried_and_never_an_error() {
     for start in [0, NOW - 1_000, NOW, NOW + 1_000_000, -5] {
-        let stand = Stand::default();
+        let fixture = Fixture::default();
         let sample = FloatSample {
             at: NOW,
             value: 1.0,
@@ -32,10 +32,10 @@ fn start_timestamps_are_carried_and_never_an_error() {
             },
             None,
         );
-        check(&stand.v2(&encoder.finish()), 204, [1, 0, 0]);
-        assert_eq!(stored(&stand, UP).starts.get(&NOW).copied().unwrap_or(0), start);
+        check(&fixture.v2(&encoder.finish()), 204, [1, 0, 0]);
+        assert_eq!(stored(&fixture, UP).starts.get(&NOW).copied().unwrap_or(0), start);
     }
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let sample = HistogramSample {
         at: NOW,
         start: NOW - 7,
@@ -50,13 +50,13 @@ fn start_timestamps_are_carried_and_never_an_error() {
         },
         None,
     );
-    check(&stand.v2(&encoder.finish()), 204, [0, 1, 0]);
-    assert_eq!(stored(&stand, UP).starts.get(&NOW), Some(&(NOW - 7)));
+    check(&fixture.v2(&encoder.finish()), 204, [0, 1, 0]);
+    assert_eq!(stored(&fixture, UP).starts.get(&NOW), Some(&(NOW - 7)));
 }
 
 #[test]
-fn histograms_are_counted_apart_from_samples() {
-    let stand = Stand::default();
+fn histograms_are_counted_separately_from_float_samples() {
+    let fixture = Fixture::default();
     let sample = |at, histogram| HistogramSample {
         at,
         start: 0,
@@ -93,16 +93,16 @@ fn histograms_are_counted_apart_from_samples() {
         },
         None,
     );
-    check(&stand.v2(&encoder.finish()), 204, [1, 4, 0]);
+    check(&fixture.v2(&encoder.finish()), 204, [1, 4, 0]);
     assert_eq!(
-        stored(&stand, UP).samples[&NOW],
+        stored(&fixture, UP).samples[&NOW],
         Stored::Histogram(Arc::new(histogram(3)))
     );
 }
 
 #[test]
 fn a_series_with_both_samples_and_histograms_is_accepted() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     let sample = HistogramSample {
         at: NOW + 1,
         start: 0,
@@ -115,12 +115,12 @@ fn a_series_with_both_samples_and_histograms_is_accepted() {
         ..Points::default()
     };
     encoder.series(UP.iter().copied(), points, None);
-    check(&stand.v2(&encoder.finish()), 204, [1, 1, 0]);
+    check(&fixture.v2(&encoder.finish()), 204, [1, 1, 0]);
 }
 
 #[test]
-fn a_histogram_that_contradicts_itself_is_refused_alone() {
-    let stand = Stand::default();
+fn inconsistent_histogram_is_rejected_and_the_rest_stored() {
+    let fixture = Fixture::default();
     let sample = |at, histogram| HistogramSample {
         at,
         start: 0,
@@ -148,16 +148,16 @@ fn a_histogram_that_contradicts_itself_is_refused_alone() {
         },
         None,
     );
-    let answer = stand.v2(&encoder.finish());
-    check(&answer, 400, [0, 1, 0]);
+    let response = fixture.v2(&encoder.finish());
+    check(&response, 400, [0, 1, 0]);
     assert!(
-        answer
+        response
             .body
             .contains("rejected 2 of 3 samples, the others are stored: 2 invalid_histogram"),
         "{}",
-        answer.body
+        response.body
     );
-    assert_eq!(stand.taker.all_labels(&Tenant::default()).len(), 1);
+    assert_eq!(fixture.sink.all_labels(&Tenant::default()).len(), 1);
 }
 
 fn exemplar(trace: &str, at: i64) -> Exemplar {
@@ -184,61 +184,61 @@ fn of_up(floats: &[FloatSample], exemplars: &[Exemplar]) -> Vec<u8> {
 }
 
 #[test]
-fn exemplars_may_come_by_themselves_as_prometheus_sends_them() {
-    let stand = Stand::default();
-    check(&stand.v2(&of_up(&[float(NOW, 1.0)], &[])), 204, [1, 0, 0]);
-    check(&stand.v2(&of_up(&[], &[exemplar("a", NOW)])), 204, [0, 0, 1]);
-    assert_eq!(stored(&stand, UP).exemplars, [exemplar("a", NOW)]);
-    assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+fn exemplars_without_samples_are_accepted() {
+    let fixture = Fixture::default();
+    check(&fixture.v2(&of_up(&[float(NOW, 1.0)], &[])), 204, [1, 0, 0]);
+    check(&fixture.v2(&of_up(&[], &[exemplar("a", NOW)])), 204, [0, 0, 1]);
+    assert_eq!(stored(&fixture, UP).exemplars, [exemplar("a", NOW)]);
+    assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
 }
 
 #[test]
 fn exemplars_are_stored_and_counted_with_or_without_a_timestamp() {
-    let stand = Stand::default();
+    let fixture = Fixture::default();
     check(
-        &stand.v2(&with_exemplars(&[exemplar("a", NOW - 1), exemplar("b", NOW)])),
+        &fixture.v2(&with_exemplars(&[exemplar("a", NOW - 1), exemplar("b", NOW)])),
         204,
         [1, 0, 2],
     );
     assert_eq!(
-        stored(&stand, UP).exemplars,
+        stored(&fixture, UP).exemplars,
         [exemplar("a", NOW - 1), exemplar("b", NOW)]
     );
-    let stand = Stand::default();
-    check(&stand.v2(&with_exemplars(&[exemplar("a", 0)])), 204, [1, 0, 1]);
-    assert_eq!(stored(&stand, UP).exemplars, [exemplar("a", NOW)]);
+    let fixture = Fixture::default();
+    check(&fixture.v2(&with_exemplars(&[exemplar("a", 0)])), 204, [1, 0, 1]);
+    assert_eq!(stored(&fixture, UP).exemplars, [exemplar("a", NOW)]);
 }
 
 #[test]
-fn the_same_exemplar_again_counts_as_written() {
-    let stand = Stand::default();
-    check(&stand.v2(&with_exemplars(&[exemplar("a", NOW)])), 204, [1, 0, 1]);
-    check(&stand.v2(&with_exemplars(&[exemplar("a", NOW)])), 204, [1, 0, 1]);
+fn duplicate_exemplar_counts_as_written() {
+    let fixture = Fixture::default();
+    check(&fixture.v2(&with_exemplars(&[exemplar("a", NOW)])), 204, [1, 0, 1]);
+    check(&fixture.v2(&with_exemplars(&[exemplar("a", NOW)])), 204, [1, 0, 1]);
 }
 
 #[test]
-fn an_exemplar_that_is_not_stored_forbids_a_success_but_costs_no_sample() {
+fn rejected_exemplar_is_400_and_the_samples_are_stored() {
     let cases = [
         with_exemplars(&[exemplar("b", NOW), exemplar("a", NOW - 10)]),
         with_exemplars(&[exemplar("b", NOW), exemplar(&"x".repeat(129), NOW)]),
     ];
     for message in cases {
-        let stand = Stand::default();
-        let answer = stand.v2(&message);
-        check(&answer, 400, [1, 0, 1]);
+        let fixture = Fixture::default();
+        let response = fixture.v2(&message);
+        check(&response, 400, [1, 0, 1]);
         assert!(
-            answer
+            response
                 .body
                 .contains("rejected 1 of 3 samples, the others are stored: 1 invalid_exemplar"),
             "{}",
-            answer.body
+            response.body
         );
-        assert_eq!(stand.floats(UP), [(NOW, 1.0)]);
+        assert_eq!(fixture.floats(UP), [(NOW, 1.0)]);
     }
 }
 
 #[test]
-fn an_exemplar_with_broken_references_is_refused_alone() {
+fn exemplar_with_invalid_references_is_rejected_individually() {
     for refs in [&[1u8, 99][..], &[1]] {
         let mut exemplar = Vec::new();
         put_bytes(&mut exemplar, 1, refs);
@@ -246,15 +246,15 @@ fn an_exemplar_with_broken_references_is_refused_alone() {
         put_integer(&mut exemplar, 3, NOW as u64);
         let mut series = raw_series(&[1, 2, 3, 4]);
         put_bytes(&mut series, 4, &exemplar);
-        let stand = Stand::default();
-        let answer = stand.v2(&raw(&SYMBOLS, &[series]));
-        check(&answer, 400, [1, 0, 0]);
-        assert!(answer.body.contains("1 invalid_exemplar"), "{}", answer.body);
+        let fixture = Fixture::default();
+        let response = fixture.v2(&raw(&SYMBOLS, &[series]));
+        check(&response, 400, [1, 0, 0]);
+        assert!(response.body.contains("1 invalid_exemplar"), "{}", response.body);
     }
 }
 
 #[test]
-fn metadata_comes_with_the_series_in_all_types() {
+fn metadata_of_every_metric_type_is_stored() {
     let types = [
         MetricType::Unknown,
         MetricType::Counter,
@@ -267,7 +267,7 @@ fn metadata_comes_with_the_series_in_all_types() {
     ];
     for kind in types {
         for (help, unit) in [("Some help.", "seconds"), ("", ""), ("Only help.", "")] {
-            let stand = Stand::default();
+            let fixture = Fixture::default();
             let metadata = Metadata {
                 family: "up".into(),
                 kind,
@@ -283,19 +283,19 @@ fn metadata_comes_with_the_series_in_all_types() {
                 },
                 Some(&metadata),
             );
-            check(&stand.v2(&encoder.finish()), 204, [1, 0, 0]);
-            let said_something = kind != MetricType::Unknown || !help.is_empty();
+            check(&fixture.v2(&encoder.finish()), 204, [1, 0, 0]);
+            let has_metadata = kind != MetricType::Unknown || !help.is_empty();
             assert_eq!(
-                stand.taker.metadata(&Tenant::default(), "up"),
-                said_something.then_some(metadata)
+                fixture.sink.metadata(&Tenant::default(), "up"),
+                has_metadata.then_some(metadata)
             );
         }
     }
 }
 
 #[test]
-fn metadata_that_changes_is_noticed_and_metadata_that_stays_is_not_sent_on() {
-    let stand = Stand::default();
+fn metadata_is_decoded_again_only_when_it_changes() {
+    let fixture = Fixture::default();
     let send = |help: &str, at| {
         let metadata = Metadata {
             kind: MetricType::Counter,
@@ -311,24 +311,24 @@ fn metadata_that_changes_is_noticed_and_metadata_that_stays_is_not_sent_on() {
             },
             Some(&metadata),
         );
-        check(&stand.v2(&encoder.finish()), 204, [1, 0, 0]);
-        stand.taker.metadata(&Tenant::default(), "up").unwrap().help
+        check(&fixture.v2(&encoder.finish()), 204, [1, 0, 0]);
+        fixture.sink.metadata(&Tenant::default(), "up").unwrap().help
     };
     assert_eq!(send("old", NOW), "old");
     assert_eq!(send("old", NOW + 1), "old");
-    assert_eq!(stand.metric("narthex_receiver_route_hits_total"), 1.0);
+    assert_eq!(fixture.metric("narthex_receiver_route_hits_total"), 1.0);
     assert_eq!(send("new", NOW + 2), "new");
-    assert_eq!(stand.metric("narthex_receiver_route_misses_total"), 2.0);
-    assert_eq!(stand.floats(UP).len(), 3);
+    assert_eq!(fixture.metric("narthex_receiver_route_misses_total"), 2.0);
+    assert_eq!(fixture.floats(UP).len(), 3);
 }
 
 #[test]
-fn type_and_unit_become_labels_where_that_is_switched_on() {
+fn type_and_unit_become_labels_when_enabled() {
     let settings = ReceiverSettings {
         type_and_unit_labels: true,
         ..ReceiverSettings::default()
     };
-    let stand = Stand::new(settings, MemoryTaker::default());
+    let fixture = Fixture::new(settings, MemoryTaker::default());
     let send = |kind, unit: &str, at| {
         let metadata = Metadata {
             kind,
@@ -344,12 +344,12 @@ fn type_and_unit_become_labels_where_that_is_switched_on() {
             },
             Some(&metadata),
         );
-        check(&stand.v2(&encoder.finish()), 204, [1, 0, 0]);
+        check(&fixture.v2(&encoder.finish()), 204, [1, 0, 0]);
     };
-    let typed = |more: &[(&'static str, &'static str)]| stand.floats(&[UP, more].concat()).len();
+    let typed = |more: &[(&'static str, &'static str)]| fixture.floats(&[UP, more].concat()).len();
     send(MetricType::Counter, "bytes", NOW);
     send(MetricType::Counter, "bytes", NOW + 1);
-    // Another type is another series, also for who repeats labels and symbols.
+    // A different type is a different series, even with the same labels and symbols.
     send(MetricType::Gauge, "bytes", NOW + 2);
     send(MetricType::Unknown, "", NOW + 3);
     assert_eq!(typed(&[("__type__", "counter"), ("__unit__", "bytes")]), 2);
@@ -360,7 +360,7 @@ fn type_and_unit_become_labels_where_that_is_switched_on() {
 #[test]
 fn series_without_metadata_and_without_start_timestamps_are_accepted() {
     check(
-        &Stand::default().v2(&floats(&[(&[("__name__", "requests_total")], &[(NOW, 1.0)])])),
+        &Fixture::default().v2(&floats(&[(&[("__name__", "requests_total")], &[(NOW, 1.0)])])),
         204,
         [1, 0, 0],
     );

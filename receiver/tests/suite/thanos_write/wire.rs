@@ -1,4 +1,4 @@
-//! Thanos's messages as its own generator would write them, a client that sends them, and a receiver of Thanos that takes them.
+//! Thanos's write messages as generated protobuf types, a client that sends them, and a fake Thanos receiver.
 
 use axum::{Router, routing::post};
 use prost::Message;
@@ -76,7 +76,7 @@ impl TimeSeries {
     }
 }
 
-/// Sends as Thanos's router does.
+/// Sends a request as a Thanos router does.
 pub(crate) async fn send(to: SocketAddr, request: WriteRequest) -> Result<(), Status> {
     let channel = Channel::from_shared(format!("http://{to}"))
         .unwrap()
@@ -90,7 +90,7 @@ pub(crate) async fn send(to: SocketAddr, request: WriteRequest) -> Result<(), St
     grpc.unary(Request::new(request), path, codec).await.map(|_| ())
 }
 
-/// The same with the compression that Thanos uses by default.
+/// Sends a request with snappy compression, Thanos's default, and returns the gRPC status code.
 pub(crate) async fn send_snappy(to: SocketAddr, request: WriteRequest) -> String {
     use std::io::Write;
     use tower::ServiceExt;
@@ -109,15 +109,15 @@ pub(crate) async fn send_snappy(to: SocketAddr, request: WriteRequest) -> String
         .header("te", "trailers")
         .body(Body::new(http_body_util::Full::new(bytes::Bytes::from(framed))))
         .unwrap();
-    let answer = channel.oneshot(request).await.unwrap();
-    let (parts, body) = answer.into_parts();
+    let response = channel.oneshot(request).await.unwrap();
+    let (parts, body) = response.into_parts();
     let collected = http_body_util::BodyExt::collect(body).await.unwrap();
     let trailers = collected.trailers().cloned().unwrap_or(parts.headers);
     trailers["grpc-status"].to_str().unwrap().to_owned()
 }
 
-/// A receiver of Thanos that remembers what it was sent. It calls a series named `bad` a conflict, and all that comes with it, although
-/// it keeps the others.
+/// A fake Thanos receiver that records its requests. It reports a conflict for any request with a series named `bad`,
+/// but still records that request.
 #[derive(Clone, Default)]
 pub(crate) struct Thanos(pub(crate) Arc<Mutex<Vec<WriteRequest>>>);
 
@@ -130,8 +130,8 @@ impl Thanos {
             let thanos = thanos.clone();
             async move {
                 let take = tower::service_fn(move |request: Request<WriteRequest>| {
-                    let answer = thanos.take(request.into_inner());
-                    async move { answer.map(Response::new) }
+                    let response = thanos.take(request.into_inner());
+                    async move { response.map(Response::new) }
                 });
                 tonic::server::Grpc::new(ProstCodec::<WriteResponse, WriteRequest>::default())
                     .unary(take, request)

@@ -1,4 +1,5 @@
-//! Spread and moves of a million series as Thanos has them, node by node; what its reload dies of; its hash of a file.
+//! Compares with measurements of Thanos: the per-node distribution and movement of a million series, the reloads that
+//! crash it, and its file hash.
 
 use super::{Tally, file, lines, list, recordings, text};
 use crate::ring::{
@@ -11,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 
 const SERIES: usize = 1_000_000;
 
-/// Hashes of the series that were counted.
+/// Returns the hashes of the million measured series.
 fn hashes() -> Vec<u64> {
     const NAMES: [&str; 5] = [
         "http_requests_total",
@@ -45,7 +46,7 @@ fn address(kind: &str, number: usize) -> String {
     }
 }
 
-/// A ring of these nodes, given as number and zone.
+/// Builds a ring of `nodes`, each given as a number and a zone.
 fn ring(kind: &str, algorithm: &str, nodes: &[(usize, String)], copies: usize) -> Rings {
     let endpoint = |(number, zone): &(usize, String)| json!({"address": address(kind, *number), "az": zone});
     let endpoints: Vec<Value> = nodes.iter().map(endpoint).collect();
@@ -57,20 +58,20 @@ fn plain(numbers: impl Iterator<Item = usize>) -> Vec<(usize, String)> {
     numbers.map(|number| (number, String::new())).collect()
 }
 
-/// The number that stands in front of a word of a text, and so on.
+/// Returns all decimal numbers in `text`.
 fn numbers(text: &str) -> Vec<usize> {
     let words = text.split(|c: char| !c.is_ascii_digit());
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
 #[test]
-fn a_million_series_lie_as_measured() {
+fn distribution_of_a_million_series_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("spread of a million series", 0);
     let hashes = hashes();
     let mut known: HashMap<String, Vec<Vec<usize>>> = HashMap::new();
     let measured = lines(&folder, "measured.jsonl");
-    // Copies of fewer are the first of more, so that a ring is asked once with the most.
+    // A shorter owner list is a prefix of a longer one, so compute each ring once, with the highest factor.
     for line in measured.iter().rev().filter(|line| text(line, "kind") == "spread") {
         let (name, copies) = (text(line, "ring"), line["rf"].as_u64().unwrap() as usize);
         let by_copy = known
@@ -94,7 +95,7 @@ fn a_million_series_lie_as_measured() {
     tally.done(48 * 2 + 3);
 }
 
-/// Series by copy and node.
+/// Returns series counts, indexed by replica and then by node.
 fn spread(name: &str, copies: usize, hashes: &[u64]) -> Vec<Vec<usize>> {
     let algorithm = if name.starts_with("ketama") {
         "ketama"
@@ -118,7 +119,7 @@ fn spread(name: &str, copies: usize, hashes: &[u64]) -> Vec<Vec<usize>> {
     };
     let rings = ring(kind, algorithm, &nodes, copies);
     let view = rings.tenant("whoever").unwrap();
-    let place: HashMap<&str, usize> = rings
+    let position: HashMap<&str, usize> = rings
         .nodes()
         .iter()
         .enumerate()
@@ -130,17 +131,17 @@ fn spread(name: &str, copies: usize, hashes: &[u64]) -> Vec<Vec<usize>> {
             counts[copy][*owner as usize] += 1;
         }
     }
-    // The recording counts in the order of the ring: as configured, or sorted by address.
+    // The recording uses ring order: as configured for ketama, sorted by address for hashmod.
     let mut order: Vec<String> = (0..count).map(|number| address(kind, number)).collect();
     if algorithm == "hashmod" {
         order.sort();
     }
-    let in_order = |counts: &Vec<usize>| order.iter().map(|address| counts[place[address.as_str()]]).collect();
+    let in_order = |counts: &Vec<usize>| order.iter().map(|address| counts[position[address.as_str()]]).collect();
     counts.iter().map(in_order).collect()
 }
 
 #[test]
-fn joins_and_leaves_move_what_was_measured() {
+fn series_moved_by_joins_and_leaves_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("moves of a million series", 0);
     let hashes = hashes();
@@ -161,8 +162,8 @@ fn joins_and_leaves_move_what_was_measured() {
         let first = usize::from(change.contains("(first)"));
         let rings = [0..before, first..first + after].map(|nodes| ring(kind, algorithm, &plain(nodes), copies));
         let moved = match algorithm {
-            // The recording compares places in the list.
-            "hashmod" => [places_moved(&rings, &hashes); 3],
+            // For hashmod, the recording compares positions in the address list.
+            "hashmod" => [positions_moved(&rings, &hashes); 3],
             _ => moved(&rings, copies, &hashes),
         };
         for (key, moved) in ["first_replica_moved", "copies_moved", "series_with_a_new_node"]
@@ -182,7 +183,8 @@ fn joins_and_leaves_move_what_was_measured() {
     tally.done(32 * 3 + 3);
 }
 
-/// Shares: of series whose first copy moved, of copies that moved, of series with at least one new node.
+/// Returns three fractions: series whose first replica moved, replicas that moved, and series with at least one new
+/// node.
 fn moved(rings: &[Rings; 2], copies: usize, hashes: &[u64]) -> [f64; 3] {
     let [before, after] = rings;
     let (views, nodes) = (
@@ -215,24 +217,24 @@ fn moved(rings: &[Rings; 2], copies: usize, hashes: &[u64]) -> [f64; 3] {
     ]
 }
 
-/// Share of series whose first copy has another place in the list of addresses.
-fn places_moved(rings: &[Rings; 2], hashes: &[u64]) -> f64 {
+/// Returns the fraction of series whose first replica has a different position in the sorted address list.
+fn positions_moved(rings: &[Rings; 2], hashes: &[u64]) -> f64 {
     let [before, after] = rings.each_ref().map(|rings| {
         let mut sorted: Vec<&str> = rings.nodes().iter().map(|node| node.address.as_str()).collect();
         sorted.sort_unstable();
-        let place = |address: &str| sorted.iter().position(|other| *other == address).unwrap();
-        let places: Vec<usize> = rings.nodes().iter().map(|node| place(&node.address)).collect();
-        (rings.tenant("t").unwrap(), places)
+        let position = |address: &str| sorted.iter().position(|other| *other == address).unwrap();
+        let positions: Vec<usize> = rings.nodes().iter().map(|node| position(&node.address)).collect();
+        (rings.tenant("t").unwrap(), positions)
     });
-    let place = |ring: &(TenantRing<'_>, Vec<usize>), hash: u64| ring.1[ring.0.owners(hash)[0] as usize];
+    let position = |ring: &(TenantRing<'_>, Vec<usize>), hash: u64| ring.1[ring.0.owners(hash)[0] as usize];
     let moved = hashes
         .iter()
-        .filter(|hash| place(&before, **hash) != place(&after, **hash));
+        .filter(|hash| position(&before, **hash) != position(&after, **hash));
     moved.count() as f64 / hashes.len() as f64
 }
 
 #[test]
-fn shards_of_tenants_lie_as_measured() {
+fn shard_balance_and_churn_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("shards of tenants", 0);
     for line in lines(&folder, "measured.jsonl")
@@ -285,9 +287,9 @@ fn shards_of_tenants_lie_as_measured() {
     tally.done(12);
 }
 
-/// Thanos dies when rings with shards are built a second time, or when two of them share a name. Here both are everyday.
+/// Thanos crashes when sharded rings are built a second time, or when two share a name. Both must work here.
 #[test]
-fn rings_with_shards_can_be_built_again() {
+fn sharded_rings_can_be_rebuilt_and_share_a_name() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("reloads", 0);
     for line in lines(&folder, "shuffle_reload.jsonl") {
@@ -312,7 +314,7 @@ fn rings_with_shards_can_be_built_again() {
 }
 
 #[test]
-fn the_hash_of_a_file_agrees() {
+fn config_hash_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("hashes of files", 0);
     for line in lines(&folder, "config.jsonl") {

@@ -1,9 +1,9 @@
-//! Which ring a tenant gets, what its pattern matches, and how a file is read and judged.
+//! Compares with Thanos: hashring selection by tenant, glob matching, and ring file parsing and validation.
 
 use super::*;
 
 #[test]
-fn globs_agree() {
+fn glob_matching_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("globs", 0);
     let lines = lines(&folder, "globs.jsonl");
@@ -22,7 +22,7 @@ fn globs_agree() {
 }
 
 #[test]
-fn choices_of_rings_agree() {
+fn hashring_selection_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("tenant choices", 0);
     for line in lines(&folder, "tenant_matching.jsonl") {
@@ -72,7 +72,7 @@ fn choices_of_rings_agree() {
 }
 
 #[test]
-fn external_labels_agree() {
+fn external_labels_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("external labels", 0);
     for line in lines(&folder, "external_labels.jsonl") {
@@ -98,7 +98,7 @@ fn external_labels_agree() {
 }
 
 #[test]
-fn split_tenants_agree() {
+fn tenant_splitting_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("split tenants", 0);
     let endpoints: Vec<String> = (0..5).map(|node| format!("rcv-{node}:10901")).collect();
@@ -109,7 +109,7 @@ fn split_tenants_agree() {
         let mut labels = pairs(&line["labels"]);
         let tenant = match split::split_tenant(text(&line, "split_label"), &mut labels) {
             Some(Err(_)) => {
-                // Thanos lets names through that mean a folder.
+                // Thanos accepts tenant names that denote a directory.
                 let theirs = line["error"].is_string() || [".", "..", "/"].contains(&text(&line, "tenant"));
                 tally.same(&what, theirs, true);
                 continue;
@@ -132,10 +132,10 @@ fn split_tenants_agree() {
 }
 
 #[test]
-fn files_agree() {
+fn ring_file_parsing_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("files", 0);
-    // Accepted by Thanos: text that no address can be, and keys that stand twice.
+    // Cases that only Thanos accepts: invalid addresses and duplicate keys.
     let refused = [
         "endpoint-blank",
         "escapes",
@@ -189,7 +189,7 @@ fn files_agree() {
     tally.done(300);
 }
 
-/// A recorded ring as ours.
+/// Converts a recorded hashring to a `RingConfig`.
 fn ring_config(theirs: &Value) -> RingConfig {
     let owned = |value: &Value| texts(value).into_iter().map(str::to_owned).collect::<Vec<_>>();
     let shuffle = &theirs["shuffle_sharding_config"];
@@ -222,7 +222,8 @@ fn ring_config(theirs: &Value) -> RingConfig {
     }
 }
 
-/// Whether rings that Thanos builds do what they say: enough nodes for all copies, no node twice, and no word that is not understood.
+/// Returns whether hashrings that Thanos builds are also valid: enough nodes for all replicas, no duplicate node and no
+/// unknown option value.
 fn is_sound(line: &Value, built: &Value, copies: usize) -> bool {
     let enough = |ring: &Value| {
         let mut addresses: Vec<&str> = list(&ring["endpoints"])
