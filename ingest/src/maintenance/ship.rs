@@ -15,7 +15,10 @@ use futures::{
     future::{self, Either},
     stream::FuturesUnordered,
 };
-use model::time::{BLOCK_RANGE_MS, block_start};
+use model::{
+    backoff::Backoff,
+    time::{BLOCK_RANGE_MS, block_start},
+};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
@@ -29,9 +32,8 @@ use storage::{
 use tokio::sync::Notify;
 use ulid::Ulid;
 
-/// The pause after the first failure. It doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+/// Delays between the attempts to upload a block.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
 
 /// Concurrent uploads of small blocks, so that thousands of small tenants do not wait for one object at a time. Large
 /// blocks have their own slots, so neither kind waits for the other.
@@ -248,7 +250,7 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
             core.metrics.ship_failures.inc();
             let random = core.env.rng.next_u64();
             local.change(|state| {
-                let pause = PAUSE.saturating_mul(1 << state.failures.min(16)).min(PAUSE_MAX);
+                let pause = BACKOFF.delay(state.failures);
                 // Jitter of 50 to 100 %, so that nodes do not retry in step.
                 let pause = pause / 2 + (pause / 2).mul_f64((random >> 11) as f64 / (1u64 << 53) as f64);
                 state.failures = state.failures.saturating_add(1);

@@ -22,7 +22,10 @@ use crate::lock::{Mutex, MutexGuard};
 use crate::{metrics::Metrics, settings::SyncPolicy};
 use futures::future::{self, Either};
 use log::Log;
-use model::env::{Clock, Env};
+use model::{
+    backoff::Backoff,
+    env::{Clock, Env},
+};
 use outbox::Outbox;
 use std::{
     sync::{
@@ -34,9 +37,8 @@ use std::{
 use tokio::sync::{Notify, oneshot, watch};
 use writer::{SegmentInfo, Writer};
 
-/// The pause before the first retry after a failure. It doubles up to [`RESUME_PAUSE_MAX`].
-const RESUME_PAUSE: Duration = Duration::from_millis(200);
-const RESUME_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Delays between the attempts to resume writing after a failure.
+const RESUME_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
 
 /// Maximum consecutive writes on the blocking thread before the task checks for shutdown.
 const WRITES_IN_A_ROW_MAX: usize = 64;
@@ -329,7 +331,7 @@ impl Wal {
     /// Writes until closed. Spawned as a task that hands blocking I/O to `Env`, so that the single-threaded simulation
     /// runs the same code.
     pub(crate) async fn run(self: Arc<Self>, env: Env) {
-        let mut pause = RESUME_PAUSE;
+        let mut retry = 0;
         let mut last_sync = env.clock.monotonic();
         loop {
             let closing = self.closing.load(Ordering::Acquire);
@@ -342,11 +344,11 @@ impl Wal {
                 break;
             }
             if self.status.borrow().failure.is_some() {
-                self.back_off(&env, pause).await;
-                pause = (pause * 2).min(RESUME_PAUSE_MAX);
+                self.back_off(&env, RESUME_BACKOFF.delay(retry)).await;
+                retry = retry.saturating_add(1);
                 continue;
             }
-            pause = RESUME_PAUSE;
+            retry = 0;
             if !worked {
                 self.idle(&env, last_sync).await;
             }

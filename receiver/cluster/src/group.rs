@@ -27,7 +27,10 @@ use crate::{
 use bytes::Bytes;
 use consensus::{Consensus, DISK_FULL};
 use futures::future::BoxFuture;
-use model::env::{Clock, Rng, Spawn};
+use model::{
+    backoff::Backoff,
+    env::{Clock, Rng, Spawn},
+};
 use openraft::{
     BasicNode, Membership, ServerState, SnapshotPolicy,
     error::{ClientWriteError, InitializeError, RaftError},
@@ -51,9 +54,8 @@ const ENTRIES_KEPT: u64 = 500;
 /// Snapshot bytes per message. The JSON encoding is about four times as large.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 
-/// Initial backoff between proposal attempts. It doubles up to `BACKOFF_MAX`.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Delays between the attempts of a proposal.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Configuration of a [`Group`].
 #[derive(Debug, Clone)]
@@ -450,7 +452,7 @@ impl Inner {
         seeds: &[String],
         reason: &mut String,
     ) -> Result<u64, ProposeError> {
-        let mut backoff = BACKOFF_INITIAL;
+        let mut retry = 0;
         let mut logged_reason = String::new();
         loop {
             let mut candidates = self.candidates(seeds);
@@ -476,8 +478,8 @@ impl Inner {
                 tracing::info!(reason, "a ring change is not committed yet; retrying");
                 logged_reason.clone_from(reason);
             }
-            self.network.clock.sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            self.network.clock.sleep(BACKOFF.delay(retry)).await;
+            retry += 1;
         }
     }
 

@@ -9,11 +9,11 @@ use crate::{
     store::TypeConfig,
 };
 use futures::future::{Either, select};
-use model::env::Clock;
+use model::{backoff::Backoff, env::Clock};
 use openraft::{
     AnyError, BasicNode, RaftNetwork, RaftNetworkFactory,
     error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable},
-    network::{Backoff, RPCOption},
+    network::RPCOption,
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
         VoteResponse,
@@ -31,9 +31,8 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Initial backoff between attempts to reach a peer. It doubles up to `BACKOFF_MAX`.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Delays between the attempts to reach a peer.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// A client for requests to any member.
 #[derive(Clone)]
@@ -171,8 +170,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        let doubled = std::iter::successors(Some(BACKOFF_INITIAL), |pause| Some((*pause * 2).min(BACKOFF_MAX)));
-        Backoff::new(doubled)
+    fn backoff(&self) -> openraft::network::Backoff {
+        openraft::network::Backoff::new((0..).map(|retry| BACKOFF.delay(retry)))
     }
 }

@@ -3,7 +3,8 @@
 //! A member that is unreachable or refuses keeps its copies; the response names it, and the request can be repeated. A
 //! member that does not read the caller's bucket also deletes from its own.
 
-use futures::future::{BoxFuture, Either, join_all, select};
+use crate::peer;
+use futures::future::{BoxFuture, join_all};
 use model::{
     admin::{AdminError, Administer, Deleted},
     env::Env,
@@ -15,7 +16,6 @@ use proto::grpc::unary::{Answerer, Topic, UnaryClient};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
-    pin::pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -141,9 +141,7 @@ impl ForwardingAdmin {
     /// Sends an encoded deletion to the member at `address` and returns its response.
     async fn forward(&self, address: &str, deletion: Vec<u8>) -> Result<DeletionResult, String> {
         let pending = self.asker.ask(address, Topic::Deletion, deletion.into());
-        let Either::Left((response, _)) = select(pin!(pending), self.env.clock.sleep(RESPONSE_TIMEOUT)).await else {
-            return Err(format!("no response within {RESPONSE_TIMEOUT:?}"));
-        };
+        let response = peer::with_timeout(&self.env, RESPONSE_TIMEOUT, pending).await?;
         serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
 

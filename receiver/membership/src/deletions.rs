@@ -7,7 +7,7 @@
 mod messages;
 mod catch_up;
 
-use crate::{deletion::RESPONSE_TIMEOUT, member::Membership, readers::Ring};
+use crate::{deletion::RESPONSE_TIMEOUT, member::Membership, peer, readers::Ring};
 use cluster::peers::MESSAGE_BYTES_MAX;
 use futures::future::{BoxFuture, join_all};
 use ingest::Ingester;
@@ -112,11 +112,7 @@ impl Deletions {
     }
 
     async fn within<T>(&self, timeout: Duration, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        tokio::select! {
-            biased;
-            result = work => result,
-            () = self.env.clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
-        }
+        peer::with_timeout(&self.env, timeout, work).await?
     }
 
     /// Runs `work` to its end even if the client disconnects.

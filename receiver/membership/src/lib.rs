@@ -7,6 +7,7 @@
 #![warn(missing_docs)]
 
 pub mod settings;
+mod peer;
 mod extended_limits;
 pub mod deletion;
 pub mod member;

@@ -88,7 +88,7 @@ impl Node {
                     return group;
                 }
                 // Tasks of the previous group still hold the database lock.
-                Err(GroupError::Disk(_)) if now() < deadline => tokio::time::sleep(BACKOFF_INITIAL).await,
+                Err(GroupError::Disk(_)) if now() < deadline => tokio::time::sleep(BACKOFF.delay(0)).await,
                 Err(error) => panic!("open {}: {error}", self.address),
             }
         }
@@ -357,7 +357,7 @@ async fn recover_lets_one_survivor_continue_after_quorum_loss() {
     let deadline = now() + TIMEOUT;
     while let Err(error) = Group::recover(nodes[kept[0]].dir.path(), &TestSpawn::Tokio).await {
         assert!(now() < deadline, "{error}");
-        tokio::time::sleep(BACKOFF_INITIAL).await;
+        tokio::time::sleep(BACKOFF.delay(0)).await;
     }
     let survivor = nodes[kept[0]].start().await;
     for id in lost_ids {

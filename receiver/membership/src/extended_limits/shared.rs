@@ -5,13 +5,10 @@
 //! polls, which covers members that were down or are upgraded later. Older members refuse the requests.
 
 use super::{ExtendedLimits, Spec};
+use crate::peer;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use cluster::{
-    document::Document,
-    member::MemberId,
-    peers::{Destination, Peers},
-};
+use cluster::{document::Document, member::MemberId, peers::Peers};
 use futures::future::join_all;
 use model::{env::Env, tenant::Tenant};
 use parking_lot::{Mutex, RwLock};
@@ -210,18 +207,15 @@ impl SharedLimits {
             entries,
         };
         let request = Bytes::from([PREFIX, &to_json(&message)].concat());
-        let send = |address: &String| {
-            let (id, address) = (None, address.clone());
-            let response = peers.send(Destination { id, address }, request.clone());
-            let timeout = self.env.clock.sleep(TIMEOUT);
-            async move {
-                tokio::select! { biased; response = response => response.ok(), () = timeout => None }
-            }
-        };
-        let responses = join_all(members.addresses.iter().map(send)).await;
+        let addresses = members.addresses.iter();
+        let requests = addresses.map(|address| peer::request(peers, address, request.clone(), TIMEOUT, &self.env));
+        let responses = join_all(requests).await;
         let mut silent = Vec::new();
         for (address, response) in members.addresses.into_iter().zip(responses) {
-            match response.and_then(|bytes| serde_json::from_slice::<Message>(&bytes).ok()) {
+            match response
+                .ok()
+                .and_then(|bytes| serde_json::from_slice::<Message>(&bytes).ok())
+            {
                 Some(response) if response.founder == founder => self.merge(response.entries),
                 _ => silent.push(address),
             }

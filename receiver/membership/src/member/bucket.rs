@@ -3,13 +3,13 @@
 //! The member writes a random marker to its bucket and its peers report whether they see it. Comparing bucket names
 //! would not do: one directory can have several names, and one name can mean a different directory on each machine.
 
-use crate::settings::RingSettings;
+use crate::{peer, settings::RingSettings};
 use bytes::Bytes;
 use cluster::{
     document::Document,
     group::Group,
     member::{Member, MemberId},
-    peers::{Destination, Peers},
+    peers::Peers,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use ingest::Ingester;
@@ -190,15 +190,9 @@ impl OwnBucket {
         request: &BucketRequest,
         limit: Duration,
     ) -> Result<T, String> {
-        let to = Destination {
-            id: None,
-            address: address.to_owned(),
-        };
         let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        let response = tokio::select! {
-            response = self.peers.send(to, request.into()) => response.map_err(|error| format!("{address}: {error}"))?,
-            () = self.env.clock.sleep(limit) => return Err(format!("{address}: no response within {limit:?}")),
-        };
+        let response = peer::request(&*self.peers, address, request.into(), limit, &self.env).await;
+        let response = response.map_err(|error| format!("{address}: {error}"))?;
         serde_json::from_slice(&response).map_err(|error| format!("{address}: {error}"))
     }
 }

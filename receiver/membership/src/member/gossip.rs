@@ -8,13 +8,10 @@ use super::{
     file_place::{FilePlace, is_foreign},
     history::{lost_zone, restored_until, zones_of_document},
 };
+use crate::peer;
 use anyhow::Context;
 use bytes::Bytes;
-use cluster::{
-    document::Document,
-    member::MemberId,
-    peers::{Destination, Peers},
-};
+use cluster::{document::Document, member::MemberId, peers::Peers};
 use futures::future::join_all;
 use model::env::Env;
 use parking_lot::RwLock;
@@ -215,11 +212,8 @@ impl Gossip {
 }
 
 async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> Option<Report> {
-    let response = tokio::select! {
-        response = peers.send(Destination { id: None, address }, request) => response.ok()?,
-        () = env.clock.sleep(TIMEOUT) => return None,
-    };
-    serde_json::from_slice(&response).ok()
+    let response = peer::request(peers, &address, request, TIMEOUT, env).await;
+    serde_json::from_slice(&response.ok()?).ok()
 }
 
 /// A member's disk records, for a process outside the ring.

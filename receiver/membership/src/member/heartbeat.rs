@@ -3,10 +3,11 @@
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
 use super::{Membership, lineage::Lineage};
+use crate::peer;
 use bytes::Bytes;
 use cluster::{
     member::{MemberId, check_address},
-    peers::{Destination, PeerError, Peers},
+    peers::{PeerError, Peers},
 };
 use model::env::Env;
 use parking_lot::Mutex;
@@ -279,14 +280,6 @@ impl Membership {
 
     /// Sends a request to whatever runs at `address`, and waits for at most [`TIMEOUT`].
     pub(super) async fn send(&self, peers: &dyn Peers, address: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        let to = Destination {
-            id: None,
-            address: address.to_owned(),
-        };
-        tokio::select! {
-            biased;
-            response = peers.send(to, request) => response,
-            () = self.env.clock.sleep(TIMEOUT) => Err(PeerError::Unreachable(format!("no response within {TIMEOUT:?}"))),
-        }
+        peer::request(peers, address, request, TIMEOUT, &self.env).await
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cluster::peers::{Destination, Peers};
 use futures::future::BoxFuture;
 use ingest::Replicas;
-use model::{env::Clock, label::Labels, tenant::Tenant};
+use model::{backoff::Backoff, env::Clock, label::Labels, tenant::Tenant};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use receiver::{
@@ -40,9 +40,8 @@ const PAUSE_FACTOR: u32 = 4;
 /// The least pause while a member is unreachable, since every write then reports a missed copy.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The pause after a failed pass doubles between these bounds.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Delays after failed passes.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
 /// A pass that filled something is repeated this often, because a router that still leaves this member out does not
 /// report it.
@@ -89,7 +88,7 @@ impl Schedule {
         self.due = match filled {
             None => {
                 self.failures += 1;
-                Some(now + RETRY_PAUSE_MAX.min(RETRY_PAUSE * (1 << (self.failures - 1).min(16))))
+                Some(now + BACKOFF.delay(self.failures - 1))
             }
             Some(1..) if self.repeats < REPEATS => {
                 self.repeats += 1;

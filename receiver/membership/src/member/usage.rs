@@ -5,8 +5,9 @@
 //! tenant's shard, asks an owner for that estimate.
 
 use super::Membership;
+use crate::peer;
 use bytes::Bytes;
-use cluster::peers::{Destination, Peers};
+use cluster::peers::Peers;
 use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
@@ -185,12 +186,8 @@ impl Membership {
     async fn poll_rates(&self, peers: &dyn Peers, address: String, tenants: Vec<Tenant>) {
         let ids: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
         let request = [PREFIX, ids.join(" ").as_bytes()].concat().into();
-        let response = tokio::select! {
-            biased;
-            response = peers.send(Destination { id: None, address }, request) => response.unwrap_or_default(),
-            () = self.env.clock.sleep(POLL_INTERVAL) => Bytes::new(),
-        };
-        let totals: Vec<f64> = serde_json::from_slice(&response).unwrap_or_default();
+        let response = peer::request(peers, &address, request, POLL_INTERVAL, &self.env).await;
+        let totals: Vec<f64> = serde_json::from_slice(&response.unwrap_or_default()).unwrap_or_default();
         let (now, mut polled) = (self.monotonic(), self.usage.polled.lock());
         for (position, tenant) in tenants.iter().enumerate() {
             if let Some((_, rate)) = polled.get_mut(tenant) {

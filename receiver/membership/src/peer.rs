@@ -1,0 +1,32 @@
+//! Requests to other members, with a timeout.
+
+use bytes::Bytes;
+use cluster::peers::{Destination, PeerError, Peers};
+use model::env::Env;
+use std::time::Duration;
+
+/// Sends `request` to the process at `address`, whichever member it is, and returns its response.
+pub(crate) async fn request(
+    peers: &dyn Peers,
+    address: &str,
+    request: Bytes,
+    timeout: Duration,
+    env: &Env,
+) -> Result<Bytes, PeerError> {
+    let (id, address) = (None, address.to_owned());
+    let response = with_timeout(env, timeout, peers.send(Destination { id, address }, request));
+    response.await.map_err(PeerError::Unreachable)?
+}
+
+/// Waits for `response`. The error says how long it was waited for.
+pub(crate) async fn with_timeout<T>(
+    env: &Env,
+    timeout: Duration,
+    response: impl Future<Output = T>,
+) -> Result<T, String> {
+    tokio::select! {
+        biased;
+        response = response => Ok(response),
+        () = env.clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
+    }
+}
