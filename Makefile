@@ -1,4 +1,4 @@
-# Verbs of the project. `make test` is the whole test suite and installs what it needs; the others are its parts and neighbours.
+# `make test` is the whole test suite and installs what it needs. `make help` lists the other targets.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 CARGO ?= cargo
@@ -9,27 +9,42 @@ S3 := $(abspath $(TARGET)/s3)
 export PATH := $(PATH):$(S3)/bin
 export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 
-# The commit of the latest release.
-RELEASED := 35140cd
+# Where checking tools are installed when the machine has none.
+TOOLS := $(abspath $(TARGET)/tools)
 
-# Tests compile in a quarter of the time so. Cargo keeps our crates apart from those of other verbs, which compile them once more.
+# The commits of all releases, oldest first.
+RELEASES := 35140cd b38ed0a
+RELEASED ?= $(lastword $(RELEASES))
+
+# Compiles most tests without optimisation. Cargo keeps the workspace's crates of such a build apart from the others.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test peers verify deny api fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
 
-help: ## list the verbs
+help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
 
-# The tests bring the binary with them: built apart from them, with other features of its libraries, all of these would be built twice.
-test: peers verify ## everything that must pass: style, unit, format, language and end-to-end tests on real peers, and the gate
-	$(QUICKLY) CARGO=$(CARGO) ./loadtest/run-tests
+test: ## everything that must pass: lints, unit, format, language and end-to-end tests on real peers, and the gate
+	MAKE=$(MAKE) CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
 	./loadtest/install-peers $(S3)
 
-verify: ## formatting and lints, changes nothing (in the profile of the tests, which share its build scripts)
+verify: export CARGO_TARGET_DIR := $(abspath $(TARGET)/lint)
+verify: export NARTHEX_UI := off
+verify: ## formatting, Clippy and rustdoc without warnings, for the fuzz targets too
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --release --workspace --all-targets --locked -- -D warnings
+	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
+	$(CARGO) clippy --profile checked --workspace --all-targets --locked -- -D warnings
+	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --profile checked --workspace --no-deps --locked
+	cp Cargo.lock fuzz/Cargo.lock
+	$(CARGO) clippy --profile checked --manifest-path fuzz/Cargo.toml --all-features -- -D warnings
+
+deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
+	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)
+
+api: ## the public Rust items of every release still exist, by cargo-semver-checks (a quarter of an hour at first)
+	CARGO=$(CARGO) ./loadtest/check-api $(TOOLS) $(abspath $(TARGET)/api) $(RELEASES)
 
 fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all
@@ -51,10 +66,10 @@ e2e: peers build ## only the tests that start the binary
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --nocapture --test-threads 1
 
-upgrade: build ## a rolling upgrade under load from the released version, which is built from the git history
-	mkdir -p $(TARGET)/released && git archive $(RELEASED) | tar -x -C $(TARGET)/released
-	cd $(TARGET)/released && $(CARGO) build --release --locked -p node --target-dir target
-	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/target/release/narthex) \
+upgrade: build ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
+	mkdir -p $(TARGET)/released/$(RELEASED) && git archive $(RELEASED) | tar -x -C $(TARGET)/released/$(RELEASED)
+	cd $(TARGET)/released/$(RELEASED) && $(CARGO) build --release --locked -p node --target-dir target
+	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/$(RELEASED)/target/release/narthex) \
 		$(CARGO) test --release -p loadtest --test suite cluster::upgrade:: -- --include-ignored --nocapture
 
 compose: ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
@@ -108,7 +123,7 @@ differential: build ## thousands of generated queries to Narthex and to each ins
 interop: peers build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
 	$(CARGO) test --release -p loadtest --test suite interop:: -- --include-ignored --test-threads 2
 
-fuzz: ## queries mutilated by the hundred thousand; where cargo-fuzz is, also five minutes with coverage to guide it
+fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
 
@@ -146,7 +161,7 @@ rules-differential: ## ten seeds of generated rule groups on Narthex and Prometh
 planted: ## checks that the simulation catches bugs planted in a copy of the source
 	CARGO=$(CARGO) ./loadtest/sim/plant-bugs $(TARGET)/planted
 
-model: ## ten thousand random lives of an ingester against a map (an hour or less)
+model: ## ten thousand random operation sequences on an ingester, against a model (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model
 
 history: build ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
@@ -156,8 +171,8 @@ crash: ## power losses, kills, faults and flipped bits by the thousand (an hour 
 	NARTHEX_SEEDS=1000 $(CARGO) test --release -p ingest --test crash -- --skip flipped_bit
 	NARTHEX_SEEDS=10000 $(CARGO) test --release -p ingest --test crash flipped_bit
 
-dist: ## the binary as it is released: built twice, the second time by what the first did under load (half an hour; needs llvm-tools of rustup)
+dist: ## a binary with profile-guided optimisation, in target/dist (half an hour; needs llvm-tools of rustup)
 	./deploy/dist
 
-bench: dist ## writes docs/benchmark-results.md: the binary as it is released beside the peers that are installed, over an hour on a machine that does nothing else
-	NARTHEX_BIN=$(abspath $(TARGET)/dist/narthex) $(CARGO) run --release -p loadtest -- compare --suite --rounds 2 --markdown docs/benchmark-results.md
+bench: build ## many loads beside the installed peers, into target/benchmark-results.md (over an hour on an idle machine)
+	$(CARGO) run --release -p loadtest -- compare --suite --rounds 2 --markdown $(TARGET)/benchmark-results.md

@@ -190,13 +190,8 @@ async fn unshipped_block_is_uploaded_without_deleted_samples() {
 
 /// Returns a bucket that fails every upload.
 fn refusing_bucket() -> std::sync::Arc<dyn object_store::ObjectStore> {
-    let dir = tempfile::tempdir().unwrap();
-    let store = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
-    // Replace the bucket's directory with a file.
-    let path = dir.path().to_owned();
-    drop(dir);
-    #[expect(clippy::disallowed_methods, reason = "the test's own file")]
-    std::fs::write(path, b"no folder").unwrap();
+    // No object can be created below a file.
+    let store = object_store::local::LocalFileSystem::new_with_prefix(std::env::current_exe().unwrap()).unwrap();
     std::sync::Arc::new(store)
 }
 

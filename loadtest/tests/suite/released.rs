@@ -1,12 +1,11 @@
-//! Compatibility with the released version: its data opens whole, and its flags, routes and metrics still exist.
+//! Compatibility with each release: its data opens whole, and its flags, routes and metrics still exist.
 //!
-//! The fixture was written by that version and must never be regenerated:
+//! Each fixture was written by its release and must never be regenerated:
 //! - `data.tar.gz`: data directories left by SIGKILL. `one` is a single node; `ring-0` to `ring-2` are a ring with three
-//!   copies over `ring-bucket`. They hold blocks, a checkpoint, WAL, late samples, native histograms and two tenants.
-//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`.
+//!   copies over `ring-bucket`. They hold blocks, a checkpoint, WAL, out-of-order samples, native histograms and two
+//!   tenants. From 0.2.0 on, `aged` has compacted and downsampled blocks, a deletion request and a stored rule group.
+//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged` returns.
 //! - `surface.txt`: flags, routes and metric names.
-//!
-//! This is a test binary of its own because the ring's ports are fixed by its data.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
 use anyhow::{Context, ensure};
@@ -23,15 +22,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/released/35140cd/data.tar.gz");
-const ANSWERS: &str = include_str!("released/35140cd/answers.json");
-const SURFACE: &str = include_str!("released/35140cd/surface.txt");
+/// The fixture of one release.
+struct Release {
+    commit: &'static str,
+    answers: &'static str,
+    surface: &'static str,
+}
+
+const V0_1: Release = Release {
+    commit: "35140cd",
+    answers: include_str!("released/35140cd/answers.json"),
+    surface: include_str!("released/35140cd/surface.txt"),
+};
+const V0_2: Release = Release {
+    commit: "b38ed0a",
+    answers: include_str!("released/b38ed0a/answers.json"),
+    surface: include_str!("released/b38ed0a/surface.txt"),
+};
+const RELEASES: [Release; 2] = [V0_1, V0_2];
 const QUERY: &str = r#"{job="kept"}[1d]"#;
 const RING: [&str; 3] = ["127.0.0.1:21801", "127.0.0.1:21811", "127.0.0.1:21821"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn surface(kind: &str) -> Vec<&'static str> {
-    let entries: Vec<_> = SURFACE
+fn surface(release: &Release, kind: &str) -> Vec<&'static str> {
+    let entries: Vec<_> = release
+        .surface
         .lines()
         .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '))
         .collect();
@@ -39,11 +54,16 @@ fn surface(kind: &str) -> Vec<&'static str> {
     entries
 }
 
-fn unpack() -> anyhow::Result<tempfile::TempDir> {
+fn unpack(release: &Release) -> anyhow::Result<tempfile::TempDir> {
+    let data = format!(
+        "{}/tests/suite/released/{}/data.tar.gz",
+        env!("CARGO_MANIFEST_DIR"),
+        release.commit
+    );
     let dir = tempfile::tempdir()?;
     ensure!(
         Command::new("tar")
-            .args(["-xzf", DATA, "-C"])
+            .args(["-xzf", &data, "-C"])
             .arg(dir.path())
             .status()?
             .success()
@@ -61,14 +81,15 @@ fn launch(dir: &Path, name: &str) -> anyhow::Result<Launch> {
         if !RING.iter().any(|address| launch.command_line().contains(address)) {
             return Ok(launch
                 .with("--web.enable-admin-api")
+                .with("--rule.enable-api")
                 .with("--enable-feature=search-api"));
         }
     }
 }
 
 /// The first response that claims to be complete must be the recorded one.
-fn check_answers(server: &Server, setup: &str) -> anyhow::Result<()> {
-    let answers: Value = serde_json::from_str(ANSWERS)?;
+fn check_answers(release: &Release, server: &Server, setup: &str) -> anyhow::Result<()> {
+    let answers: Value = serde_json::from_str(release.answers)?;
     let time = answers["time"].to_string();
     let parameters = [("query", QUERY), ("time", &time), ("partial_response", "false")];
     for (tenant, expected) in answers[setup].as_object().context("recorded answers")? {
@@ -85,26 +106,35 @@ fn check_answers(server: &Server, setup: &str) -> anyhow::Result<()> {
             }
             std::thread::sleep(Duration::from_millis(100));
         };
-        assert_eq!(&data["result"], expected, "{setup}, tenant {tenant}");
+        assert_eq!(&data["result"], expected, "{} {setup}, tenant {tenant}", release.commit);
     }
     Ok(())
 }
 
 /// Writes a sample, cuts the head, and checks routes and metrics.
-fn check_surface(server: &Server) -> anyhow::Result<()> {
+fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
     let (now, started) = (now_ms(), Instant::now());
     while server.probe().push_one("upgraded", now, 1.0)?.status != 204 {
         ensure!(started.elapsed() < TIMEOUT, "writes fail\n{}", server.log_tail());
         std::thread::sleep(Duration::from_millis(100));
     }
     server.api().call::<Value>("/api/v1/admin/cut", &[])?;
+    let unknown = server.api().get("/config/v1/no_such_route")?;
+    assert_eq!(unknown.status, 404);
     assert_eq!(server.api().get("/api/v1/no_such_route")?.status, 404);
-    for route in surface("route") {
-        let status = server.api().get(&route.replace(['{', '}'], ""))?.status;
-        assert!(matches!(status, 200 | 204 | 400 | 405), "{route}: {status}");
+    for route in surface(release, "route") {
+        let response = server.api().get(&route.replace(['{', '}'], ""))?;
+        // These routes exist, but the rule namespace or group does not.
+        let lacks_rules =
+            route.starts_with("/config/v1/rules") && response.status == 404 && response.text() != unknown.text();
+        assert!(
+            lacks_rules || matches!(response.status, 200 | 204 | 400 | 405),
+            "{route}: {}",
+            response.status
+        );
     }
     let metrics = server.api().get("/metrics")?.text();
-    let mut missing = surface("metric");
+    let mut missing = surface(release, "metric");
     missing.retain(|name| !metrics.contains(&format!("# TYPE {name} ")));
     assert_eq!(missing, [""; 0]);
     Ok(())
@@ -112,18 +142,54 @@ fn check_surface(server: &Server) -> anyhow::Result<()> {
 
 #[test]
 fn a_single_node_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
-    let dir = unpack()?;
+    RELEASES.iter().try_for_each(check_single_node)
+}
+
+fn check_single_node(release: &Release) -> anyhow::Result<()> {
+    let dir = unpack(release)?;
     let launch = launch(dir.path(), "one")?;
     let server = launch.start()?;
-    check_answers(&server, "one")?;
-    check_surface(&server)?;
+    check_answers(release, &server, "one")?;
+    check_surface(release, &server)?;
     server.kill()?;
-    check_answers(&launch.start()?, "one")
+    check_answers(release, &launch.start()?, "one")
 }
 
 #[test]
+fn compacted_blocks_deletions_and_stored_rules_are_kept() -> anyhow::Result<()> {
+    let dir = unpack(&V0_2)?;
+    let server = launch(dir.path(), "aged")?.start()?;
+    let answers: Value = serde_json::from_str(V0_2.answers)?;
+    let time = (answers["aged_time"].as_i64().context("aged_time")? + 2 * 86_400).to_string();
+    let expected = &answers["aged"];
+    for resolution in ["0s", "5m", "1h"] {
+        let parameters = [
+            ("query", "sum_over_time(old[3d])"),
+            ("time", &time),
+            ("max_source_resolution", resolution),
+            ("partial_response", "false"),
+        ];
+        let (data, _) = server.api().call::<Value>("/api/v1/query", &parameters)?;
+        assert_eq!(data["result"], expected[resolution], "resolution {resolution}");
+    }
+    assert_eq!(
+        server.api().get("/config/v1/rules")?.text(),
+        expected["rules"].as_str().context("rules")?
+    );
+    let deletions: Value = serde_json::from_str(&server.api().get("/api/v1/admin/tsdb/deletions")?.text())?;
+    let count = deletions["data"].as_array().map(|listed| listed.len() as u64);
+    assert_eq!(count, expected["deletions"].as_u64(), "{deletions}");
+    Ok(())
+}
+
+/// The releases are checked one after the other, because their data fixes the same ports.
+#[test]
 fn a_ring_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
-    let dir = unpack()?;
+    RELEASES.iter().try_for_each(check_ring)
+}
+
+fn check_ring(release: &Release) -> anyhow::Result<()> {
+    let dir = unpack(release)?;
     let bucket = dir.path().join("ring-bucket");
     let mut servers = Vec::new();
     for (number, address) in RING.iter().enumerate() {
@@ -140,16 +206,18 @@ fn a_ring_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
     }
     for server in &mut servers {
         server.wait_ready(TIMEOUT)?;
-        check_answers(server, "ring")?;
+        check_answers(release, server, "ring")?;
         let ring = server.api().get("/ring")?.text();
         assert!(
             ring.contains("copies 3") && RING.iter().all(|address| ring.contains(address)),
             "{ring}"
         );
     }
-    check_surface(&servers[0])?;
+    check_surface(release, &servers[0])?;
     servers.remove(0).kill()?;
-    servers.iter().try_for_each(|server| check_answers(server, "ring"))
+    servers
+        .iter()
+        .try_for_each(|server| check_answers(release, server, "ring"))
 }
 
 #[test]
@@ -172,7 +240,7 @@ fn every_flag_is_still_accepted() -> anyhow::Result<()> {
     };
     assert!(is_parsed("", "--data.dir")? && !is_parsed("", "--no-such-flag")?);
     let mut commands: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for entry in surface("flag") {
+    for entry in RELEASES.iter().flat_map(|release| surface(release, "flag")) {
         let (command, flag) = entry.rsplit_once(' ').unwrap_or(("", entry));
         commands.entry(command).or_default().push(flag);
     }
