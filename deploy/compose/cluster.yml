@@ -70,7 +70,7 @@ services:
     <<: *narthex
     command:
       - query
-      # Any member that answers tells of the others, also of those that join later.
+      # The querier learns the other members, also later ones, from any member that responds.
       - --cluster.join=receive-1:10901,receive-2:10901,receive-3:10901
       - --endpoint=store:10901
       - --query.replica-label=replica

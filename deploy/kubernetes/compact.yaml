@@ -1,4 +1,4 @@
-# One compactor per bucket. A StatefulSet never runs its old and its new pod at the same time.
+# One compactor is enough for most buckets. Further replicas divide the work through leases.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
