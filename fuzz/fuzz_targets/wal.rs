@@ -47,9 +47,9 @@ const KINDS: [RecordKind; 10] = {
         Exemplars,
         Tombstones,
         OutOfOrder,
-        ImageSummary,
-        ImageSeries,
-        ImageEnds,
+        CheckpointSummary,
+        CheckpointSeries,
+        CheckpointEnds,
     ]
 };
 
@@ -88,8 +88,11 @@ async fn seeds() -> [Vec<u8>; 2] {
     drop(ingester);
     (world.settings.image_bytes, world.settings.maintenance_interval) = (1, Duration::from_millis(10));
     let _ingester = world.open_when_free().await;
-    wait_until("there is a checkpoint", || !input_of(&fs, FileKind::Image).is_empty()).await;
-    [segment, input_of(&fs, FileKind::Image)]
+    wait_until("there is a checkpoint", || {
+        !input_of(&fs, FileKind::Checkpoint).is_empty()
+    })
+    .await;
+    [segment, input_of(&fs, FileKind::Checkpoint)]
 }
 
 async fn replay(mut input: &[u8]) {
@@ -106,7 +109,7 @@ async fn replay(mut input: &[u8]) {
     }
     let is_checkpoint = records.iter().any(|(kind, _)| *kind as u8 >= 32);
     let kind = if is_checkpoint {
-        FileKind::Image
+        FileKind::Checkpoint
     } else {
         FileKind::Segment
     };

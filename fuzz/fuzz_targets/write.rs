@@ -8,7 +8,7 @@ mod samples;
 #[path = "../seeds.rs"]
 mod seeds;
 
-use common::{NOW, Stand, V1, V2, request};
+use common::{Fixture, NOW, V1, V2, request};
 use formats::otlp::{self, Delta, Options, Promoted};
 use futures::executor::block_on;
 use model::tenant::Tenant;
@@ -94,18 +94,18 @@ fn write(bytes: &[u8]) {
     if first & 128 != 0 {
         options.promoted = Promoted::AllExcept(Default::default());
     }
-    let stand = Stand::default();
-    stand.receiver.translate_otlp_by(options);
+    let fixture = Fixture::default();
+    fixture.receiver.translate_otlp_by(options);
     let request = request(content_type, "identity", body.to_vec());
     // The second time, series come from the cache. A retry must neither add anything nor change the kind of response.
     let [cold, warm] = [(); 2].map(|()| {
-        let response = block_on(stand.receiver.ingest(protocol, &request)).answer;
+        let response = block_on(fixture.receiver.ingest(protocol, &request)).answer;
         assert_ne!(response.status, 503, "{}", response.body);
         let is_rejected = !response.status.is_success() && !response.is_partial;
         (
             is_rejected,
-            stand.taker.sample_count(),
-            stand.taker.all_labels(&Tenant::default()),
+            fixture.sink.sample_count(),
+            fixture.sink.all_labels(&Tenant::default()),
         )
     });
     assert_eq!(cold, warm);
