@@ -109,8 +109,16 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
     for (dir, nodes) in dirs[1..].iter().zip([1, 3, 3]) {
         deployments.push(Deployment::narthex(dir.path(), nodes, &[])?);
     }
-    for deployment in &deployments[..3] {
+    let millions = (plan.scrapes * fleet.series() as u64) as f64 / 1e6;
+    let mut ingestion = Vec::new();
+    for (deployment, name) in deployments[..3].iter().zip(NAMES) {
+        let before = deployment.cpu()?;
         deployment.write(0, plan, fleet)?;
+        deployment.settle()?;
+        ingestion.push(format!(
+            "{name} {:.2}",
+            (deployment.cpu()? - before).as_secs_f64() / millions
+        ));
     }
     write_with_rolling_restart(&mut deployments[3], plan, fleet)?;
     deployments[0].servers[0].api().get("/internal/force_flush")?;
@@ -133,5 +141,8 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
         row(name, &costs);
     }
     row("geometric mean", &means);
-    Ok(aligned(&table))
+    let (table, ingestion) = (aligned(&table), ingestion.join(", "));
+    Ok(format!(
+        "{table}\n\nIngestion, CPU seconds per million samples: {ingestion}"
+    ))
 }

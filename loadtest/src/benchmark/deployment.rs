@@ -160,7 +160,7 @@ impl<'a> Deployment<'a> {
         self.wait_for_ring(self.servers.len() - 1)
     }
 
-    fn cpu(&self) -> anyhow::Result<Duration> {
+    pub(super) fn cpu(&self) -> anyhow::Result<Duration> {
         self.servers.iter().map(|server| cpu_time(server.pid())).sum()
     }
 

@@ -1,4 +1,4 @@
-//! The benchmark as a whole: each shape of load that docs/benchmark-results.md tells of, run one after the other.
+//! The suite of `make bench`: a fixed set of loads, run one after the other.
 //!
 //! `loadtest compare --suite` runs it and [`crate::benchmark::markdown`] makes the file of it. Sizes are chosen so that all of it takes a quarter of
 //! an hour on two cores, and that 10 ms, the unit in which the kernel counts CPU time, are below one per cent of what Narthex uses.

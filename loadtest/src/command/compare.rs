@@ -1,4 +1,4 @@
-//! `loadtest compare`: one shape of load as the arguments say, or the suite of docs/benchmark-results.md.
+//! `loadtest compare`: measures the load that the arguments describe, or the suite of `make bench`.
 
 use super::{LoadArguments, parse_duration};
 use crate::{
