@@ -1,4 +1,4 @@
-//! Compiles the interface descriptions, which gRPC reflection serves. The code that speaks them is written by hand.
+//! Compiles the `.proto` files into descriptors for gRPC reflection. The message codecs are written by hand.
 #![expect(
     clippy::disallowed_methods,
     reason = "a build script has no environment but the real one"

@@ -1,33 +1,34 @@
-//! Decompression of request bodies under a cap, into a buffer that is used again.
+//! Size-limited decompression of request bodies into a reusable buffer.
 //!
-//! The receiver calls it for each remote write request. Whatever the bytes claim, memory is bounded by the caller's limit:
-//! a declared length is compared with it before anything is allocated, and formats that declare none grow towards it
-//! step by step.
+//! The receiver uses it for every remote write request. Memory is bounded by the caller's limit regardless of the
+//! input: a declared length is checked before allocating, and for formats without one the buffer grows in steps up to
+//! the limit.
 
 use crate::snappy;
 use flate2::read::MultiGzDecoder;
 use std::{fmt, io::Read};
 use zstd::zstd_safe;
 
-/// How many bytes a request body may have by default, compressed as well as decompressed. Prometheus has the same bound.
+/// The default size limit of a request body, both compressed and decompressed. Prometheus has the same limit.
 pub const BODY_BYTES_MAX_DEFAULT: usize = 32 << 20;
 
-/// First step of formats that do not declare their length.
+/// Initial buffer size for formats that do not declare their length.
 const GROWTH_START_BYTES: usize = 64 << 10;
 
 /// The first chunk of the snappy *framed* format, which senders confuse with the block format.
 const SNAPPY_FRAMED_MAGIC: &[u8] = b"\xff\x06\x00\x00sNaPpY";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 const ZSTD_MAGIC: &[u8] = b"\x28\xb5\x2f\xfd";
-/// Skippable frames, which may precede a zstd frame, begin with 0x50 to 0x5f and these.
+/// A skippable frame, which may precede a zstd frame, starts with a byte from 0x50 to 0x5f followed by these bytes.
 const ZSTD_SKIPPABLE_MAGIC_TAIL: &[u8] = b"\x2a\x4d\x18";
-/// What zstd answers when the output does not fit: minus `ZSTD_error_dstSize_tooSmall`, which its header declares stable.
+/// The zstd error code for a too small output buffer: the negated `ZSTD_error_dstSize_tooSmall`, which is documented as
+/// stable.
 const ZSTD_OUTPUT_TOO_SMALL: usize = 0usize.wrapping_sub(70);
 
 /// A content encoding of remote write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Encoding {
-    /// Snappy block format, what the specifications ask for.
+    /// The snappy block format, which the specifications require.
     Snappy,
     /// Zstandard: vmagent, Vector, Fluent Bit.
     Zstd,
@@ -35,12 +36,12 @@ pub enum Encoding {
     Gzip,
     /// Not compressed.
     Identity,
-    /// No header: snappy if the bytes are, else not compressed.
+    /// No header. The body is decoded as snappy if it is valid snappy, and is otherwise treated as uncompressed.
     Unstated,
 }
 
 impl Encoding {
-    /// The encoding that a `Content-Encoding` header names; `None` when it is not supported.
+    /// Parses a `Content-Encoding` header. Returns `None` for an unsupported encoding.
     pub fn from_header(header: Option<&str>) -> Option<Self> {
         let Some(header) = header.map(str::trim).filter(|header| !header.is_empty()) else {
             return Some(Encoding::Unstated);
@@ -71,26 +72,26 @@ impl fmt::Display for Encoding {
 /// Why a body could not be decompressed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompressionError {
-    /// The body declares or reaches more bytes than allowed.
+    /// The declared or actual decompressed size exceeds the limit.
     #[error("the decompressed body exceeds the limit of {limit} bytes{}", declared_text(.declared))]
     TooLarge {
-        /// How many are allowed.
+        /// The limit in bytes.
         limit: usize,
-        /// How many the body says it has, when it says so.
+        /// The size that the body declares, if any.
         declared: Option<u64>,
     },
-    /// The body is not what its encoding says.
+    /// The body is not valid in its encoding.
     #[error("the body is not valid {encoding} data: {detail}")]
     Corrupt {
-        /// What it should be.
+        /// The expected encoding.
         encoding: Encoding,
-        /// What is wrong.
+        /// The decoder's error message.
         detail: String,
     },
     /// The body is in the framed snappy format.
     #[error("the body is in the snappy framed format; remote write uses the snappy block format, without frames")]
     SnappyFramed,
-    /// The body does not even begin like its encoding, so the header is wrong rather than the body.
+    /// The body lacks the magic bytes of its encoding, which suggests a wrong header rather than corruption.
     #[error("the Content-Encoding header says {0}, but the body is not {0} data")]
     WrongEncoding(Encoding),
 }
@@ -101,17 +102,17 @@ fn declared_text(declared: &Option<u64>) -> String {
         .unwrap_or_default()
 }
 
-/// Decompresses one body after the other into the same memory.
+/// A decompressor that reuses its output buffer between bodies.
 #[derive(Default)]
 pub struct Decompressor {
-    /// Output. Its length only grows, so that it is zeroed once and not for each body.
+    /// The output buffer. Its length only grows, which avoids zeroing it for each body.
     buffer: Vec<u8>,
     snappy: snap::raw::Decoder,
     zstd: Option<zstd_safe::DCtx<'static>>,
 }
 
 impl Decompressor {
-    /// The decompressed `body`, which may have at most `limit` bytes.
+    /// Decompresses `body` to at most `limit` bytes.
     pub fn decompress<'a>(
         &'a mut self,
         encoding: Encoding,
@@ -119,16 +120,17 @@ impl Decompressor {
         limit: usize,
     ) -> Result<&'a [u8], CompressionError> {
         match encoding {
-            Encoding::Identity => within(body, limit),
+            Encoding::Identity => check_limit(body, limit),
             Encoding::Snappy => {
                 let len = self.snappy(body, limit)?;
                 Ok(&self.buffer[..len])
             }
             Encoding::Unstated => match self.snappy(body, limit) {
                 Ok(len) => Ok(&self.buffer[..len]),
-                // The first byte of a bare request is a tag, which as a snappy length is far below any limit.
+                // An uncompressed request starts with a protobuf tag, which is far below any limit when read as a
+                // snappy length.
                 Err(error @ (CompressionError::SnappyFramed | CompressionError::TooLarge { .. })) => Err(error),
-                Err(_) => within(body, limit),
+                Err(_) => check_limit(body, limit),
             },
             Encoding::Gzip => {
                 let len = self.gzip(body, limit)?;
@@ -150,28 +152,28 @@ impl Decompressor {
         (expected, limit): (usize, usize),
         mut reserve: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<&'a [u8], E> {
-        let mut room = expected.min(limit);
-        reserve(room)?;
+        let mut output_max = expected.min(limit);
+        reserve(output_max)?;
         loop {
             let decoded = match encoding {
-                Encoding::Gzip => self.gzip(body, room),
-                Encoding::Zstd => self.zstd(body, room),
+                Encoding::Gzip => self.gzip(body, output_max),
+                Encoding::Zstd => self.zstd(body, output_max),
                 _ => return Ok(self.decompress(encoding, body, limit)?),
             };
             match decoded {
-                Err(CompressionError::TooLarge { .. }) if room < limit => {
-                    room = room.max(256).saturating_mul(4).min(limit);
+                Err(CompressionError::TooLarge { .. }) if output_max < limit => {
+                    output_max = output_max.max(256).saturating_mul(4).min(limit);
                     // Growing it would copy it, and hold both copies meanwhile.
                     self.buffer = Vec::new();
-                    reserve(room)?;
-                    self.buffer = vec![0; room + 1];
+                    reserve(output_max)?;
+                    self.buffer = vec![0; output_max + 1];
                 }
                 decoded => return Ok(&self.buffer[..decoded?]),
             }
         }
     }
 
-    /// How many bytes `body` declares to have when decompressed; `None` when its encoding or the body does not say.
+    /// Returns the decompressed size that `body` declares, if it declares one.
     pub fn declared_len(encoding: Encoding, body: &[u8]) -> Option<u64> {
         match encoding {
             Encoding::Identity => Some(body.len() as u64),
@@ -181,7 +183,7 @@ impl Decompressor {
         }
     }
 
-    /// Bytes of memory that are kept for the next body.
+    /// Returns the number of bytes retained for the next body.
     pub fn retained_bytes(&self) -> usize {
         self.buffer.capacity()
     }
@@ -209,14 +211,14 @@ impl Decompressor {
                 declared: Some(declared as u64),
             });
         }
-        fit(&mut self.buffer, declared);
+        ensure_len(&mut self.buffer, declared);
         let out = &mut self.buffer[..declared];
         let length_bytes = body.iter().take_while(|byte| **byte >= 0x80).count() + 1;
-        // An empty body counts as length 0, and has no byte that says so.
+        // An empty body has length 0 but no length prefix.
         let elements = body.get(length_bytes..);
         match elements.and_then(|elements| snappy::decompress(elements, out)) {
             Some(()) => Ok(declared),
-            // The library finds the same damage again, and has words for it.
+            // Let the library decode the corrupt body again to get an error message.
             None => self.snappy.decompress(body, out).map_err(corrupt),
         }
     }
@@ -229,13 +231,13 @@ impl Decompressor {
         let mut len = 0;
         loop {
             if len == self.buffer.len() {
-                fit(
+                ensure_len(
                     &mut self.buffer,
                     (len * 2).max(GROWTH_START_BYTES).min(limit.saturating_add(1)),
                 );
             }
-            let room = self.buffer.len().min(limit.saturating_add(1));
-            match decoder.read(&mut self.buffer[len..room]) {
+            let output_max = self.buffer.len().min(limit.saturating_add(1));
+            match decoder.read(&mut self.buffer[len..output_max]) {
                 Ok(0) => return Ok(len),
                 Ok(read) => len += read,
                 Err(error) => {
@@ -251,8 +253,8 @@ impl Decompressor {
         }
     }
 
-    /// Decodes in one call, which needs no window besides the output. The first frame usually declares the length; when
-    /// it does not, or more frames follow, the output grows fourfold until it fits or the limit is reached.
+    /// Decodes in a single call, which needs no window buffer. The first frame usually declares the length. If it does
+    /// not, or more frames follow, the output grows fourfold until it fits or reaches the limit.
     fn zstd(&mut self, body: &[u8], limit: usize) -> Result<usize, CompressionError> {
         if !begins_like_zstd(body) {
             return Err(CompressionError::WrongEncoding(Encoding::Zstd));
@@ -274,13 +276,15 @@ impl Decompressor {
                 zstd_safe::DCtx::try_create().ok_or_else(|| corrupt("cannot allocate a decompression context"))?,
             ),
         };
-        let mut room = declared.map_or(body.len().saturating_mul(4), |declared| declared as usize);
-        room = room.max(GROWTH_START_BYTES).max(self.buffer.len()).min(limit);
+        let mut output_max = declared.map_or(body.len().saturating_mul(4), |declared| declared as usize);
+        output_max = output_max.max(GROWTH_START_BYTES).max(self.buffer.len()).min(limit);
         loop {
-            fit(&mut self.buffer, room);
-            match context.decompress(&mut self.buffer[..room], body) {
+            ensure_len(&mut self.buffer, output_max);
+            match context.decompress(&mut self.buffer[..output_max], body) {
                 Ok(len) => return Ok(len),
-                Err(ZSTD_OUTPUT_TOO_SMALL) if room < limit => room = room.saturating_mul(4).min(limit),
+                Err(ZSTD_OUTPUT_TOO_SMALL) if output_max < limit => {
+                    output_max = output_max.saturating_mul(4).min(limit)
+                }
                 Err(ZSTD_OUTPUT_TOO_SMALL) => return Err(CompressionError::TooLarge { limit, declared: None }),
                 Err(code) => return Err(corrupt(zstd_safe::get_error_name(code))),
             }
@@ -288,7 +292,7 @@ impl Decompressor {
     }
 }
 
-fn within(body: &[u8], limit: usize) -> Result<&[u8], CompressionError> {
+fn check_limit(body: &[u8], limit: usize) -> Result<&[u8], CompressionError> {
     if body.len() > limit {
         return Err(CompressionError::TooLarge {
             limit,
@@ -304,17 +308,17 @@ fn begins_like_zstd(body: &[u8]) -> bool {
 }
 
 /// Makes `buffer` at least `len` long.
-fn fit(buffer: &mut Vec<u8>, len: usize) {
+fn ensure_len(buffer: &mut Vec<u8>, len: usize) {
     if buffer.len() < len {
         buffer.reserve_exact(len - buffer.len());
         buffer.resize(len, 0);
     }
 }
 
-/// The snappy block encoding of `body`, as senders make it.
+/// Compresses `body` in the snappy block format.
 pub fn snappy(body: &[u8]) -> Vec<u8> {
     let mut out = vec![0; snap::raw::max_compress_len(body.len())];
-    // The output is as long as snappy asks for, and bodies are far below its bound of 4 GiB.
+    // This cannot fail: the output has the maximum compressed length, and bodies are far below the 4 GiB limit.
     let len = snap::raw::Encoder::new().compress(body, &mut out).unwrap_or(0);
     out.truncate(len);
     out
@@ -382,7 +386,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_encoding_comes_back_at_every_size_up_to_the_limit() {
+    fn every_encoding_round_trips_up_to_the_limit() {
         let mut decompressor = Decompressor::default();
         for len in [0, 1, 100, 65_536, 65_537, 300_000, LIMIT - 1, LIMIT, 17] {
             let body: Vec<u8> = (0..len).map(|index| (index / 7) as u8).collect();
@@ -402,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn one_byte_above_the_limit_is_refused_by_every_encoding() {
+    fn one_byte_over_the_limit_is_rejected_in_every_encoding() {
         let body = vec![0u8; LIMIT + 1];
         for encoding in [Encoding::Snappy, Encoding::Zstd, Encoding::Gzip, Encoding::Identity] {
             let wire = encode(encoding, &body);
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn bombs_cost_no_more_than_the_limit() {
+    fn decompression_bombs_allocate_no_more_than_the_limit() {
         let bomb = vec![0u8; 64 << 20];
         let mut frames = zstd::bulk::compress(b"small", 1).unwrap();
         frames.extend(zstd_undeclared(&bomb));
@@ -448,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_length_is_checked_before_memory_is_taken() {
+    fn declared_length_is_checked_before_allocating() {
         let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00];
         let beyond = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         for wire in [&four_gib[..], &beyond[..]] {
@@ -460,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_below_the_first_step_of_growth_holds() {
+    fn limit_below_the_initial_buffer_size_is_enforced() {
         let body = [7u8; 100];
         for encoding in ALL {
             let wire = encode(encoding, &body);
@@ -477,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn many_frames_and_members_are_one_body() {
+    fn concatenated_frames_and_members_decode_as_one_body() {
         let mut zstd = zstd::bulk::compress(b"one ", 1).unwrap();
         zstd.extend(zstd::bulk::compress(b"two", 1).unwrap());
         let mut members = gzip(b"one ");
@@ -494,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_cut_at_any_byte_are_errors_without_panic() {
+    fn truncated_bodies_are_errors() {
         let body: Vec<u8> = (0..2_000u32).flat_map(|index| (index * index).to_le_bytes()).collect();
         for encoding in [Encoding::Snappy, Encoding::Zstd, Encoding::Gzip] {
             let wire = encode(encoding, &body);
@@ -509,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn the_framed_snappy_format_is_named() {
+    fn framed_snappy_gets_a_specific_error() {
         let mut framed = snap::write::FrameEncoder::new(Vec::new());
         framed.write_all(b"hello hello hello").unwrap();
         let framed = framed.into_inner().unwrap();
@@ -522,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_contradicts_its_header_is_told_apart_from_a_damaged_one() {
+    fn wrong_encoding_header_is_distinguished_from_corruption() {
         for encoding in [Encoding::Gzip, Encoding::Zstd] {
             let error = Decompressor::default()
                 .decompress(encoding, &snappy(b"abc"), LIMIT)
@@ -532,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_header_plain_bytes_are_taken_as_they_are() {
+    fn uncompressed_body_is_accepted_without_a_header() {
         let plain = b"\x0a\x03abc plain";
         assert_eq!(
             Decompressor::default().decompress(Encoding::Unstated, plain, LIMIT),
@@ -541,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_name_encodings_in_any_case() {
+    fn encoding_header_is_case_insensitive() {
         assert_eq!(Encoding::from_header(None), Some(Encoding::Unstated));
         assert_eq!(Encoding::from_header(Some(" ")), Some(Encoding::Unstated));
         assert_eq!(Encoding::from_header(Some("Snappy")), Some(Encoding::Snappy));

@@ -1,33 +1,33 @@
-//! The protobuf form of the exposition format, by which servers hand native histograms to a scraper.
+//! The protobuf exposition format, which carries native histograms to a scraper.
 //!
-//! Written by hand from the published description of `io.prometheus.client`; what nobody here writes is left out.
+//! Written by hand from the published `io.prometheus.client` schema. Fields that Narthex does not write are omitted.
 
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram as Sample, ResetHint, Span};
 use prost::{Enumeration, Message};
 
-/// The media type, as scrapers ask for it.
+/// The media type that scrapers request.
 pub const CONTENT_TYPE: &str =
     "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
 
-/// What the metrics of a family are.
+/// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum Kind {
-    /// Nobody knows.
+    /// The type is unknown.
     Untyped = 3,
-    /// Histograms that only grow.
+    /// A counter histogram.
     Histogram = 4,
-    /// Histograms of a state.
+    /// A gauge histogram.
     GaugeHistogram = 5,
 }
 
 /// Metrics of one name.
 #[derive(Clone, PartialEq, Message)]
 pub struct MetricFamily {
-    /// Their name.
+    /// The metric name.
     #[prost(string, optional, tag = "1")]
     pub name: Option<String>,
-    /// What they are.
+    /// The metric type, a [`Kind`].
     #[prost(enumeration = "Kind", optional, tag = "3")]
     pub kind: Option<i32>,
     /// One for each series.
@@ -36,7 +36,7 @@ pub struct MetricFamily {
 }
 
 impl MetricFamily {
-    /// Appends the family behind its length, as a body has one behind the other.
+    /// Appends the family with a length prefix. A body is a sequence of such messages.
     pub fn append_to(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.encode_length_delimited_to_vec());
     }
@@ -48,10 +48,10 @@ pub struct Metric {
     /// All labels but the name.
     #[prost(message, repeated, tag = "1")]
     pub labels: Vec<LabelPair>,
-    /// A float of unknown kind.
+    /// The value of an untyped metric.
     #[prost(message, optional, tag = "5")]
     pub untyped: Option<Untyped>,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     #[prost(int64, optional, tag = "6")]
     pub timestamp: Option<i64>,
     /// A histogram.
@@ -62,15 +62,15 @@ pub struct Metric {
 /// A label.
 #[derive(Clone, PartialEq, Message)]
 pub struct LabelPair {
-    /// Its name.
+    /// The label name.
     #[prost(string, optional, tag = "1")]
     pub name: Option<String>,
-    /// Its value.
+    /// The label value.
     #[prost(string, optional, tag = "2")]
     pub value: Option<String>,
 }
 
-/// A float of unknown kind.
+/// The value of an untyped metric.
 #[derive(Clone, PartialEq, Message)]
 pub struct Untyped {
     /// The float.
@@ -78,7 +78,7 @@ pub struct Untyped {
     pub value: Option<f64>,
 }
 
-/// A histogram whose counts are floats, native or with buckets of its own.
+/// A native or classic histogram with float counts.
 #[derive(Clone, PartialEq, Message)]
 pub struct Histogram {
     #[prost(double, optional, tag = "2")]
@@ -103,7 +103,7 @@ pub struct Histogram {
     positive_counts: Vec<f64>,
 }
 
-/// A classic bucket: how many observations were not above its bound.
+/// A classic bucket: the cumulative count of observations up to its bound.
 #[derive(Clone, PartialEq, Message)]
 struct Bucket {
     #[prost(double, optional, tag = "2")]
@@ -138,12 +138,13 @@ impl From<&Sample> for Histogram {
             ..Self::default()
         };
         if sample.schema == CUSTOM_BUCKETS_SCHEMA {
-            // The format has no place for bounds but that of classic buckets.
+            // The format can express custom bounds only as classic buckets.
             histogram.buckets = classic_buckets(sample);
             return histogram;
         }
         histogram.schema = Some(sample.schema);
-        // Readers take a histogram of floats for one by its counts, and an empty one for one of integers: that may have no buckets of floats.
+        // Readers recognise a float histogram by a positive count. An empty one is read as an integer histogram, which
+        // must not have float buckets.
         let sample = match sample.count > 0.0 {
             true => sample,
             false => &Sample {
@@ -158,7 +159,7 @@ impl From<&Sample> for Histogram {
         histogram.positive_spans = spans(&sample.positive_spans);
         histogram.positive_counts.clone_from(&sample.positive_buckets);
         if histogram.positive_spans.is_empty() && histogram.negative_spans.is_empty() {
-            // Readers take a histogram without spans for a classic one; an empty span says that it is not.
+            // Readers treat a histogram without spans as classic, so add an empty span.
             histogram.positive_spans = spans(&[Span { offset: 0, length: 0 }]);
         }
         histogram
@@ -173,16 +174,16 @@ fn spans(spans: &[Span]) -> Vec<BucketSpan> {
     spans.iter().map(span).collect()
 }
 
-/// Buckets of its own bounds, each with what lies below.
+/// Converts custom buckets to cumulative classic buckets.
 fn classic_buckets(sample: &Sample) -> Vec<Bucket> {
     let mut counts = vec![0.0; sample.custom_values.len()];
     let (mut index, mut filled) = (0i64, sample.positive_buckets.iter());
     for span in &sample.positive_spans {
         index += i64::from(span.offset);
         for _ in 0..span.length {
-            let place = usize::try_from(index).ok().and_then(|index| counts.get_mut(index));
-            if let (Some(place), Some(count)) = (place, filled.next()) {
-                *place = *count;
+            let slot = usize::try_from(index).ok().and_then(|index| counts.get_mut(index));
+            if let (Some(slot), Some(count)) = (slot, filled.next()) {
+                *slot = *count;
             }
             index += 1;
         }

@@ -1,5 +1,5 @@
-//! The gRPC side of a process: one listener for all that nodes say to each other, and for the standard health service
-//! (`grpc.health.v1.Health`), which load balancers and container platforms ask.
+//! The gRPC server and clients. One listener serves all traffic between nodes, and the standard health service
+//! (`grpc.health.v1.Health`) for load balancers and container platforms.
 
 pub mod network;
 pub mod security;
@@ -16,6 +16,7 @@ pub mod thanos_write;
 pub mod batch_pool;
 
 // Released module paths.
+#[doc(hidden)]
 pub use unary as ask;
 
 pub use tonic::service::Routes;
@@ -29,28 +30,28 @@ use tonic::{
     transport::{Channel, Endpoint, Error, Server},
 };
 
-/// Longest time to wait for a client's HTTP/2 ping answer before its connection is given up.
+/// Timeout for a client's response to an HTTP/2 ping, after which its connection is closed.
 const PING_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Bytes that a stream and a connection may have under way: enough to keep a fast network busy.
+/// HTTP/2 flow control windows, large enough to saturate a fast network.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Longest frame that is taken: a push of some thousand samples fits, so that it is written and read in one go.
+/// Maximum HTTP/2 frame size. A push of a few thousand samples fits in one frame.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// Calls that a client may cancel before the server has begun them. Beyond it the connection is closed, which fails the
 /// calls of all tenants, and a refused query cancels one call for each of its selectors.
 const RESET_STREAMS_MAX: usize = 16_384;
 
-/// How long a connection may take to come about.
+/// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often the other end of a connection is asked for a sign of life, and how long it may take to give one.
+/// The interval and the timeout of keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// Serves `services` until `stop` completes, over TLS while `security` has keys for it. The overall state ("") is SERVING while `ready` is
-/// true.
+/// Serves `services` until `stop` completes, using TLS if `security` has server keys. The overall health status
+/// (service `""`) is SERVING while `ready` is true.
 pub async fn serve(
     listener: TcpListener,
     ready: tokio::sync::watch::Receiver<bool>,
@@ -124,7 +125,7 @@ async fn serve_connections(
     }
 }
 
-/// How to reach the node at `address`, which is `host:port`.
+/// Returns the endpoint configuration for `address`, given as `host:port`.
 fn endpoint(address: &str) -> Result<Endpoint, String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| format!("{address}: {}", causes(&error)))?;
@@ -137,12 +138,12 @@ fn endpoint(address: &str) -> Result<Endpoint, String> {
         .keep_alive_while_idle(true))
 }
 
-/// A channel to the node at `address`, whose connection comes about when it is needed.
+/// Returns a channel to `address` that connects on first use.
 fn channel(address: &str, security: &Security) -> Result<Channel, String> {
     Ok(endpoint(address)?.connect_with_connector_lazy(security.connector()))
 }
 
-/// An error with its causes: tonic's own words are only "transport error".
+/// Formats an error with its chain of causes, because tonic's own message is only "transport error".
 pub(crate) fn causes(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -156,15 +157,15 @@ pub(crate) fn causes(error: &dyn StdError) -> String {
     text
 }
 
-/// What a status says, in words for people; its own are for programmers.
-pub(crate) fn said(status: &Status) -> String {
+/// Formats a gRPC status as a message for operators.
+pub(crate) fn describe_status(status: &Status) -> String {
     match (status.message(), status.source()) {
-        // What is read as the first byte of a message is a letter of a page.
+        // The first byte of an HTTP page was parsed as the compression flag of a gRPC message.
         (message, _) if message.contains("invalid compression flag") => {
             "responds, but not with gRPC: use the port of its gRPC listener (--grpc.address), not its HTTP port"
                 .to_owned()
         }
-        // Of a connection that broke the message says no more than "transport error".
+        // For a broken connection, the message itself is only "transport error".
         (_, Some(cause)) => causes(cause),
         ("", None) => status.code().description().to_owned(),
         (message, None) => message.to_owned(),
@@ -174,30 +175,30 @@ pub(crate) fn said(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ask::{AskError, Topic, UnaryClient};
     use futures::future::{Either, select};
     use std::pin::pin;
+    use unary::{Topic, UnaryClient, UnaryError};
 
     #[tokio::test]
-    async fn what_is_in_the_way_is_said_once_and_in_words() {
+    async fn connection_errors_are_explained_without_repetition() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (_ready, ready) = tokio::sync::watch::channel(true);
         let page = Routes::from(axum::Router::new().fallback(|| async { "This is a page." }));
         let security = Security::default();
-        let asker = UnaryClient::new(1 << 10, security.clone());
+        let client = UnaryClient::new(1 << 10, security.clone());
         let served = pin!(serve(listener, ready, page, &security, std::future::pending()));
-        let asked = pin!(asker.ask(&address, Topic::Ring, Default::default()));
-        let Either::Right((Err(AskError::Unreachable(text)), _)) = select(served, asked).await else {
-            panic!("a page is no answer");
+        let called = pin!(client.request(&address, Topic::Ring, Default::default()));
+        let Either::Right((Err(UnaryError::Unreachable(text)), _)) = select(served, called).await else {
+            panic!("an HTTP page must be an error");
         };
         assert!(text.contains("not its HTTP port"), "{text}");
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let Err(AskError::Unreachable(text)) = asker.ask(&address, Topic::Ring, Default::default()).await else {
-            panic!("nobody is there");
+        let Err(UnaryError::Unreachable(text)) = client.request(&address, Topic::Ring, Default::default()).await else {
+            panic!("the port must be closed");
         };
         assert_eq!(text.matches("refused").count(), 1, "{text}");
     }

@@ -1,4 +1,4 @@
-//! Native histograms on the wire, which are the same in remote write 1.0 and 2.0 and in remote read, and in the model.
+//! The protobuf encoding of native histograms, shared by remote write 1.0, remote write 2.0 and remote read.
 //!
 //! ```text
 //! Histogram { count_int = 1 | count_float = 2, sum = 3, schema = 4, zero_threshold = 5,
@@ -9,8 +9,8 @@
 //! BucketSpan { offset = 1, length = 2 }
 //! ```
 //!
-//! [`decode`] is called by the receiver for each histogram. What it returns has passed `Histogram::validate` and has a
-//! schema that can be stored; a histogram finer than that is merged down.
+//! The receiver calls [`decode`] for each histogram. The result has passed `Histogram::validate`, and schemas too fine
+//! to store have been reduced.
 
 use crate::protobuf::{Fault, Reader, Tag, WireError, put_bytes, put_double, put_doubles, put_integer};
 use crate::protobuf::{put_tag, put_varint, unzigzag, wire, zigzag};
@@ -23,26 +23,26 @@ use std::sync::Arc;
 const HISTOGRAM: &str = "Histogram";
 const SPAN: &str = "BucketSpan";
 
-/// The finest schema that is stored; senders may be finer up to [`WIRE_SCHEMA_MAX`] and are merged down.
+/// The finest schema that is stored. Finer ones, up to [`WIRE_SCHEMA_MAX`], are reduced to it.
 const STORED_SCHEMA_MAX: i32 = 8;
 const WIRE_SCHEMA_MAX: i32 = 52;
 
-/// How many buckets, spans or bounds one list of a histogram may have. Real ones have some hundred.
+/// Maximum length of each list of buckets, spans or bounds. Real histograms have a few hundred.
 pub const ELEMENTS_MAX: usize = 65_536;
 
-/// Why a histogram cannot be taken.
+/// An error from decoding a histogram.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HistogramError {
-    /// It is no protobuf; the request as a whole is broken.
+    /// The protobuf is malformed, which invalidates the whole request.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// It contradicts itself.
+    /// The histogram fails validation.
     #[error(transparent)]
     Fault(#[from] HistogramFault),
-    /// One of its lists is longer than any real one.
+    /// A list is longer than [`ELEMENTS_MAX`].
     #[error("a histogram has more than {ELEMENTS_MAX} buckets, spans or bounds")]
     TooManyElements,
-    /// Deltas that run out of 64 bits.
+    /// The bucket deltas overflow 64 bits.
     #[error("the deltas of the {0} buckets overflow")]
     DeltaOverflow(&'static str),
 }
@@ -78,19 +78,19 @@ struct Side {
     counts: Vec<f64>,
 }
 
-/// The message as it stands on the wire.
+/// The raw fields of a histogram message.
 struct Message {
     count: Count,
     zero_count: Count,
     positive: Side,
     negative: Side,
-    /// What both kinds share; counts and buckets are filled in at the end.
+    /// The fields common to integer and float histograms. Counts and buckets are filled in last.
     histogram: Histogram,
     at: i64,
     start: i64,
 }
 
-/// Reads one histogram.
+/// Decodes and validates one histogram.
 pub fn decode(bytes: &[u8]) -> Result<HistogramSample, HistogramError> {
     let mut message = Message {
         count: Count::Integer(0),
@@ -113,7 +113,7 @@ pub fn decode(bytes: &[u8]) -> Result<HistogramSample, HistogramError> {
     })
 }
 
-/// The timestamp of a histogram, for those that [`decode`] refuses.
+/// Extracts only the timestamp, for reporting histograms that [`decode`] rejects.
 pub fn timestamp(bytes: &[u8]) -> Option<Timestamp> {
     let mut at = 0;
     let mut reader = Reader::new(bytes);
@@ -178,7 +178,8 @@ impl Message {
         }
     }
 
-    /// The kind of the count decides for all; members of the other kind are not looked at, as in Prometheus.
+    /// As in Prometheus, the type of the count decides between integer and float, and fields of the other type are
+    /// ignored.
     fn into_histogram(self) -> Result<Histogram, HistogramError> {
         let mut histogram = self.histogram;
         histogram.integer = matches!(self.count, Count::Integer(_));
@@ -288,7 +289,7 @@ fn absolute(side: &'static str, deltas: &[i64]) -> Result<Vec<f64>, HistogramErr
     deltas.iter().map(add).collect()
 }
 
-/// Merges the buckets of a histogram finer than what is stored: each step of the schema halves the resolution.
+/// Reduces a histogram to [`STORED_SCHEMA_MAX`]. Each schema step halves the resolution.
 fn reduce(histogram: &mut Histogram) -> Result<(), HistogramFault> {
     check_spans("positive", &histogram.positive_spans, histogram.positive_buckets.len())?;
     check_spans("negative", &histogram.negative_spans, histogram.negative_buckets.len())?;
@@ -301,7 +302,8 @@ fn reduce(histogram: &mut Histogram) -> Result<(), HistogramFault> {
     Ok(())
 }
 
-/// Spans and buckets after `steps` halvings. Bucket `i` covers `(base^(i-1), base^i]`, so its target is `ceil(i / 2^steps)`.
+/// Spans and buckets after `steps` halvings. Bucket `i` covers `(base^(i-1), base^i]`, so its target is `ceil(i /
+/// 2^steps)`.
 fn merged(spans: &[Span], buckets: &[f64], steps: u32) -> (Vec<Span>, Vec<f64>) {
     let (mut merged_spans, mut merged_buckets) = (Vec::<Span>::new(), Vec::<f64>::new());
     let mut last_target = None;

@@ -1,7 +1,8 @@
-//! Wire forms: remote write 1.0 and 2.0, remote read, capped decompression, Thanos's gRPC, conversions.
+//! Wire formats: remote write 1.0 and 2.0, remote read, size-limited decompression, push sessions and Thanos's gRPC
+//! APIs.
 //!
-//! Only this crate knows protobuf and compression. The hot path (remote write) is decoded by hand, in place: a
-//! generated decoder allocates each label of each sample, which costs more than everything else a receiver does.
+//! The hot path, remote write, is decoded by hand and in place. A generated decoder would allocate every label of every
+//! sample, which costs more than all the receiver's other work.
 //!
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]
@@ -22,4 +23,5 @@ pub mod thanos;
 
 // Released module paths.
 #[cfg(feature = "grpc")]
+#[doc(hidden)]
 pub use grpc::batch_pool as spare;

@@ -1,14 +1,14 @@
-//! Protobuf by hand: a reader that borrows and checks every length, and the few writers that encoders need.
+//! Hand-written protobuf primitives: a zero-copy, bounds-checked reader and a few writers.
 //!
-//! Bytes come from the network, so nothing here panics, and nothing allocates by a length that the bytes claim.
-//! Unknown fields are the caller's to [`Reader::skip`]; a known field with another wire type is an error.
+//! The input is untrusted, so nothing here panics or allocates based on a declared length. Callers pass unknown fields
+//! to [`Reader::skip`]. A known field with the wrong wire type is an error.
 
 use std::fmt;
 
 /// The schemas in `interface/` as an encoded `FileDescriptorSet`.
 pub const SCHEMAS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/interface.bin"));
 
-/// Why bytes are no protobuf message.
+/// The reason a protobuf message is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The message ends inside a field.
@@ -24,23 +24,23 @@ pub enum Fault {
         /// The wire type found.
         wire: u8,
     },
-    /// An enum has a value that its definition does not know.
+    /// An enum field has an undefined value.
     Enum {
         /// The field's number.
         field: u32,
         /// The value found.
         number: i64,
     },
-    /// A text is no UTF-8.
+    /// A string is not valid UTF-8.
     Utf8 {
         /// The field's number.
         field: u32,
     },
-    /// A field is repeated more often than anybody needs.
+    /// A repeated field has too many elements.
     TooMany {
         /// The field's number.
         field: u32,
-        /// How often it may be there.
+        /// The maximum number of elements.
         max: usize,
     },
 }
@@ -59,32 +59,32 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A [`Fault`] with the message that it was found in.
+/// A [`Fault`] and the message type in which it occurred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid protobuf in {message}: {fault}")]
 pub struct WireError {
-    /// Name of the message in its definition.
+    /// The name of the message type.
     pub message: &'static str,
-    /// What is wrong with it.
+    /// The cause.
     pub fault: Fault,
 }
 
 impl Fault {
-    /// The error that says in which message the fault lies.
+    /// Attaches the name of the message type.
     pub fn within(self, message: &'static str) -> WireError {
         WireError { message, fault: self }
     }
 }
 
-/// The low three bits of a tag.
+/// Wire types, which are the low three bits of a tag.
 pub mod wire {
     /// Varint: all integers, booleans, enums.
     pub const VARINT: u8 = 0;
     /// Eight bytes: double, fixed64.
     pub const FIXED64: u8 = 1;
-    /// Length, then so many bytes: strings, messages, packed lists.
+    /// Length-delimited: strings, messages and packed lists.
     pub const BYTES: u8 = 2;
-    /// Start of a group, a form of nesting that is not used any more.
+    /// Start of a group, a deprecated form of nesting.
     pub const GROUP_START: u8 = 3;
     /// End of a group.
     pub const GROUP_END: u8 = 4;
@@ -102,7 +102,7 @@ pub struct Tag {
 }
 
 impl Tag {
-    /// The fault of a known field with this wire type.
+    /// Returns the error for a known field that has this unexpected wire type.
     pub fn wrong_wire_type(self) -> Fault {
         Fault::WireType {
             field: self.field,
@@ -110,7 +110,7 @@ impl Tag {
         }
     }
 
-    /// Errs unless the field is encoded as `wire`.
+    /// Fails unless the field has the wire type `wire`.
     #[inline]
     pub fn expect(self, wire: u8) -> Result<(), Fault> {
         if self.wire == wire {
@@ -140,7 +140,7 @@ impl<'a> Reader<'a> {
         self.rest
     }
 
-    /// The next tag, `None` at the end of the message.
+    /// Reads the next tag, or returns `None` at the end of the message.
     #[inline]
     pub fn tag(&mut self) -> Result<Option<Tag>, Fault> {
         if self.rest.is_empty() {
@@ -158,7 +158,7 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// A varint of up to 64 bits.
+    /// Reads a varint of up to 64 bits.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Fault> {
         match self.rest {
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Varints of up to eight bytes, all at once.
+    /// Decodes a varint of up to eight bytes from a single load, and falls back to a loop otherwise.
     fn long_varint(&mut self) -> Result<u64, Fault> {
         if let Some((head, _)) = self.rest.split_first_chunk::<8>() {
             let word = u64::from_le_bytes(*head);
@@ -183,7 +183,7 @@ impl<'a> Reader<'a> {
             if ends != 0 {
                 let bytes = (ends.trailing_zeros() / 8 + 1) as usize;
                 self.rest = &self.rest[bytes..];
-                return Ok(closed_up(word & (ends ^ (ends - 1))));
+                return Ok(decode_varint_word(word & (ends ^ (ends - 1))));
             }
         }
         self.slow_varint()
@@ -209,7 +209,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A length and so many bytes.
+    /// Reads a length-delimited value.
     #[inline]
     pub fn bytes(&mut self) -> Result<&'a [u8], Fault> {
         let len = self.varint()?;
@@ -225,7 +225,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A double.
+    /// Reads a double.
     #[inline]
     pub fn double(&mut self) -> Result<f64, Fault> {
         let (head, rest) = self.rest.split_first_chunk::<8>().ok_or(Fault::Truncated)?;
@@ -233,7 +233,7 @@ impl<'a> Reader<'a> {
         Ok(f64::from_le_bytes(*head))
     }
 
-    /// Passes over the value of a field that is not known.
+    /// Skips the value of an unknown field.
     pub fn skip(&mut self, tag: Tag) -> Result<(), Fault> {
         let mut open_groups = 0usize;
         let mut wire = tag.wire;
@@ -260,14 +260,15 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The content of the first field, if it has this tag of one byte and a length, and what stands behind it. For fields that are nearly always
-/// the next one; what is broken is left to a [`Reader`], which says why.
+/// Fast path: if `bytes` starts with a length-delimited field with the one-byte `tag`, returns its content and the
+/// remaining bytes. Malformed input gives `None`; a [`Reader`] then reports the error.
 #[inline(always)]
 pub(crate) fn leading_field(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     leading_field_or(bytes, tag, long_leading_field)
 }
 
-/// The same for fields of less than 16 KiB; longer ones are left to a [`Reader`] as well. For loops that are to stay in registers.
+/// Like [`leading_field`], but only for fields below 16 KiB. It makes no calls, so hot loops keep their state in
+/// registers.
 #[inline(always)]
 pub(crate) fn short_leading_field(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     leading_field_or(bytes, tag, |_, _| None)
@@ -300,17 +301,17 @@ fn long_leading_field(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
 /// The top bit of each byte: set in all bytes of a varint but the last.
 const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
 
-/// The value of a varint whose bytes stand in `word`, lowest first, with zeros behind them.
+/// Decodes the varint stored in the low bytes of `word`. The remaining bytes must be zero.
 #[inline]
-pub(crate) fn closed_up(word: u64) -> u64 {
+pub(crate) fn decode_varint_word(word: u64) -> u64 {
     let word = word & !CONTINUATION_BITS;
     let word = (word & 0x007f_007f_007f_007f) | ((word & 0x7f00_7f00_7f00_7f00) >> 1);
     let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x3fff_0000_3fff_0000) >> 2);
     (word & 0x0fff_ffff) | ((word & 0x0fff_ffff_0000_0000) >> 4)
 }
 
-/// The varint in the last `len` bytes of `bytes`, when it fills them. For the last field of a message, where the bytes
-/// before it can be read along; `None` when the reader has to look closer.
+/// Decodes the last `len` bytes of `bytes` as one varint, with a single load that includes the preceding bytes. Returns
+/// `None` if they are not exactly one varint or this fast path does not apply.
 #[inline]
 pub fn last_varint(bytes: &[u8], len: usize) -> Option<u64> {
     let tail = u64::from_le_bytes(*bytes.last_chunk::<8>()?);
@@ -318,17 +319,17 @@ pub fn last_varint(bytes: &[u8], len: usize) -> Option<u64> {
         return None;
     }
     let word = tail >> (64 - 8 * len);
-    continues(word, len).then(|| closed_up(word))
+    is_single_varint(word, len).then(|| decode_varint_word(word))
 }
 
-/// Whether the first `len` bytes of a word, from 1 to 8, are one varint: all but the last go on, and the last ends it.
+/// Returns whether the low `len` bytes of `word` (1 to 8) are exactly one varint.
 #[inline]
-pub(crate) fn continues(word: u64, len: usize) -> bool {
+pub(crate) fn is_single_varint(word: u64, len: usize) -> bool {
     let last = 0x80u64 << (8 * (len - 1));
     word & CONTINUATION_BITS & (last | (last - 1)) == CONTINUATION_BITS & (last - 1)
 }
 
-/// Zigzag: small numbers of both signs become small varints.
+/// Decodes a zigzag-encoded signed integer.
 #[inline]
 pub fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
@@ -392,7 +393,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn varints_come_back(values in prop::collection::vec((any::<u64>(), 0u32..64), 0..40)) {
+        fn varints_round_trip(values in prop::collection::vec((any::<u64>(), 0u32..64), 0..40)) {
             let values: Vec<u64> = values.into_iter().map(|(value, shift)| value >> shift).collect();
             let mut bytes = Vec::new();
             values.iter().for_each(|value| put_varint(&mut bytes, *value));
@@ -410,12 +411,12 @@ mod tests {
             let len = bytes.len() - before.len();
             let expected = (len <= 8).then_some(value >> shift);
             prop_assert_eq!(last_varint(&bytes, len), expected);
-            // One byte too few or too many is not the whole varint.
+            // Including the preceding byte is valid only if it has the continuation bit.
             prop_assert_eq!(last_varint(&bytes, len + 1).is_some(), len < 8 && before.last().unwrap() >= &0x80);
         }
 
         #[test]
-        fn zigzag_comes_back(value in any::<i64>()) {
+        fn zigzag_round_trips(value in any::<i64>()) {
             prop_assert_eq!(unzigzag(zigzag(value)), value);
         }
 
@@ -431,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn varints_too_long_or_cut_are_errors() {
+    fn overlong_or_truncated_varints_are_errors() {
         let check = |bytes: &[u8], expected| assert_eq!(Reader::new(bytes).varint(), expected, "{bytes:x?}");
         check(&[], Err(Fault::Truncated));
         check(&[0x80], Err(Fault::Truncated));
@@ -447,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_unknown_fields_are_passed_over_whole() {
+    fn unknown_nested_groups_are_skipped() {
         // Field 9 starts a group that holds a varint and another group.
         let bytes = [0x4b, 0x08, 0x01, 0x53, 0x10, 0x02, 0x54, 0x4c, 0x08, 0x07];
         let mut reader = Reader::new(&bytes);

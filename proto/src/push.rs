@@ -1,22 +1,24 @@
-//! Messages of the stream on which one node hands samples to another: what `model::push` says, in few bytes.
+//! The wire format of push sessions, a compact encoding of `model::push` between nodes.
 //!
-//! Client and server speak on one stream for as long as the connection lives, a *session*. The server begins with [`ServerMessage::Hello`].
-//! A series crosses with its labels once; the answer gives it a number of this session, and from then on the number is all. A message is
-//! protobuf on the outside, so that fields can be added; inside, samples lie in columns: numbers and timestamps as differences, values as
-//! their significant bytes. A sample of a steady series takes a byte and a half and its value, whose first byte is often left out.
+//! A *session* is one bidirectional stream that lasts as long as the connection. The server starts with
+//! [`ServerMessage::Hello`]. A series is sent with its labels once; the response assigns it a session-scoped number,
+//! which replaces the labels afterwards. Messages are protobuf, so fields can be added. Samples are stored in columns:
+//! series numbers and timestamps as deltas, and values as their significant bytes. A sample of a known series takes 1.5
+//! bytes plus its value, whose first byte is often omitted.
 //!
 //! ```text
-//! series   one varint each: (difference of number, zigzag) << 2 | counts? << 1 | labels?
-//!          then, with counts: how many floats, histograms, exemplars; without: one float and nothing else
-//! labels   for each series with labels: how many, then length and text of each name and value
-//! times    zigzag difference to the timestamp before; the first one to the time of arrival; zeros at the end are left out
-//! lengths  for each float how many bytes of its value stand in `values`, four bits each, the lower ones first: 0 to 8; 9 to 15 stand for 2
-//!          to 8 bytes of which the first is not there, being that of the value before (zeros not counted)
-//! values   the bits of each float, highest byte first, without the zero bytes at the end
-//! starts   zigzag difference to the sample's timestamp; absent when no start is known
+//! series   one varint each: (zigzag delta of the number) << 2 | has counts << 1 | has labels
+//!          then, with counts: the numbers of floats, histograms and exemplars; without: exactly one float
+//! labels   for each series with labels: their number, then each name and value with a length prefix
+//! times    zigzag delta to the previous timestamp, the first to the arrival time; trailing zeros are omitted
+//! lengths  four bits per float, low nibble first: 0 to 8 is the number of bytes in `values`; 9 to 15 mean 2 to 8
+//!          bytes, of which the first is omitted because it equals that of the previous non-zero value
+//! values   the bits of each float, big-endian, without trailing zero bytes
+//! starts   0 if unknown, else 1 + the zigzag delta to the sample's timestamp; absent if all are unknown
 //! ```
 //!
-//! Bytes come from the network: nothing panics, nothing is believed, and nothing is allocated that was not paid for with bytes.
+//! The input is untrusted: decoding never panics, validates everything, and allocates only in proportion to the message
+//! size.
 
 mod read;
 mod write;
@@ -36,16 +38,16 @@ use model::{
     time::Timestamp,
 };
 
-/// What this version speaks. A server that speaks less is not written to.
+/// The protocol version. Clients do not push to a server with a lower version.
 pub const PROTOCOL_VERSION: u64 = 2;
 
-/// Longest message that is read.
+/// Maximum size of a received message.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
-/// A writer begins another message behind so many bytes of labels, histograms and the like.
+/// The writer starts a new message after this many bytes of labels, histograms and exemplars.
 pub const MESSAGE_BYTES_SPLIT: usize = 4 << 20;
 
-/// Most samples and series of one message.
+/// Maximum number of series, and of samples of each kind, in one message.
 pub const MESSAGE_ITEMS_MAX: usize = 1 << 20;
 
 /// An estimate of the memory of a batch's columns, without labels and buckets.
@@ -56,74 +58,74 @@ pub fn batch_bytes(batch: &WriteBatch) -> usize {
         + size_of_val(&batch.exemplars[..])
 }
 
-/// From client to server.
+/// A message from the client to the server.
 #[derive(Debug)]
 pub enum ClientMessage {
-    /// Samples.
+    /// A batch of samples.
     Push(PushRequest),
-    /// Are you there?
+    /// A liveness check.
     Ping {
-        /// Comes back in the pong.
+        /// Echoed in the pong.
         id: u64,
     },
 }
 
-/// Samples on their way.
+/// A request to push a batch.
 #[derive(Debug)]
 pub struct PushRequest {
-    /// Comes back in the answer.
+    /// The request id, echoed in the response.
     pub id: u64,
-    /// When they arrived, by the client's clock.
+    /// The arrival time of the samples, by the client's clock.
     pub received: Timestamp,
-    /// The samples. A known series is named by its number of the session.
+    /// The samples. The refs of known series are the session's series numbers.
     pub batch: WriteBatch,
 }
 
-/// From server to client.
+/// A message from the server to the client.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ServerMessage {
     /// Opens the session.
     Hello {
-        /// What the server speaks.
+        /// The server's protocol version.
         version: u64,
-        /// The number that its process gave itself when it started; 0 when it does not tell.
+        /// The id that the server process chose at startup; 0 if not reported.
         process: u64,
     },
-    /// What became of a push.
+    /// The response to a push.
     Outcome {
-        /// Which one.
+        /// The id of the request.
         id: u64,
-        /// Verdicts; numbers in it are those of the session.
+        /// The outcome. Its refs are the session's series numbers.
         result: Result<WriteOutcome, PushError>,
     },
-    /// Here.
+    /// The response to a ping.
     Pong {
-        /// Of the ping.
+        /// The id of the ping.
         id: u64,
     },
 }
 
-/// Why bytes are no message.
+/// An error from decoding a push message.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum MessageError {
-    /// Not protobuf.
+    /// The protobuf is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// Columns that contradict each other.
+    /// The columns are inconsistent.
     #[error("invalid push message: {0}")]
     Column(&'static str),
-    /// Labels that are none.
+    /// A label set is invalid.
     #[error("invalid push message: {0}")]
     Labels(#[from] LabelError),
-    /// A tenant that is none.
+    /// The tenant id is invalid.
     #[error("invalid push message: {0}")]
     Tenant(#[from] TenantError),
-    /// A histogram that is none.
+    /// A histogram is invalid.
     #[error("invalid push message: {0}")]
     Histogram(#[from] HistogramError),
 }
 
-/// A length above eight is that of a value whose first byte is left out, and this.
+/// Added to the length of a value whose first byte is omitted, which gives the codes 9 to 15.
 const SAME_FIRST: u8 = 7;
 
 /// Field numbers of both messages.
@@ -163,15 +165,15 @@ mod kind {
     pub(super) const HELLO: u64 = 2;
 }
 
-/// Bits of the varint of a series.
+/// Flags in the varint of a series.
 const WITH_LABELS: u64 = 1;
 const WITH_COUNTS: u64 = 2;
 
-/// Verdict codes: these two, then refusals by the place of their reason in [`REASONS`].
+/// Verdict codes. A rejection is `REASONS_FROM` plus the index of its reason in [`REASONS`].
 const DUPLICATE: u64 = 0;
 const REASONS_FROM: u64 = 1;
 
-/// Reasons by their number on the wire. It may only grow at its end.
+/// Rejection reasons in wire order. New ones must be appended.
 const REASONS: [model::verdict::Reason; 13] = {
     use model::verdict::Reason::*;
     [

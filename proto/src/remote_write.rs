@@ -1,4 +1,4 @@
-//! Remote write, both versions: how requests are walked and how they are made.
+//! Decoders and encoders of remote write 1.0 and 2.0.
 
 pub mod v1;
 pub mod v2;

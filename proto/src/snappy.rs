@@ -1,28 +1,27 @@
-//! The snappy block format, read: what every remote write request costs before anything else is looked at.
+//! A fast decoder of the snappy block format, which is the first cost of every remote write request.
 //!
-//! A body is a row of short elements, literals and copies in no order that a processor could foresee, so a branch per element is what
-//! decompression costs. Here an element's first byte is looked up in a table, its 64 bytes are taken from the input or from the output
-//! without a branch, and copied whether all of them are meant or not; the next element overwrites the rest. Meanwhile the first byte of the
-//! next element is on its way. What that does not fit, long literals, copies that repeat themselves and the end of the body, goes
-//! [another way](Output::element), which checks everything.
+//! A body is an unpredictable sequence of short literals and copies, so branch mispredictions dominate a conventional
+//! decoder. This one looks up each tag in a table, selects the input or the output as the source without a branch, and
+//! always copies 64 bytes; the next element overwrites the excess. The load of the next tag overlaps with the copy.
+//! Long literals, overlapping copies and the end of the body take the [slow path](Output::element).
 //!
-//! Source of the format: `format_description.txt` of google/snappy.
+//! The format is specified in `format_description.txt` of google/snappy.
 
-use model::cpu::on_this;
+use model::cpu::with_cpu_features;
 use std::hint::select_unpredictable;
 
-/// Bytes that are copied at a time: no copy and no literal of one byte's length is longer.
+/// Bytes copied per element on the fast path. No copy, and no literal with its length in the tag, is longer.
 const STRIDE: usize = 64;
 
-/// The longest tag with what follows it: a length or an offset of four bytes.
+/// Maximum size of an element header: the tag plus a four-byte length or offset.
 const TAG_MAX: usize = 5;
 
-/// What the first byte of an element says.
+/// The decoded tag of an element.
 #[derive(Clone, Copy)]
 struct Element {
-    /// Which of the four bytes that follow belong to the offset.
+    /// Masks the offset out of the four bytes after the tag.
     offset_mask: u32,
-    /// The part of the offset that the first byte has. A literal has that of a whole stride, which is always fit to be copied.
+    /// The part of the offset stored in the tag. Literals use `STRIDE`, which passes the overlap check.
     offset_base: u16,
     /// Bytes of output.
     len: u8,
@@ -30,7 +29,7 @@ struct Element {
     size: u8,
 }
 
-/// By the first byte. Elements that are always treated apart have an offset below their length.
+/// Indexed by tag. Elements that always need the slow path have an offset below their length.
 static ELEMENTS: [Element; 256] = {
     let mut elements = [Element {
         offset_mask: 0,
@@ -62,11 +61,11 @@ static ELEMENTS: [Element; 256] = {
     elements
 };
 
-/// Decompresses the elements of a body, which are what follows its length, into `out`, which has this length. `None` if they are
-/// damaged or make more or less than that; `out` then holds anything.
+/// Decompresses `elements`, the body after its length prefix, into `out`. Returns `None` if the input is corrupt or
+/// does not fill `out` exactly; the contents of `out` are then unspecified.
 pub(crate) fn decompress(elements: &[u8], out: &mut [u8]) -> Option<()> {
-    // With registers of 32 bytes a copy takes half as many instructions.
-    on_this(
+    // With 32-byte AVX2 registers, a copy takes half as many instructions.
+    with_cpu_features(
         #[inline(always)]
         || fill(elements, out),
     )
@@ -75,7 +74,7 @@ pub(crate) fn decompress(elements: &[u8], out: &mut [u8]) -> Option<()> {
 /// Decompresses all elements into `out`.
 #[inline(always)]
 fn fill(mut elements: &[u8], out: &mut [u8]) -> Option<()> {
-    // How many bytes are decompressed.
+    // Number of bytes written to `out`.
     let mut len = 0usize;
     let mut tag = elements.first().copied().unwrap_or_default();
     while let Some(head) = elements.first_chunk::<{ STRIDE + TAG_MAX }>()
@@ -105,7 +104,7 @@ fn fill(mut elements: &[u8], out: &mut [u8]) -> Option<()> {
     (len == out.len()).then_some(())
 }
 
-/// Decompresses one element of any kind, behind the first `len` bytes of `out`. Gives what follows it, and the new length.
+/// Decompresses one element on the slow path, writing at offset `len`. Returns the remaining input and the new length.
 #[cold]
 #[inline(never)]
 fn any_element<'e>(elements: &'e [u8], out: &mut [u8], len: usize) -> Option<(&'e [u8], usize)> {
@@ -116,12 +115,12 @@ fn any_element<'e>(elements: &'e [u8], out: &mut [u8], len: usize) -> Option<(&'
 
 struct Output<'a> {
     bytes: &'a mut [u8],
-    /// How many are decompressed.
+    /// Number of bytes written.
     len: usize,
 }
 
 impl Output<'_> {
-    /// Decompresses any one element. Gives what follows it.
+    /// Decompresses one element of any kind, and returns the remaining input.
     fn element<'e>(&mut self, elements: &'e [u8]) -> Option<&'e [u8]> {
         let (&tag, rest) = elements.split_first()?;
         let high = usize::from(tag >> 2);
@@ -155,12 +154,12 @@ impl Output<'_> {
         };
         let from = self.len.checked_sub(offset).filter(|_| offset > 0)?;
         let window = self.bytes.get_mut(from..self.len + len)?;
-        // What is copied may begin with what the copy makes: the distance doubles with each round.
-        let mut made = offset;
-        while made < window.len() {
-            let part = made.min(window.len() - made);
-            window.copy_within(..part, made);
-            made += part;
+        // A copy may overlap its own output. The repeated pattern doubles in each iteration.
+        let mut produced = offset;
+        while produced < window.len() {
+            let part = produced.min(window.len() - produced);
+            window.copy_within(..part, produced);
+            produced += part;
         }
         self.len += len;
         Some(rest)
@@ -172,7 +171,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// What the library makes of the same elements.
+    /// Decodes `elements` with the `snap` crate, as a reference.
     fn expected(elements: &[u8], len: usize) -> Option<Vec<u8>> {
         let mut body = Vec::new();
         let mut rest = len;
@@ -185,7 +184,7 @@ mod tests {
         snap::raw::Decoder::new().decompress_vec(&body).ok()
     }
 
-    /// Both ways, whatever this processor has.
+    /// Compares both the CPU-dispatched and the baseline decoder with the reference.
     fn check(elements: &[u8], len: usize) {
         let expected = expected(elements, len);
         let mut out = vec![0xa5; len];
@@ -195,7 +194,7 @@ mod tests {
         assert_eq!(filled.map(|()| &out), expected.as_ref());
     }
 
-    /// An element, mostly one that can be meant.
+    /// Generates an element that is usually valid.
     fn element() -> impl Strategy<Value = Vec<u8>> {
         let literal = proptest::collection::vec(any::<u8>(), 1..=60).prop_map(|bytes| {
             let mut element = vec![(bytes.len() as u8 - 1) << 2];
@@ -208,51 +207,51 @@ mod tests {
             element.extend(bytes);
             element
         });
-        let near = (any::<u8>(), any::<u8>()).prop_map(|(tag, low)| vec![tag & 0x1c | 1, low]);
-        let far = (any::<u8>(), 0..2000u16).prop_map(|(tag, offset)| {
+        let copy1 = (any::<u8>(), any::<u8>()).prop_map(|(tag, low)| vec![tag & 0x1c | 1, low]);
+        let copy2 = (any::<u8>(), 0..2000u16).prop_map(|(tag, offset)| {
             let [low, high] = offset.to_le_bytes();
             vec![tag & 0xfc | 2, low, high]
         });
-        let farther = (any::<u8>(), 0..2000u32).prop_map(|(tag, offset)| {
+        let copy4 = (any::<u8>(), 0..2000u32).prop_map(|(tag, offset)| {
             let mut element = vec![tag | 3];
             element.extend(offset.to_le_bytes());
             element
         });
-        prop_oneof![8 => literal, 2 => long, 8 => near, 8 => far, 1 => farther]
+        prop_oneof![8 => literal, 2 => long, 8 => copy1, 8 => copy2, 1 => copy4]
     }
 
-    /// How many bytes an undamaged row of elements makes.
-    fn made(elements: &[Vec<u8>]) -> usize {
-        let made = elements.iter().map(|element| match element[0] & 3 {
+    /// Returns the decompressed length of valid elements.
+    fn decoded_len(elements: &[Vec<u8>]) -> usize {
+        let produced = elements.iter().map(|element| match element[0] & 3 {
             0 if element[0] >> 2 == 61 => element.len() - 3,
             0 => element.len() - 1,
             1 => 4 + usize::from(element[0] >> 2 & 7),
             _ => 1 + usize::from(element[0] >> 2),
         });
-        made.sum()
+        produced.sum()
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_what_the_library_makes_of_them(elements in proptest::collection::vec(any::<u8>(), 0..400), len in 0..1000usize) {
+        fn arbitrary_bytes_decode_like_the_reference(elements in proptest::collection::vec(any::<u8>(), 0..400), len in 0..1000usize) {
             check(&elements, len);
         }
 
         #[test]
-        fn rows_of_elements_are_what_the_library_makes_of_them(
+        fn generated_elements_decode_like_the_reference(
             first in proptest::collection::vec(any::<u8>(), 60),
             rows in proptest::collection::vec(element(), 0..200),
             wrong in prop_oneof![9 => Just(0usize), 1 => 0..3usize],
         ) {
             let mut elements = vec![[&[59 << 2], &first[..]].concat()];
             elements.extend(rows);
-            let len = made(&elements);
+            let len = decoded_len(&elements);
             check(&elements.concat(), len + wrong);
             check(&elements.concat(), len.saturating_sub(wrong));
         }
 
         #[test]
-        fn what_was_compressed_comes_back(words in proptest::collection::vec(0..40u32, 0..5000), cut in any::<proptest::sample::Index>()) {
+        fn compressed_data_round_trips(words in proptest::collection::vec(0..40u32, 0..5000), cut in any::<proptest::sample::Index>()) {
             let body: Vec<u8> = words.iter().flat_map(|word| format!("word{word} {}", word * word).into_bytes()).collect();
             let wire = crate::compression::snappy(&body);
             let elements = &wire[wire.iter().take_while(|byte| **byte >= 0x80).count() + 1..];

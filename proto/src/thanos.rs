@@ -1,9 +1,10 @@
-//! Thanos's read protocol over gRPC: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars`, `thanos.Metadata`,
-//! `thanos.Rules` and `thanos.Targets`.
+//! Thanos's gRPC read APIs: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars`, `thanos.Metadata`, `thanos.Rules`
+//! and `thanos.Targets`.
 //!
-//! It is how processes read from each other, in both directions compatible with Thanos: [`routes`] serves any
-//! [`SelectTenants`](model::select::SelectTenants), and [`StoreClient`] asks another process, ours or Thanos's. Chunks pass through as stored
-//! if the caller can read them. The tenant travels in the metadata of a call, under the names that remote write uses for its headers.
+//! Processes read from each other through these APIs, and both sides are compatible with Thanos. [`routes`] serves any
+//! [`SelectTenants`](model::select::SelectTenants), and [`StoreClient`] queries a Narthex or Thanos process. Chunks are
+//! sent as stored if the caller can read them. The tenant is sent in the call's metadata, under the same names as the
+//! remote write headers.
 
 mod message;
 mod aggregate;
@@ -24,7 +25,7 @@ pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
 pub use server::{Description, EncodeChunks, ParseSelectors, QueueTimer, StoreService, routes};
 
-/// The metadata key under which the tenant travels, as Thanos writes it.
+/// The metadata key of the tenant, as in Thanos.
 const TENANT_KEY: &str = "thanos-tenant";
 
 /// Metadata key that marks a call from a Narthex process.
@@ -50,6 +51,6 @@ struct SessionFrame {
 /// do not match a query, although the unlabelled data may.
 const PLACEHOLDER_LABEL: (&str, &str) = ("__store__", "narthex");
 
-/// Largest message that is taken. Thanos's store gateway puts all chunks of a series into one message, which may be large; ours are
-/// about a megabyte.
+/// Maximum size of a received message. Thanos's store gateway puts all chunks of a series into one message, which can
+/// be large; Narthex's messages are about a megabyte.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

@@ -27,15 +27,16 @@ impl Error {
     /// A missing space or quote turns a secret into a key (`{token:abc}`, `{token: a,bc}`). So a key is quoted only if
     /// it is nearly a known one, or has a value and looks like the name of a setting.
     pub(super) fn unknown_key(key: &str, has_value: bool, known: &[&str]) -> Self {
-        let near = nearest(key, known);
-        let typo = near.is_some_and(|near| strsim::osa_distance(&near.to_lowercase(), &key.to_lowercase()) <= 3);
+        let closest = nearest(key, known);
+        let typo =
+            closest.is_some_and(|closest| strsim::osa_distance(&closest.to_lowercase(), &key.to_lowercase()) <= 3);
         let unusual = key.chars().filter(|c| c.is_ascii_digit() || c.is_ascii_uppercase());
         let name = match is_name(key) && (typo || has_value && unusual.count() <= 2) {
             true => format!(" {key:?}"),
             false => String::new(),
         };
-        Self::new(match near {
-            Some(near) => format!("unknown key{name}; did you mean {near:?}?"),
+        Self::new(match closest {
+            Some(closest) => format!("unknown key{name}; did you mean {closest:?}?"),
             None if (1..=30).contains(&known.len()) => format!("unknown key{name}; valid keys: {}", known.join(", ")),
             None => format!("unknown key{name}"),
         })
@@ -107,7 +108,7 @@ impl serde::de::Error for Error {
     }
 
     fn unknown_variant(variant: &str, known: &'static [&'static str]) -> Self {
-        let hint = nearest(variant, known).map(|near| format!("; did you mean {near:?}?"));
+        let hint = nearest(variant, known).map(|closest| format!("; did you mean {closest:?}?"));
         Self::new(format_args!(
             "expected one of {}{}",
             known.join(", "),

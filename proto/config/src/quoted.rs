@@ -1,4 +1,5 @@
-//! Indents the continuation lines of quoted scalars. YAML requires that, but the parsers of Prometheus and Thanos do not.
+//! Indents the continuation lines of quoted scalars. YAML requires that, but the parsers of Prometheus and Thanos do
+//! not.
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use std::{collections::VecDeque, iter::repeat_n};

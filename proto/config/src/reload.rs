@@ -1,6 +1,7 @@
 //! Reloads configuration files while the process runs.
 //!
-//! An invalid file stops start-up. Later, an invalid, emptied or truncated file is logged and the last good settings stay.
+//! An invalid file stops start-up. Later, an invalid, emptied or truncated file is logged and the last good settings
+//! stay.
 
 use crate::file;
 use anyhow::Context;
@@ -12,36 +13,36 @@ use prometheus_client::{
 use std::{path::Path, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// How often a file is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Interval between checks of a file for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A changed file must stay the same for this long, so that a write in progress is not applied.
-const SETTLE: Duration = Duration::from_millis(250);
+const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 /// Reads a text file of at most [`crate::DOCUMENT_BYTES_MAX`].
 pub fn read(env: &Env, path: &Path) -> anyhow::Result<String> {
     file::read(&*env.fs, path)
 }
 
-/// Follows such files until the process ends, and shows in its metrics whether their last change could be used.
+/// Watches configuration files and exports whether each file's last reload succeeded.
 #[derive(Clone)]
 pub struct SettingsFiles {
-    /// Where files are read.
+    /// The environment through which files are read.
     pub env: Env,
     stop: CancellationToken,
-    usable: Family<Vec<(&'static str, &'static str)>, Gauge>,
+    last_reload_ok: Family<Vec<(&'static str, &'static str)>, Gauge>,
     checks: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
 impl SettingsFiles {
-    /// Follows files until `stop` is cancelled.
+    /// Creates a watcher that runs until `stop` is cancelled, and registers its metrics.
     pub fn new(env: Env, stop: CancellationToken, registry: &mut Registry) -> Self {
-        let usable = Family::default();
+        let last_reload_ok = Family::default();
         registry.register(
             "narthex_config_last_reload_successful",
             "Whether the last reload of a configuration file succeeded; after a failure the previous settings stay \
              in use",
-            usable.clone(),
+            last_reload_ok.clone(),
         );
         let checks = Family::default();
         let help = "Checks of a configuration file for changes, by whether its last reload had succeeded";
@@ -49,12 +50,13 @@ impl SettingsFiles {
         Self {
             env,
             stop,
-            usable,
+            last_reload_ok,
             checks,
         }
     }
 
-    /// Hands what `read` gives to `apply`, now and whenever it changes. `what` names it in messages.
+    /// Passes the result of `read` to `apply`, once immediately and then whenever it changes. `what` names the file in
+    /// logs and metrics.
     pub fn follow(
         &self,
         what: &'static str,
@@ -63,22 +65,22 @@ impl SettingsFiles {
     ) -> anyhow::Result<()> {
         let text = read(&self.env).with_context(|| what.to_owned())?;
         apply(&text).with_context(|| what.to_owned())?;
-        let usable = self.usable.get_or_create_owned(&vec![("file", what)]);
-        usable.set(1);
+        let last_reload_ok = self.last_reload_ok.get_or_create_owned(&vec![("file", what)]);
+        last_reload_ok.set(1);
         let checks =
             ["failure", "success"].map(|result| self.checks.get_or_create_owned(&[("file", what), ("result", result)]));
-        let (world, stop) = (self.env.clone(), self.stop.clone());
+        let (env, stop) = (self.env.clone(), self.stop.clone());
         let watch = async move {
-            let read = || read(&world).map_err(|error| format!("{error:#}"));
-            let (mut known, mut in_use) = (Ok(text.clone()), text);
+            let read = || read(&env).map_err(|error| format!("{error:#}"));
+            let (mut last_seen, mut in_use) = (Ok(text.clone()), text);
             loop {
-                tokio::select! { () = world.clock.sleep(LOOK_EVERY) => {}, () = stop.cancelled() => return }
-                checks[usize::from(usable.get() == 1)].inc();
+                tokio::select! { () = env.clock.sleep(POLL_INTERVAL) => {}, () = stop.cancelled() => return }
+                checks[usize::from(last_reload_ok.get() == 1)].inc();
                 let found = read();
-                if found == known {
+                if found == last_seen {
                     continue;
                 }
-                world.clock.sleep(SETTLE).await;
+                env.clock.sleep(SETTLE_TIME).await;
                 if read() != found {
                     continue;
                 }
@@ -89,12 +91,12 @@ impl SettingsFiles {
                         .map_err(|error| format!("{error:#}")),
                     Err(error) => Err(error.clone()),
                 };
-                usable.set(applied.is_ok().into());
+                last_reload_ok.set(applied.is_ok().into());
                 match applied {
                     Ok(()) => tracing::info!("{what}: reloaded"),
                     Err(error) => tracing::error!(error, "{what}: reload failed; keeping the previous settings"),
                 }
-                known = found;
+                last_seen = found;
             }
         };
         self.env.spawn.task("watch-file", Box::pin(watch));

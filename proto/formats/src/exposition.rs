@@ -27,7 +27,7 @@ pub struct Sample<'a> {
     pub metadata: Option<&'a Metadata>,
     /// Its labels with the metric name, not validated.
     pub labels: &'a [Pair<'a>],
-    /// Its value.
+    /// The sample value.
     pub value: Value<'a>,
     /// Whether the body gives it a timestamp.
     pub has_timestamp: bool,

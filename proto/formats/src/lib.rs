@@ -1,9 +1,9 @@
 //! Decoders of the push protocols other than remote write: OTLP metrics, Prometheus and OpenMetrics text, and Influx
 //! line protocol.
 //!
-//! Each works in two steps. A [`Cursor`] walks the body in place and gives every sample to a [`Sink`], with a hash of
-//! the bytes that identify its series. Only if the sink does not know that hash does it ask the [`Document`] for the
-//! labels. So a known series costs no allocation, and its labels are not parsed.
+//! Decoding has two steps. A [`Cursor`] walks the body in place and passes every sample to a [`Sink`], with a hash of
+//! the bytes that identify its series. The sink requests the labels from the [`Document`] only if the hash is new, so a
+//! known series needs no allocation or label parsing.
 //!
 //! A module imports only from those above it.
 #![warn(missing_docs)]

@@ -1,7 +1,7 @@
-//! The administration seam: take samples back, tidy up after it, keep a copy.
+//! The administration interface: series deletion, tombstone cleanup and snapshots.
 //!
-//! The HTTP API asks, behind a switch; whatever holds samples on a disk of its own answers. Each operation concerns one tenant, and
-//! may be asked again after any failure: what was done stays done, the rest follows.
+//! The HTTP admin API calls it, and components that store samples implement it. Each operation applies to one tenant
+//! and can be retried after any failure: completed steps persist and the retry performs the rest.
 
 use crate::{
     matcher::Matcher,
@@ -12,13 +12,14 @@ use crate::{
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
-/// What became of a deletion.
+/// The result of a deletion.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deleted {
-    /// Series that had samples to delete; a series that lies in memory and in blocks counts once for each.
+    /// Number of series that had samples to delete. A series that is both in the head and in blocks counts once for
+    /// each.
     pub series: u64,
-    /// Copies that the deletion could not reach, in words for the operator (such as blocks that lie in the bucket already). Empty
-    /// when nothing that this process serves gives the samples back any more.
+    /// Operator-facing descriptions of copies that the deletion could not reach, such as uploaded blocks. Empty if this
+    /// process no longer serves any of the samples.
     pub unreached: Vec<String>,
 }
 
@@ -91,23 +92,22 @@ pub enum Cancellation {
     Refused(String),
 }
 
-/// Why an operation was not done.
+/// An error from an admin operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// Starting, or another operation is under way: ask again later.
+    /// The storage is starting up or another operation is running. Retry later.
     #[error("{0}")]
     Unavailable(String),
-    /// A file could not be written or read; says which and why.
+    /// A file could not be read or written. The message names the file and the cause.
     #[error("{0}")]
     Storage(String),
 }
 
-/// Operations that change or copy what is stored. Implemented by the ingester.
+/// Operations that modify or copy stored data. Implemented by the ingester.
 pub trait Administer: Send + Sync {
-    /// Deletes the samples inside `range` (both ends included) of every series that satisfies all matchers of any of the
-    /// `selectors`; no selector, nothing deleted. When it answers `Ok`, the samples are not given back any more, also not after a
-    /// restart or power loss. Space is freed later ([`Administer::clean_tombstones`]). A sample of that time that is pushed
-    /// afterwards is a new one and stays.
+    /// Deletes the samples in `range` (inclusive) of every series that matches any of the `selectors`. An empty list
+    /// deletes nothing. After `Ok`, queries no longer return the samples, even after a restart or power loss.
+    /// [`Administer::clean_tombstones`] frees the space later. Samples pushed into the range afterwards are kept.
     fn delete_series<'a>(
         &'a self,
         tenant: &'a Tenant,
@@ -154,11 +154,11 @@ pub trait Administer: Send + Sync {
         Box::pin(async move { Ok(self.deletions(tenant).await?.into_iter().map(Into::into).collect()) })
     }
 
-    /// Rewrites the local blocks that hold deleted samples, so that their space is free. A block that loses its last sample goes.
+    /// Rewrites local blocks that contain deleted samples to free their space. Blocks that become empty are removed.
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>>;
 
-    /// Keeps a copy of the local blocks, and of what is in memory unless `skip_head`, in a new folder below `snapshots/` of the
-    /// data folder, and gives that folder's name. The folder holds Prometheus blocks and nothing else, so that a Prometheus can be
-    /// started on it. A failed snapshot leaves no folder of a final name behind.
+    /// Copies the local blocks, and the head unless `skip_head` is set, to a new directory under `snapshots/` in the
+    /// data directory, and returns its name. The directory contains only Prometheus blocks, so Prometheus can be
+    /// started on it. A failed snapshot leaves no directory under the final name.
     fn snapshot<'a>(&'a self, tenant: &'a Tenant, skip_head: bool) -> BoxFuture<'a, Result<String, AdminError>>;
 }

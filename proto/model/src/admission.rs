@@ -11,20 +11,20 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Lets a bounded number of requests run and a bounded number wait.
+/// Limits the number of running and queued requests.
 #[derive(Clone)]
 pub struct Gate {
     shared: Arc<Shared>,
 }
 
-/// How many requests may be where.
+/// The limits of a [`Gate`].
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Run at the same time; at least one may.
+    /// Maximum number of running requests. 0 is treated as 1.
     pub running: usize,
-    /// Run at the same time for one tenant, so that places stay free for others; 0 for no bound of its own.
+    /// Maximum number of running requests per tenant, which keeps slots free for other tenants. 0 disables this limit.
     pub tenant_running: usize,
-    /// Wait for their turn.
+    /// Maximum number of queued requests.
     pub waiting: usize,
 }
 
@@ -43,26 +43,26 @@ struct State {
     reserved: usize,
     /// Counts arrivals and releases.
     turns: u64,
-    /// Tenants with a request inside; others are forgotten.
-    tenants: BTreeMap<Tenant, Line>,
+    /// Tenants with a running or queued request. Idle tenants are removed.
+    tenants: BTreeMap<Tenant, TenantQueue>,
 }
 
-/// The requests of one tenant.
+/// The running count and the queue of one tenant.
 #[derive(Default)]
-struct Line {
+struct TenantQueue {
     running: usize,
     /// When the tenant began to wait or last released a slot.
     turn: u64,
     waiting: VecDeque<oneshot::Sender<Result<Permit, Full>>>,
 }
 
-/// The right to run; dropping it lets the next one in.
+/// A slot for one running request. Dropping it admits the next queued request.
 pub struct Permit {
     shared: Arc<Shared>,
     tenant: Tenant,
 }
 
-/// Too many requests are waiting.
+/// The request was rejected because the queue is full.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; try again later")]
 pub struct Full {
@@ -101,12 +101,12 @@ impl Gate {
         while self.shared.admit_next(self.shared.state.lock()) {}
     }
 
-    /// Waits for a turn. The caller bounds the time; it may go away at any moment.
+    /// Waits for a slot. The future is cancel-safe; the caller is responsible for a timeout.
     pub async fn enter(&self, tenant: &Tenant) -> Result<Permit, Full> {
         let receiver = {
             let (shared, mut state) = (&self.shared, self.shared.state.lock());
             // While slots are free, only tenants at their own limit wait.
-            let own = state.tenants.get(tenant).map_or(0, |line| line.running);
+            let own = state.tenants.get(tenant).map_or(0, |queue| queue.running);
             if state.has_slot(own, &shared.bounds) {
                 return Ok(shared.admit(&mut state, tenant));
             }
@@ -115,44 +115,44 @@ impl Gate {
             }
             let (sender, receiver) = oneshot::channel();
             let turn = state.next_turn();
-            let line = state.tenants.entry(tenant.clone()).or_default();
-            if line.waiting.is_empty() {
-                line.turn = turn;
+            let queue = state.tenants.entry(tenant.clone()).or_default();
+            if queue.waiting.is_empty() {
+                queue.turn = turn;
             }
-            line.waiting.push_back(sender);
+            queue.waiting.push_back(sender);
             state.waiting += 1;
-            shared.show(&state);
+            shared.report_counts(&state);
             receiver
         };
-        let mut place = Place {
+        let mut entry = QueueEntry {
             shared: &self.shared,
             tenant,
             receiver,
         };
-        // The other end is dropped only with the gate; then nothing runs any more.
-        (&mut place.receiver).await.unwrap_or_else(|_| Err(self.shared.full()))
+        // The sender is dropped unused only when the gate itself is dropped.
+        (&mut entry.receiver).await.unwrap_or_else(|_| Err(self.shared.full()))
     }
 }
 
 impl Shared {
-    /// Counts a request of `tenant` as running.
+    /// Counts a request of `tenant` as running and returns its permit.
     fn admit(self: &Arc<Self>, state: &mut State, tenant: &Tenant) -> Permit {
         state.running += 1;
         state.tenants.entry(tenant.clone()).or_default().running += 1;
-        self.show(state);
+        self.report_counts(state);
         Permit {
             shared: self.clone(),
             tenant: tenant.clone(),
         }
     }
 
-    /// A request has ended: the next one gets its place.
+    /// Releases the slot of a finished request and admits the next one.
     fn release(self: &Arc<Self>, tenant: &Tenant) {
         let mut state = self.state.lock();
         state.running -= 1;
         let turn = state.next_turn();
-        if let Some(line) = state.tenants.get_mut(tenant) {
-            (line.running, line.turn) = (line.running - 1, turn);
+        if let Some(queue) = state.tenants.get_mut(tenant) {
+            (queue.running, queue.turn) = (queue.running - 1, turn);
         }
         state.forget_if_idle(tenant);
         self.admit_next(state);
@@ -162,13 +162,13 @@ impl Shared {
     fn admit_next(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> bool {
         let next = state.next_waiting(&self.bounds);
         let turn = next.map(|(tenant, sender)| (self.admit(&mut state, &tenant), sender));
-        self.show(&state);
-        // Unlocked first: if the waiting one has just gone, its permit comes back and is dropped here, which locks again.
+        self.report_counts(&state);
+        // Unlock first: if the waiter was just cancelled, its permit is dropped here, which takes the lock again.
         drop(state);
         turn.map(|(permit, sender)| drop(sender.send(Ok(permit)))).is_some()
     }
 
-    fn show(&self, state: &State) {
+    fn report_counts(&self, state: &State) {
         (self.report)(state.running, state.waiting);
     }
 
@@ -196,10 +196,10 @@ impl State {
     /// The request whose turn it is, if there is a slot for it.
     fn next_waiting(&mut self, bounds: &Bounds) -> Option<(Tenant, oneshot::Sender<Result<Permit, Full>>)> {
         loop {
-            let next_in_line = |line: &Line| !line.waiting.is_empty() && self.has_slot(line.running, bounds);
-            let waiting = self.tenants.iter().filter(|(_, line)| next_in_line(line));
+            let is_eligible = |queue: &TenantQueue| !queue.waiting.is_empty() && self.has_slot(queue.running, bounds);
+            let waiting = self.tenants.iter().filter(|(_, queue)| is_eligible(queue));
             let tenant = waiting
-                .min_by_key(|(_, line)| (line.running, line.turn))
+                .min_by_key(|(_, queue)| (queue.running, queue.turn))
                 .map(|(tenant, _)| tenant.clone())?;
             let sender = self.tenants.get_mut(&tenant)?.waiting.pop_front()?;
             self.waiting -= 1;
@@ -210,14 +210,15 @@ impl State {
         }
     }
 
-    /// Makes room for a request of `tenant` at the cost of a tenant that has more of them waiting.
+    /// Makes room for a request of `tenant` by rejecting the newest request of a tenant with a longer queue. Returns
+    /// false if there is no such tenant.
     fn evict(&mut self, tenant: &Tenant, full: Full) -> bool {
-        let own = self.tenants.get(tenant).map_or(0, |line| line.waiting.len());
-        let longest = self.tenants.values_mut().max_by_key(|line| line.waiting.len());
-        let Some(line) = longest.filter(|line| line.waiting.len() > own + 1) else {
+        let own = self.tenants.get(tenant).map_or(0, |queue| queue.waiting.len());
+        let longest = self.tenants.values_mut().max_by_key(|queue| queue.waiting.len());
+        let Some(queue) = longest.filter(|queue| queue.waiting.len() > own + 1) else {
             return false;
         };
-        let Some(newest) = line.waiting.pop_back() else {
+        let Some(newest) = queue.waiting.pop_back() else {
             return false;
         };
         self.waiting -= 1;
@@ -229,7 +230,7 @@ impl State {
         if self
             .tenants
             .get(tenant)
-            .is_some_and(|line| line.running == 0 && line.waiting.is_empty())
+            .is_some_and(|queue| queue.running == 0 && queue.waiting.is_empty())
         {
             self.tenants.remove(tenant);
         }
@@ -242,25 +243,25 @@ impl Drop for Permit {
     }
 }
 
-/// A place in the queue; one who leaves gives it up.
-struct Place<'a> {
+/// A queued request. Dropping it removes the request from the queue.
+struct QueueEntry<'a> {
     shared: &'a Arc<Shared>,
     tenant: &'a Tenant,
     receiver: oneshot::Receiver<Result<Permit, Full>>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
         self.receiver.close();
         let mut state = self.shared.state.lock();
-        if let Some(line) = state.tenants.get_mut(self.tenant) {
-            let before = line.waiting.len();
-            line.waiting.retain(|sender| !sender.is_closed());
-            let gone = before - line.waiting.len();
+        if let Some(queue) = state.tenants.get_mut(self.tenant) {
+            let before = queue.waiting.len();
+            queue.waiting.retain(|sender| !sender.is_closed());
+            let gone = before - queue.waiting.len();
             state.waiting -= gone;
         }
         state.forget_if_idle(self.tenant);
-        self.shared.show(&state);
+        self.shared.report_counts(&state);
     }
 }
 
@@ -285,7 +286,7 @@ mod tests {
         Tenant::new(name).unwrap()
     }
 
-    /// A request that has already lined up.
+    /// Starts a request and asserts that it is queued.
     fn wait(gate: &Gate, name: &str) -> BoxFuture<'static, Result<Permit, Full>> {
         let (gate, tenant) = (gate.clone(), tenant(name));
         let mut waiting = async move { gate.enter(&tenant).await }.boxed();
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_given_in_the_order_of_arrival() {
+    fn slots_are_granted_in_arrival_order() {
         let gate = gate(1, 10);
         let first = enter(&gate, "a").unwrap().unwrap();
         let mut second = wait(&gate, "a");
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_with_less_running_comes_first() {
+    fn tenant_with_fewer_running_requests_is_admitted_first() {
         let gate = gate(2, 10);
         let running = [enter(&gate, "a").unwrap().unwrap(), enter(&gate, "a").unwrap().unwrap()];
         let mut flood: Vec<_> = (0..5).map(|_| wait(&gate, "a")).collect();
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_at_its_own_bound_leaves_places_free() {
+    fn per_tenant_limit_leaves_slots_for_other_tenants() {
         let gate = bounded(Bounds {
             running: 3,
             tenant_running: 2,
@@ -337,7 +338,7 @@ mod tests {
         let mut third = wait(&gate, "a");
         let other = enter(&gate, "b").unwrap().unwrap();
         let mut fourth = wait(&gate, "a");
-        // The place of the other tenant is not for those at their bound.
+        // A slot freed by another tenant does not go to a tenant at its limit.
         drop(other);
         assert!((&mut third).now_or_never().is_none());
         let _other = enter(&gate, "b").unwrap().unwrap();
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_drowns_only_itself() {
+    fn full_queue_rejects_requests_of_the_tenant_with_the_most_queued() {
         let gate = gate(1, 4);
         let _running = enter(&gate, "a").unwrap().unwrap();
         let mut flood: Vec<_> = (0..4).map(|_| wait(&gate, "a")).collect();
@@ -388,13 +389,13 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_gives_up_the_place() {
+    fn cancelled_request_releases_its_queue_entry_and_slot() {
         let gate = gate(1, 1);
         let running = enter(&gate, "a").unwrap().unwrap();
         drop(wait(&gate, "a"));
         let granted = wait(&gate, "a");
         drop(running);
-        // It has been granted a permit that it never took.
+        // This request was granted a permit but never polled again.
         drop(granted);
         let inside = {
             let state = gate.shared.state.lock();

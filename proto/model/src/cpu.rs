@@ -7,51 +7,54 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// So long a thread computes before it lets others go first. Offering the processor costs as much as half a microsecond of work.
-const TURN: Duration = Duration::from_micros(250);
+/// Minimum time between two yields of a thread. A yield costs about half a microsecond.
+const TIME_SLICE: Duration = Duration::from_micros(250);
 
-/// Lets threads that wait for this processor go first, if this one had it for a while. For work that those who take writes should not have to
-/// wait for, between its pieces, where it holds no lock.
+/// Yields the CPU to other threads, unless this thread has yielded very recently. Call it between the steps of long
+/// computations that must not delay writes, with no lock held.
 ///
-/// Low priority does not do it: since version 6.6 Linux lets who computes go on until a tick of its clock finds the turn over, and a thread that
-/// wakes waits for milliseconds. Who gives way loses the rest of its turn: beside a thread on each processor that never does, a large question
-/// took ten times as long. With a low priority as well it would get next to nothing.
+/// A low priority is not enough: since Linux 6.6, a running thread keeps the CPU until a scheduler tick ends its time
+/// slice, so a waking thread can wait for milliseconds. A yield forfeits the rest of the slice: with a non-yielding
+/// thread on every CPU, a large query took ten times as long. Combined with a low priority, yielding would starve the
+/// thread.
 #[expect(clippy::disallowed_methods, reason = "nothing depends on it but who computes first")]
-pub fn give_way() {
+pub fn yield_if_due() {
     thread_local! {
-        static GAVE: Cell<Option<Instant>> = const { Cell::new(None) };
+        static LAST_YIELD: Cell<Option<Instant>> = const { Cell::new(None) };
     }
     let now = Instant::now();
-    if GAVE.get().is_none_or(|gave| now - gave >= TURN) {
+    if LAST_YIELD.get().is_none_or(|last| now - last >= TIME_SLICE) {
         std::thread::yield_now();
-        GAVE.set(Some(now));
+        LAST_YIELD.set(Some(now));
     }
 }
 
-/// So many calls of [`give_way_at_times`] share a look at the clock.
-const CALLS_PER_LOOK: u32 = 32;
+/// Number of [`yield_in_loop`] calls per clock read.
+const CALLS_PER_CLOCK_READ: u32 = 32;
 
-/// [`give_way`] for loops whose steps take microseconds or less, such as one for each series: a look at the clock would cost as much.
+/// Like [`yield_if_due`], but reads the clock only on some calls. Use it in loops whose iterations take microseconds or
+/// less, where a clock read would cost as much as the iteration.
 #[inline]
-pub fn give_way_at_times() {
+pub fn yield_in_loop() {
     thread_local! {
         static CALLS: Cell<u32> = const { Cell::new(0) };
     }
     CALLS.set(CALLS.get().wrapping_add(1));
-    if CALLS.get().is_multiple_of(CALLS_PER_LOOK) {
-        give_way();
+    if CALLS.get().is_multiple_of(CALLS_PER_CLOCK_READ) {
+        yield_if_due();
     }
 }
 
-/// Runs `work` as it is compiled for this processor: once more for all that have AVX2 and the bit instructions that came with it. What
-/// `work` calls is compiled so where it is inlined, so mark it and the closure `#[inline(always)]`. The results are the same.
+/// Runs `work` compiled with AVX2, BMI1, BMI2, LZCNT and POPCNT if the CPU supports them, and with the baseline
+/// instruction set otherwise. The results are identical. Only inlined code gets the features, so mark the closure and
+/// its callees `#[inline(always)]`.
 ///
-/// Programs for x86-64 are made of what the first of its kind had. It shifts by a variable number of bits in three steps where later ones need
-/// one, and such shifts are most of what packing and unpacking samples is.
+/// Baseline x86-64 needs three micro-operations for a variable shift where BMI2 needs one, and such shifts dominate
+/// sample encoding and decoding.
 ///
-/// It costs some ten instructions, so give it a batch and not a sample.
+/// The dispatch costs about ten instructions, so call it per batch rather than per sample.
 #[inline(always)]
-pub fn on_this<T>(work: impl FnOnce() -> T) -> T {
+pub fn with_cpu_features<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]
     if std::is_x86_feature_detected!("avx2")
         && std::is_x86_feature_detected!("bmi1")
@@ -64,13 +67,21 @@ pub fn on_this<T>(work: impl FnOnce() -> T) -> T {
             reason = "the function is safe on a processor that has what was just asked for"
         )]
         // SAFETY: all features were detected.
-        return unsafe { wide(work) };
+        return unsafe { run_with_avx2(work) };
     }
     work()
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,bmi1,bmi2,lzcnt,popcnt")]
-fn wide<T>(work: impl FnOnce() -> T) -> T {
+fn run_with_avx2<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
+
+// Released names.
+#[doc(hidden)]
+pub use with_cpu_features as on_this;
+#[doc(hidden)]
+pub use yield_if_due as give_way;
+#[doc(hidden)]
+pub use yield_in_loop as give_way_at_times;

@@ -1,4 +1,4 @@
-//! Time, chance, files and tasks, injected: all that differs between production, tests and simulation.
+//! Injected time, randomness, files and tasks: everything that differs between production, tests and simulation.
 
 pub mod memory;
 pub mod testing;
@@ -7,16 +7,16 @@ use crate::{memory::Budget, time::Timestamp};
 use futures::future::BoxFuture;
 use std::{io, ops::Deref, path::Path, sync::Arc, time::Duration};
 
-/// Everything that a part of the system may do to the world outside its own memory.
+/// A component's access to the clock, randomness, the file system and background tasks.
 #[derive(Clone)]
 pub struct Env {
-    /// What time it is.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Random numbers; a seed replays a run.
+    /// The random number generator. Seeding it makes a run reproducible.
     pub rng: Arc<dyn Rng>,
-    /// Local files.
+    /// The local file system.
     pub fs: Arc<dyn Fs>,
-    /// Background work.
+    /// The spawner of tasks and threads.
     pub spawn: Arc<dyn Spawn>,
 }
 
@@ -34,19 +34,19 @@ impl Env {
     }
 }
 
-/// Tells the time.
+/// A source of time.
 pub trait Clock: Send + Sync {
     /// Wall clock, milliseconds since the Unix epoch. It may jump in both directions.
     fn now(&self) -> Timestamp;
 
-    /// Time since some fixed moment; never goes back.
+    /// Returns the time since an arbitrary fixed instant. It never decreases.
     fn monotonic(&self) -> Duration;
 
     /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }
 
-/// Gives random numbers.
+/// A source of random numbers.
 pub trait Rng: Send + Sync {
     /// 64 random bits.
     fn next_u64(&self) -> u64;
@@ -54,24 +54,24 @@ pub trait Rng: Send + Sync {
 
 /// Runs work in the background.
 pub trait Spawn: Send + Sync {
-    /// Runs an asynchronous task to its end.
+    /// Spawns an asynchronous task.
     fn task(&self, name: &str, task: BoxFuture<'static, ()>);
 
-    /// The same for one that answers a question: whoever writes comes first where processors are short.
+    /// Spawns a task that serves a query. Writes take priority over it when CPU is scarce.
     fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
         self.task(name, task);
     }
 
-    /// Runs work that blocks or computes for long, on a thread where that hurts nobody; completes when it is done.
+    /// Runs blocking or CPU-heavy work on a thread reserved for such work. The future completes when the work is done.
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// The same for long work that serves nobody in particular, such as cutting blocks: whoever is being served comes first where
-    /// processors are short.
+    /// Like [`Self::blocking`], for long maintenance work such as cutting blocks. Requests take priority over it when
+    /// CPU is scarce.
     fn background(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         self.blocking(name, work)
     }
 
-    /// Starts a thread of its own, for work that lives as long as the process. The work must end by itself when its owner is dropped.
+    /// Starts a dedicated thread for long-lived work. The work must return when its owner is dropped.
     fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 
     /// The memory that all this work shares; unlimited by default. See [`Env::memory`].
@@ -109,46 +109,46 @@ impl Spawn for Budgeted {
     }
 }
 
-/// Local files. Paths are absolute or relative to the working directory, like those of `std::fs`.
+/// The local file system. Paths are absolute or relative to the working directory, as in `std::fs`.
 ///
-/// Durability is explicit: bytes are safe after [`File::sync`], names (created, renamed, removed) after [`Fs::sync_dir`] of their
-/// folder. A simulated implementation drops everything else at a power loss.
+/// Durability is explicit: file contents are durable after [`File::sync`], and directory changes (create, rename,
+/// remove) after [`Fs::sync_dir`] on the directory. A simulated implementation may drop everything else on power loss.
 pub trait Fs: Send + Sync {
-    /// Creates a file that must not exist, for writing.
+    /// Creates a file for writing. Fails if it exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
     /// Opens an existing file for appending.
     fn open_append(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
-    /// The whole content of a file.
+    /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// A file mapped into memory as long as it is now; for files that do not shrink.
+    /// Memory-maps a file at its current length. The file must not shrink while it is mapped.
     fn map(&self, path: &Path) -> io::Result<Mapped>;
 
-    /// Looks whether the disk gives back all of a file. Where it does not, gives a copy with zeros for what is missing; [`Self::map`] must not
-    /// be asked for such a file then, since the process would end at the first look at a missing place. `None` when all is there, which
-    /// is what an implementation without such a disk may always say.
+    /// Checks whether the whole file is readable. If it is not, returns a copy with the unreadable ranges zeroed. Such
+    /// a file must not be passed to [`Self::map`], because accessing an unreadable page would kill the process. Returns
+    /// `None` if the file is intact; implementations without read errors may always do so.
     fn salvage(&self, path: &Path) -> io::Result<Option<Mapped>> {
         let _ = path;
         Ok(None)
     }
 
-    /// A file mapped, or what [`Self::salvage`] gives of it.
+    /// Maps a file, or returns the copy from [`Self::salvage`] if parts of it are unreadable.
     fn map_what_is_there(&self, path: &Path) -> io::Result<Mapped> {
         self.salvage(path)?.map_or_else(|| self.map(path), Ok)
     }
 
-    /// Entries of a folder, sorted by name.
+    /// Lists the entries of a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
 
-    /// Size of a file; `NotFound` when there is none.
+    /// Returns the size of a file in bytes, or `NotFound`.
     fn size(&self, path: &Path) -> io::Result<u64>;
 
-    /// Moves a file or folder over `to`; one step, never half.
+    /// Atomically renames a file or directory, replacing `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name where there is none yet. What cannot do it says `Unsupported`.
+    /// Creates a hard link at `to`, which must not exist. Returns `Unsupported` if links are not available.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let _ = (from, to);
         Err(io::ErrorKind::Unsupported.into())
@@ -157,70 +157,72 @@ pub trait Fs: Send + Sync {
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a folder with all it holds.
+    /// Removes a directory recursively.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Creates a folder and those above it; one that exists is fine.
+    /// Creates a directory and its parents. Succeeds if it already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a folder durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes everything durable that was written where `path` lies, content and names, in one go: for many small files. What cannot do
-    /// it says `Unsupported`, and nothing is durable then.
+    /// Syncs all file contents and directories of the file system that contains `path`, which is faster than syncing
+    /// many small files. Returns `Unsupported`, and makes nothing durable, if this is not available.
     fn sync_all(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Free bytes where `path` lies.
+    /// Returns the free bytes of the file system that contains `path`.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
 
-    /// Takes an exclusive lock by a file; held until the value is dropped or the process ends. `WouldBlock` when another holds it.
+    /// Takes an exclusive file lock, held until the guard is dropped or the process exits. Returns `WouldBlock` if the
+    /// lock is already held.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>>;
 }
 
-/// A file open for writing at its end.
+/// A file open for appending.
 pub trait File: Send {
-    /// Writes all of `bytes` at the end. After an error the file may hold a part of them.
+    /// Appends all of `bytes`. After an error the file may contain a prefix of them.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes content and size durable (`fdatasync`). After an error the content is in doubt and asking again proves nothing.
+    /// Makes the contents and size durable (`fdatasync`). After an error the contents are undefined, even if a retry
+    /// succeeds.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// Writes zeros behind the end, `len` bytes of them or a few more, over which later appends go. A sync of bytes that went over zeros
-    /// has no new places and no new size to note, which is the larger part of what it costs. For all others the zeros are a part of
-    /// the file. An implementation may leave it.
+    /// Preallocates at least `len` bytes after the end by writing zeros, which later appends overwrite. Syncing such
+    /// appends needs no block allocation or size update, which are most of the cost of a sync. Readers see the zeros as
+    /// part of the file. Implementations may ignore the call.
     fn fill_ahead(&mut self, len: u64) -> io::Result<()> {
         let _ = len;
         Ok(())
     }
 
-    /// Says that nobody is going to read the file, so that what is synced of it need not stay in the page cache. It can be read all the
-    /// same. An implementation may leave it.
+    /// Hints that the file will not be read, so synced pages can be dropped from the page cache. The file stays
+    /// readable. Implementations may ignore the hint.
     fn keep_out_of_cache(&mut self) {}
 
-    /// Cuts the file to `len` bytes, zeros ahead included; the next append goes there.
+    /// Truncates the file to `len` bytes, discarding preallocated zeros too. The next append starts at `len`.
     fn truncate(&mut self, len: u64) -> io::Result<()>;
 }
 
-/// An entry of a folder.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its name without the folder.
+    /// The file name, without the directory.
     pub name: String,
-    /// Whether it is a folder itself.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
-    /// Its size in bytes; 0 for a folder.
+    /// The size in bytes; 0 for a directory.
     pub size: u64,
 }
 
-/// Bytes of a mapped file. Clones share them.
+/// The bytes of a memory-mapped file, shared between clones.
 #[derive(Clone)]
 pub struct Mapped(Arc<dyn AsRef<[u8]> + Send + Sync>);
 
 impl Mapped {
-    /// Wraps what holds the bytes.
+    /// Wraps the owner of the bytes.
     pub fn new(bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> Self {
         Self(Arc::new(bytes))
     }

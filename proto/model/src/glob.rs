@@ -1,19 +1,20 @@
 //! Glob patterns with the semantics of Go's `path.Match`, for tenants and file names.
 //!
-//! `*` and `?` stand for anything but `/`, `[a-c]` and `[^a]` for one character, `\` takes the next one literally. The whole name must
-//! match. After a `*` the shortest stretch that lets the part up to the next `*` match is taken and never reconsidered; and text that is
-//! no UTF-8 when looked at from its middle counts byte by byte. Both are peculiar, and both decide who matches.
+//! `*` and `?` match anything except `/`, `[a-c]` and `[^a]` match one character, and `\` escapes the next character.
+//! The whole name must match. Two quirks of Go are kept because they affect the result: a `*` takes the shortest match
+//! for which the next segment matches and never backtracks, and it advances by bytes, so the remaining bytes of a split
+//! UTF-8 character count as one character each.
 
-/// A pattern that was read and found in order.
+/// A parsed, valid pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Glob {
     parts: Vec<Part>,
 }
 
-/// A stretch of the pattern up to the next star.
+/// A segment of the pattern, up to the next `*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Part {
-    /// Whether a star stands before it.
+    /// Whether a `*` precedes the segment.
     star: bool,
     items: Vec<Item>,
 }
@@ -25,7 +26,7 @@ enum Item {
     Class { negated: bool, ranges: Vec<(char, char)> },
 }
 
-/// The pattern is malformed: an open class, a class that begins with `]` or `-`, or a `\` at the end.
+/// The pattern is malformed: it has an unclosed class, a class that begins with `]` or `-`, or a trailing `\`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadPattern;
 
@@ -68,7 +69,7 @@ impl Glob {
                 return !rest.contains(&b'/');
             }
             match part.find(rest, last) {
-                Some(behind) => rest = behind,
+                Some(remainder) => rest = remainder,
                 None => return false,
             }
         }
@@ -77,15 +78,15 @@ impl Glob {
 }
 
 impl Part {
-    /// What is left behind the first place where the part matches; the last part must leave nothing.
+    /// Returns the rest of `name` after the first match of this segment. The last segment must match up to the end.
     fn find<'a>(&self, name: &'a [u8], last: bool) -> Option<&'a [u8]> {
         let furthest = if self.star {
             name.iter().position(|&byte| byte == b'/').unwrap_or(name.len())
         } else {
             0
         };
-        let mut places = (0..=furthest).filter_map(|skipped| self.matches_at(&name[skipped..]));
-        places.find(|behind| !last || behind.is_empty())
+        let mut candidates = (0..=furthest).filter_map(|skipped| self.matches_at(&name[skipped..]));
+        candidates.find(|remainder| !last || remainder.is_empty())
     }
 
     fn matches_at<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
@@ -108,7 +109,7 @@ impl Part {
     }
 }
 
-/// The first character and its width; a byte that begins none counts as U+FFFD.
+/// Returns the first character and its length in bytes. An invalid byte decodes as U+FFFD.
 fn decode(bytes: &[u8]) -> Option<(char, usize)> {
     let chunk = bytes.utf8_chunks().next()?;
     Some(
@@ -120,7 +121,7 @@ fn decode(bytes: &[u8]) -> Option<(char, usize)> {
     )
 }
 
-/// The rest of a class behind its `[`.
+/// Parses a character class after its opening `[`.
 fn class(rest: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Result<Item, BadPattern> {
     let negated = rest.next_if_eq(&'^').is_some();
     let mut ranges = Vec::new();
@@ -177,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn a_star_is_never_reconsidered_and_bytes_count_from_the_middle() {
+    fn star_never_backtracks_and_advances_by_bytes() {
         assert!(!Glob::new("*[^x]*b").unwrap().matches("a/b"));
         assert!(Glob::new("*??").unwrap().matches("日"));
         assert!(!Glob::new("??").unwrap().matches("日"));
     }
 
     #[test]
-    fn malformed_patterns_are_refused() {
+    fn malformed_patterns_are_rejected() {
         for pattern in ["[", "[a", "[]", "[]a]", "[-a]", "[a-]", "a\\", "[\\", "[^", "x[a-\\"] {
             assert_eq!(Glob::new(pattern), Err(BadPattern), "{pattern}");
         }

@@ -1,7 +1,7 @@
-//! Native histograms: the data model shared by wire, chunks and PromQL.
+//! Native histograms: the data model shared by the wire formats, chunks and PromQL.
 //!
-//! Facts follow the Prometheus native histogram specification: schema -4 to 8 are exponential with base
-//! 2^(2^-schema), schema -53 has custom upper bounds.
+//! As in the Prometheus specification, schemas -4 to 8 are exponential with base 2^(2^-schema), and schema -53 has
+//! custom upper bounds.
 
 pub mod validate;
 pub mod buckets;
@@ -16,7 +16,8 @@ pub mod text;
 /// Schema of histograms with custom bucket bounds.
 pub const CUSTOM_BUCKETS_SCHEMA: i32 = -53;
 
-/// A run of consecutive buckets. The offset counts from the end of the previous span (the first: from bucket 0).
+/// A run of consecutive buckets. The offset is relative to the end of the previous span, or to bucket 0 for the first
+/// span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Span {
     /// Gap to the previous span in buckets; only the first span's may be negative.
@@ -25,28 +26,28 @@ pub struct Span {
     pub length: u32,
 }
 
-/// What is known about a reset between this histogram and the one before it in the series.
+/// Whether a counter reset occurred between the previous histogram of the series and this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ResetHint {
-    /// Nothing is known; buckets must be compared.
+    /// Unknown; the buckets must be compared.
     #[default]
     Unknown,
     /// There was a reset.
     Reset,
-    /// There was none.
+    /// There was no reset.
     NotReset,
     /// The histogram is a gauge; resets have no meaning.
     Gauge,
 }
 
-/// A native histogram. Counts are floats; those of an integer histogram are whole.
+/// A native histogram. Counts are stored as floats, and are whole numbers in an integer histogram.
 ///
-/// Buckets hold absolute counts, not deltas. Wire and chunk codecs convert.
+/// Buckets hold absolute counts. The wire and chunk codecs convert to and from deltas.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Histogram {
-    /// Whether counts came as integers and are to be stored in the integer encoding.
+    /// Whether the counts arrived as integers and use the integer chunk encoding.
     pub integer: bool,
-    /// Knowledge about a counter reset before this sample.
+    /// Whether a counter reset precedes this sample.
     pub reset_hint: ResetHint,
     /// Resolution: -4..=8, or [`CUSTOM_BUCKETS_SCHEMA`].
     pub schema: i32,
@@ -54,13 +55,13 @@ pub struct Histogram {
     pub zero_threshold: f64,
     /// Observations in the zero bucket.
     pub zero_count: f64,
-    /// All observations.
+    /// Total number of observations.
     pub count: f64,
     /// Sum of all observations; the stale NaN marks a stale histogram.
     pub sum: f64,
-    /// Where the positive buckets lie.
+    /// The layout of the positive buckets.
     pub positive_spans: Vec<Span>,
-    /// Where the negative buckets lie.
+    /// The layout of the negative buckets.
     pub negative_spans: Vec<Span>,
     /// Counts of the positive buckets, one for each bucket of the spans.
     pub positive_buckets: Vec<f64>,

@@ -1,20 +1,21 @@
-//! Which series it is, and which of its labels are shown, for series whose names and values are known by number.
+//! Series identities and shared label sets, for series whose label names and values are symbol ids.
 //!
-//! A question that looks at one label of a hundred thousand series should not put together the texts of all the others, also where
-//! head and blocks hold parts of the same series. So each source tells an [`Identity`] with each series: 128 bits made of all of its
-//! labels. The hashes of recent labels are cached, so a series costs a lookup and an addition per label.
+//! A query that needs one label of many series should not build the strings of all the other labels, even if it must
+//! merge series from the head and from blocks. Each source therefore returns an [`Identity`] with each series: a
+//! 128-bit hash of all its labels. The hashes of recent labels are cached, so a series costs one lookup and one
+//! addition per label.
 
 use crate::label::{Labels, LabelsBuilder};
 use std::{collections::HashMap, sync::Arc};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-/// Tells a series from all others, among those that were identified with the same key.
+/// A keyed 128-bit hash of a label set. Identities are comparable only if they were computed with the same key.
 ///
-/// It is the sum of what each pair of name and value adds, so pairs may come in any order. That two of a hundred million series are
-/// taken for one is less likely than one in 10²², and nobody who does not know the key can bring it about.
+/// It is the sum of the hashes of the label pairs, so their order is irrelevant. The probability of a collision among
+/// 100 million series is below 10⁻²², and a collision cannot be constructed without the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Identity {
-    /// Half of it, which spreads well enough for hash tables.
+    /// The low 64 bits, which are uniform enough for hash tables.
     pub low: u64,
     high: u64,
 }
@@ -60,7 +61,7 @@ impl Identity {
 
     #[inline]
     fn add(&mut self, name: [u64; 2], value: [u64; 2]) {
-        // The value is turned, so that the same texts as value and name add something else.
+        // The value's hash is rotated so that swapping name and value gives a different result.
         let low = folded(name[0] ^ value[0].rotate_left(17), name[1].wrapping_add(value[1]));
         let high = folded(
             name[1] ^ value[0].rotate_left(41),
@@ -71,7 +72,7 @@ impl Identity {
     }
 }
 
-/// Both halves of the product, one over the other.
+/// Returns the XOR of the two halves of the 128-bit product.
 #[inline]
 fn folded(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
@@ -118,7 +119,7 @@ impl Description {
     }
 }
 
-/// Makes identities of series whose names and values are known by number.
+/// Computes the identities of series whose label names and values are symbol ids.
 #[derive(Debug)]
 pub struct Identifier {
     key: u64,
@@ -129,7 +130,7 @@ pub struct Identifier {
 }
 
 impl Identifier {
-    /// Whoever compares identities gives all sources the same `key`.
+    /// Creates an identifier. All sources whose identities are compared must use the same `key`.
     pub fn new(key: u64) -> Self {
         Self::describing(key, Arc::default(), None)
     }
@@ -144,12 +145,12 @@ impl Identifier {
         }
     }
 
-    /// Numbers stand for other texts from now on.
+    /// Clears the cache. Call it when the symbol table changes.
     pub fn forget(&mut self) {
         self.cache.clear();
     }
 
-    /// The identity of a series with these names and values; `text` gives what a number stands for.
+    /// Returns the identity of a series with these (name, value) symbol ids. `text` resolves a symbol id.
     pub fn identify<'t, E>(
         &mut self,
         pairs: &[(u32, u32)],
@@ -158,7 +159,7 @@ impl Identifier {
         Ok(self.describe(pairs, text)?.identity)
     }
 
-    /// Like [`Self::identify`], with what else a scan lists.
+    /// Like [`Self::identify`], but returns the full [`Description`].
     #[inline]
     pub fn describe<'t, E>(
         &mut self,
@@ -204,26 +205,26 @@ impl Identifier {
     }
 }
 
-/// Names and values by number.
+/// Symbol ids of label names and values.
 type Pairs = [(u32, u32)];
 
-/// Makes the labels of series whose names and values are known by number, once for all that agree on them.
+/// Builds label sets from symbol ids, sharing one allocation between equal sets.
 #[derive(Debug, Default)]
 pub struct SharedLabels {
     known: HashMap<Box<Pairs>, Labels, foldhash::fast::RandomState>,
-    /// What came last, which the next one mostly equals.
+    /// The most recent result, which the next call usually repeats.
     last: Option<(Vec<(u32, u32)>, Labels)>,
     builder: LabelsBuilder,
 }
 
 impl SharedLabels {
-    /// Numbers stand for other texts from now on.
+    /// Clears the cache. Call it when the symbol table changes.
     pub fn forget(&mut self) {
         self.known.clear();
         self.last = None;
     }
 
-    /// The labels of these pairs, which ascend by name; `text` gives what a number stands for.
+    /// Returns the label set for `pairs`, which must be sorted by name. `text` resolves a symbol id.
     pub fn labels<'t, E>(&mut self, pairs: &Pairs, text: impl Fn(u32) -> Result<&'t str, E>) -> Result<Labels, E> {
         if let Some((last, labels)) = &self.last
             && last == pairs
@@ -262,7 +263,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn identities_are_equal_where_labels_are(
+        fn identities_are_equal_exactly_when_labels_are_equal(
             one in proptest::collection::btree_map(1u32..6, 1u32..6, 0..5),
             other in proptest::collection::btree_map(1u32..6, 1u32..6, 0..5),
             key: u64,
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_come_to_stand_for_other_texts() {
+    fn forget_allows_a_new_symbol_table() {
         let (mut identifier, mut shared) = (Identifier::new(1), SharedLabels::default());
         let before = |_| Ok::<_, Infallible>("x");
         let later = |_| Ok::<_, Infallible>("y");
@@ -292,7 +293,7 @@ mod tests {
         shared.forget();
         assert_ne!(identifier.identify(&[(0, 4096)], later).unwrap(), first);
         assert_eq!(shared.labels(&[(0, 4096)], later).unwrap().to_string(), r#"{y="y"}"#);
-        // A number without text is told and leaves nothing behind.
+        // An unknown symbol id returns an error and leaves no state behind.
         assert_eq!(
             shared.labels(&[(0, 7)], |number| if number == 7 { Err("none") } else { Ok("x") }),
             Err("none")

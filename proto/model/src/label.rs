@@ -1,4 +1,4 @@
-//! Label sets: what identifies a series.
+//! Label sets, which identify series.
 
 mod packed;
 mod escape;
@@ -10,28 +10,28 @@ use std::{cmp::Ordering, fmt};
 /// The label that holds the metric name.
 pub const METRIC_NAME: &str = "__name__";
 
-/// A label set, sorted by name, without empty values and without a name twice.
+/// A label set, sorted by name, without empty values or duplicate names.
 ///
-/// All of it lies in one shared piece of memory, so a clone is a reference count and reading never allocates. The set without labels, which
-/// is what aggregations over everything look at, has none.
+/// The set is one reference-counted allocation, so cloning is cheap and reading never allocates. The empty set, which
+/// aggregations without grouping use, needs no allocation.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Labels(Option<Packed>);
 
 const _: () = assert!(size_of::<Labels>() == 8, "a series of a batch has room for it");
 
-/// Why a list of pairs is no label set.
+/// The reason a list of pairs is not a valid label set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// A label has the empty string for a name.
+    /// A label name is empty.
     #[error("a label name is empty")]
     EmptyName,
-    /// The same name stands twice.
+    /// A label name occurs twice.
     #[error("duplicated label {0}")]
     Duplicate(String),
 }
 
 impl Labels {
-    /// The label set without labels.
+    /// Returns the empty label set.
     pub fn empty() -> Self {
         Self(None)
     }
@@ -45,8 +45,9 @@ impl Labels {
         builder.build()
     }
 
-    /// The label set whose names and values lie one behind the other in `text` and end at `ends`: what [`Self::raw`] gives. The caller
-    /// vouches for distinct names that are sorted, and for values that are not empty. `None` if one of them is not UTF-8.
+    /// Builds a label set from the representation that [`Self::raw`] returns: concatenated names and values, and their
+    /// end offsets. The caller guarantees sorted, distinct names and non-empty values. Returns `None` if the offsets
+    /// are inconsistent or a string is not UTF-8.
     pub fn from_raw(text: &[u8], ends: &[u32]) -> Option<Self> {
         if ends.is_empty() && text.is_empty() {
             return Some(Self(None));
@@ -54,20 +55,20 @@ impl Labels {
         if !ends.len().is_multiple_of(2) || !ends.is_sorted() {
             return None;
         }
-        let packed = Packed::written(ends.len(), text.len(), |to_ends, to_text| {
+        let packed = Packed::build(ends.len(), text.len(), |to_ends, to_text| {
             to_ends.copy_from_slice(ends);
             to_text.copy_from_slice(text);
         });
         packed.map(|packed| Self(Some(packed)))
     }
 
-    /// The same of names and values that lie apart.
+    /// Like [`Self::from_raw`], for separate name and value slices.
     pub fn from_pairs(pairs: &[(&[u8], &[u8])]) -> Option<Self> {
         if pairs.is_empty() {
             return Some(Self(None));
         }
         let len = pairs.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let packed = Packed::written(2 * pairs.len(), len, |ends, text| {
+        let packed = Packed::build(2 * pairs.len(), len, |ends, text| {
             let mut begin = 0;
             for ([middle, end], (name, value)) in ends.as_chunks_mut().0.iter_mut().zip(pairs) {
                 for (to_end, part) in [(middle, name), (end, value)] {
@@ -91,12 +92,12 @@ impl Labels {
         self.0.is_none()
     }
 
-    /// Bytes of all names and values together.
+    /// Returns the total length of all names and values in bytes.
     pub fn text_len(&self) -> usize {
         self.raw().0.len()
     }
 
-    /// Name and value number `index`, which must be below [`Labels::len`].
+    /// Returns the name and value at `index`, which must be below [`Labels::len`].
     #[inline]
     pub fn pair(&self, index: usize) -> (&str, &str) {
         let (text, ends) = self.raw();
@@ -113,13 +114,14 @@ impl Labels {
         Pairs { text, ends, start: 0 }
     }
 
-    /// The text of all names and values in one piece, and where each of them ends: what tells label sets apart, without going through them.
+    /// Returns the concatenated names and values and the end offset of each. This is enough to compare or hash label
+    /// sets without iterating.
     #[inline]
     pub fn raw(&self) -> (&str, &[u32]) {
         self.0.as_ref().map_or(("", &[]), Packed::parts)
     }
 
-    /// The value of `name`, if the label is there.
+    /// Returns the value of the label `name`, if present.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.iter().find(|(n, _)| *n == name).map(|(_, value)| value)
@@ -131,12 +133,12 @@ impl Labels {
         self.get(METRIC_NAME).unwrap_or("")
     }
 
-    /// The same set without the labels for which `drop` says yes.
+    /// Returns a copy without the labels whose names satisfy `drop`.
     pub fn without(&self, drop: impl Fn(&str) -> bool) -> Self {
         self.filtered(|name| !drop(name))
     }
 
-    /// The same set with only the labels for which `keep` says yes.
+    /// Returns a copy with only the labels whose names satisfy `keep`.
     pub fn filtered(&self, keep: impl Fn(&str) -> bool) -> Self {
         let mut builder = LabelsBuilder::default();
         for (name, value) in self.iter().filter(|(name, _)| keep(name)) {
@@ -145,20 +147,20 @@ impl Labels {
         builder.build_sorted()
     }
 
-    /// The same set with `name` set to `value`; an empty value removes the label.
+    /// Returns a copy with `name` set to `value`. An empty value removes the label.
     pub fn with(&self, name: &str, value: &str) -> Self {
         let mut builder = LabelsBuilder::with_capacity(self.text_len() + name.len() + value.len(), self.len() + 1);
-        let mut placed = false;
+        let mut inserted = false;
         for (n, v) in self.iter() {
-            if !placed && n >= name {
+            if !inserted && n >= name {
                 builder.push(name, value);
-                placed = true;
+                inserted = true;
             }
             if n != name {
                 builder.push(n, v);
             }
         }
-        if !placed {
+        if !inserted {
             builder.push(name, value);
         }
         builder.build_sorted()
@@ -185,8 +187,8 @@ impl Labels {
 
     /// A stable 64-bit hash: xxh64, seed 0, over every name and value each followed by the byte 0xff.
     ///
-    /// It is the layout of `labels.Labels.Hash` in Prometheus's slice-labels build, which Thanos uses for its rings, and is safe to send
-    /// and store.
+    /// It is the layout of `labels.Labels.Hash` in Prometheus's slice-labels build, which Thanos uses for its rings,
+    /// and is safe to send and store.
     pub fn stable_hash(&self) -> u64 {
         let mut hasher = xxhash_rust::xxh64::Xxh64::new(0);
         for (name, value) in self.iter() {
@@ -203,9 +205,9 @@ impl Labels {
 #[derive(Debug, Clone)]
 pub struct Pairs<'a> {
     text: &'a str,
-    /// Ends of the names and values that are left.
+    /// End offsets of the remaining names and values.
     ends: &'a [u32],
-    /// Where the next name begins.
+    /// Start offset of the next name.
     start: usize,
 }
 
@@ -247,10 +249,10 @@ impl PartialOrd for Labels {
     }
 }
 
-/// Pair by pair, name before value; the shorter set first when one begins the other (Prometheus's order of series).
+/// Prometheus's series order: pair by pair, name before value, and a prefix sorts first.
 ///
-/// Sorting and merging series is comparing labels, and those of a metric have most of their text in common. So the texts are
-/// compared as a whole first, and the ends only tell whether the first difference lies inside the same name or value.
+/// Sorting and merging compare many label sets that share most of their text. The concatenated strings are therefore
+/// compared in one pass, up to the first end offset that differs.
 impl Ord for Labels {
     fn cmp(&self, other: &Self) -> Ordering {
         let ((text, ends), (other_text, other_ends)) = (self.raw(), other.raw());
@@ -258,7 +260,7 @@ impl Ord for Labels {
         let same_ends = (0..shared).find(|&at| ends[at] != other_ends[at]).unwrap_or(shared);
         let end_of = |text: &str, ends: &[u32]| ends.get(same_ends).map_or(text.len(), |&end| end as usize);
         let (mine, theirs) = (end_of(text, ends), end_of(other_text, other_ends));
-        // Up to here bytes of the same place belong to the same name or value.
+        // Up to this offset, bytes at the same position belong to the same name or value in both sets.
         let comparable = mine.min(theirs);
         text.as_bytes()[..comparable]
             .cmp(&other_text.as_bytes()[..comparable])
@@ -293,14 +295,14 @@ impl fmt::Display for Labels {
     }
 }
 
-/// Whether `name` can stand unquoted as a label name: `[a-zA-Z_][a-zA-Z0-9_]*`.
+/// Returns whether `name` is valid as an unquoted label name: `[a-zA-Z_][a-zA-Z0-9_]*`.
 pub fn is_legacy_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
         && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
 }
 
-/// Whether `name` can stand unquoted as the name of a metric, which may have colons: `[a-zA-Z_:][a-zA-Z0-9_:]*`.
+/// Returns whether `name` is valid as an unquoted metric name: `[a-zA-Z_:][a-zA-Z0-9_:]*`.
 pub fn is_legacy_metric_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes
@@ -309,7 +311,7 @@ pub fn is_legacy_metric_name(name: &str) -> bool {
         && bytes.all(|b| b.is_ascii_alphanumeric() || b"_:".contains(&b))
 }
 
-/// Collects pairs in any order and makes [`Labels`] of them. It can be used again after each build.
+/// Builds [`Labels`] from pairs in any order. The builder is reusable after each build.
 #[derive(Debug, Default)]
 pub struct LabelsBuilder {
     text: String,
@@ -317,7 +319,7 @@ pub struct LabelsBuilder {
 }
 
 impl LabelsBuilder {
-    /// A builder with room for so many bytes of text in so many labels. Growing label by label would copy them several times.
+    /// Creates a builder with capacity for `labels` labels that total `text_bytes` bytes.
     pub fn with_capacity(text_bytes: usize, labels: usize) -> Self {
         Self {
             text: String::with_capacity(text_bytes),
@@ -325,7 +327,7 @@ impl LabelsBuilder {
         }
     }
 
-    /// Adds a pair; one with an empty value is left out.
+    /// Adds a pair, unless its value is empty.
     pub fn push(&mut self, name: &str, value: &str) {
         if value.is_empty() {
             return;
@@ -360,9 +362,9 @@ impl LabelsBuilder {
         Ok(self.build_sorted())
     }
 
-    /// Makes the set of pairs that are already sorted by name and distinct; the caller vouches for it.
+    /// Builds the set without sorting or checks. The caller guarantees that the names are sorted and distinct.
     pub fn build_sorted(&mut self) -> Labels {
-        // Strings and their ends, so they are texts.
+        // This cannot fail, because the offsets are the ends of valid strings.
         let labels = Labels::from_raw(self.text.as_bytes(), &self.ends).unwrap_or_default();
         self.text.clear();
         self.ends.clear();
@@ -383,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_walked_from_both_ends() {
+    fn pairs_iterate_from_both_ends() {
         let labels = Labels::new([("a", "1"), ("bb", "22"), ("c", "3")]).unwrap();
         let mut pairs = labels.iter();
         assert_eq!((pairs.len(), pairs.next()), (3, Some(("a", "1"))));
@@ -395,13 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn label_sets_are_made_of_bytes_where_each_text_is_whole() {
+    fn from_raw_rejects_invalid_utf8_and_bad_offsets() {
         let labels = Labels::new([("a", "ü"), ("bb", "2")]).unwrap();
         let (text, ends) = labels.raw();
         assert_eq!(Labels::from_raw(text.as_bytes(), ends), Some(labels.clone()));
         assert_eq!(Labels::from_raw(b"", &[]), Some(Labels::empty()));
         for (text, ends) in [
-            // A name and a value that are a character together.
+            // The boundary between name and value splits a character.
             ("aü".as_bytes(), &[2, 3][..]),
             (b"a\xff", &[1, 2]),
             (b"ab", &[1]),
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn names_twice_or_empty_are_errors() {
+    fn duplicate_or_empty_names_are_rejected() {
         assert_eq!(
             Labels::new([("a", "1"), ("a", "2")]),
             Err(LabelError::Duplicate("a".into()))
@@ -433,7 +435,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn order_is_that_of_the_pairs(
+        fn ordering_matches_lexicographic_order_of_pairs(
             a in proptest::collection::btree_map("[ab]{1,3}", "[ab]{1,3}", 0..4),
             b in proptest::collection::btree_map("[ab]{1,3}", "[ab]{1,3}", 0..4),
         ) {

@@ -12,7 +12,7 @@ use crate::quota;
 use expression::Expression;
 use std::{fmt, slice, sync::Arc};
 
-/// How a matcher compares.
+/// The comparison operator of a matcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MatchOp {
     /// `=`
@@ -40,7 +40,7 @@ impl MatchOp {
 /// A condition on one label. A series without the label is matched as if its value were empty.
 #[derive(Clone)]
 pub struct Matcher {
-    /// How to compare.
+    /// The comparison operator.
     pub op: MatchOp,
     /// Name of the label.
     pub name: Arc<str>,
@@ -50,12 +50,12 @@ pub struct Matcher {
     expression: Option<Expression>,
 }
 
-/// Why a regular expression cannot be used.
+/// An error from compiling a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegexError {
-    /// It is none, or one that is too large.
+    /// The expression is invalid or too large.
     Invalid(String),
-    /// There is no room for it now, since others are in use; it may be asked again. Gives the bound in bytes.
+    /// Other expressions in use have exhausted the memory limit, given in bytes. A retry may succeed.
     Exhausted(usize),
 }
 
@@ -85,11 +85,11 @@ impl fmt::Display for RegexError {
 
 impl std::error::Error for RegexError {}
 
-/// Compiled size in bytes that an expression of a relabelling rule or a `label_replace` may have.
+/// Maximum compiled size in bytes of an expression in a relabelling rule or `label_replace`.
 const REGEX_BYTES_MAX: usize = 4 << 20;
 
 impl Matcher {
-    /// A matcher; fails only when `value` is no regular expression and `op` asks for one.
+    /// Creates a matcher. Fails only if `op` is a regex operator and `value` cannot be compiled.
     pub fn new(op: MatchOp, name: &str, value: &str) -> Result<Self, RegexError> {
         let expression = match op {
             MatchOp::Equal | MatchOp::NotEqual => None,
@@ -148,12 +148,12 @@ impl Matcher {
         self.matches("")
     }
 
-    /// The values that the text of the matcher names, whether it wants or refuses them, sorted and distinct; `None` for an expression that
-    /// describes them in another way.
+    /// Returns the literal values that the matcher lists, sorted and distinct, regardless of negation. Returns `None`
+    /// if the expression is not a finite list.
     pub fn literals(&self) -> Option<&[Arc<str>]> {
         match &self.expression {
             None => Some(slice::from_ref(&self.value)),
-            Some(Expression::Texts(texts)) => Some(texts),
+            Some(Expression::Literals(texts)) => Some(texts),
             Some(Expression::Automaton(_) | Expression::Wildcards(_)) => None,
         }
     }
@@ -167,7 +167,8 @@ impl Matcher {
         }
     }
 
-    /// The expression with its anchors, in the syntax of the `regex` crate; `None` where there are [`Self::literals`].
+    /// Returns the anchored expression in the syntax of the `regex` crate, or `None` if the matcher has
+    /// [`Self::literals`].
     pub fn translated(&self) -> Option<&str> {
         match &self.expression {
             Some(Expression::Automaton(automaton)) => Some(automaton.translated()),
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn braces_that_count_nothing_are_literal() {
+    fn braces_that_are_not_repetitions_are_literal() {
         check("/api/{id}/.*", &["/api/{id}/x"], &["/api/1/x"]);
         check("a{,5}", &["a{,5}"], &["aaa"]);
         check("a{2}", &["aa"], &["a{2}", "a"]);
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn perl_classes_know_ascii_only() {
+    fn perl_classes_match_only_ascii() {
         check("\\d+", &["12"], &["\u{0661}"]);
         check("\\w+", &["a_1"], &["é"]);
         check("[\\W]", &["é", "-"], &["a"]);
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_hold_what_they_show() {
+    fn character_classes_have_no_nesting_or_set_operations() {
         check("[a&&b]+", &["a&b"], &["c"]);
         check("[a[b]+", &["[ab"], &["]"]);
         check("[]a]+", &["]a"], &["["]);
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_mean_what_they_mean_in_go() {
+    fn escapes_and_flags_follow_go_syntax() {
         check("a\\Q.)", &["a.)"], &["ax)"]);
         check("(?)(?ii)a(?i-i)b", &["ab", "Ab"], &["aB"]);
         assert!(anchored("\\Qa").is_err());
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_is_refused_in_its_words() {
+    fn invalid_patterns_are_rejected_with_go_error_messages() {
         for (pattern, reason) in [
             ("[", "missing closing ]: `[`"),
             ("x[a", "missing closing ]: `[a`"),

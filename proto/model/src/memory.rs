@@ -1,7 +1,7 @@
 //! Memory accounting: the [`Budget`] of a process, and [`Pool`]s for the limits of single components.
 //!
-//! Nothing here waits or allocates. The caller decides what happens at the limit: writes are rejected, queries fail, and
-//! the store gateway reads in smaller steps.
+//! Nothing here waits or allocates. The caller decides what happens at the limit: writes are rejected, queries fail,
+//! and the store gateway reads in smaller steps.
 
 mod budget;
 

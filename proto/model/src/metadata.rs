@@ -1,14 +1,14 @@
-//! What a metric is about: type, unit and help text.
+//! Metric metadata: type, unit and help text.
 
 /// The type of a metric family, with the numbers that remote write 2.0 uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum MetricType {
-    /// Not stated.
+    /// The type is unspecified.
     #[default]
     Unknown,
-    /// Only goes up, or starts again.
+    /// A value that only increases or resets.
     Counter,
-    /// Goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
     /// Classic or native histogram.
     Histogram,
@@ -37,7 +37,7 @@ impl MetricType {
         }
     }
 
-    /// The type of a wire number (the same in remote write 1.0 and 2.0); unknown numbers are [`MetricType::Unknown`].
+    /// Converts the enum number of remote write 1.0 or 2.0. Unknown numbers become [`MetricType::Unknown`].
     pub const fn from_wire(number: u64) -> Self {
         match number {
             1 => MetricType::Counter,
@@ -57,10 +57,10 @@ impl MetricType {
 pub struct Metadata {
     /// Name of the metric family.
     pub family: String,
-    /// Its type.
+    /// The metric type.
     pub kind: MetricType,
-    /// Its unit, or empty.
+    /// The unit, or empty.
     pub unit: String,
-    /// Its help text, or empty.
+    /// The help text, or empty.
     pub help: String,
 }

@@ -1,9 +1,9 @@
-//! The write seam: hand over samples, get a verdict for each.
+//! The write interface: push a batch of samples and get a verdict for each.
 //!
-//! A steady series is handed over by number, not by labels. The first push of a series carries its labels and the
-//! outcome gives the [`SeriesRef`] to use from then on; a ref that the taker no longer knows (it restarted, or dropped an idle
-//! series) comes back in [`WriteOutcome::unknown`], and the caller pushes that series again with its labels. Nothing of an
-//! unknown series is stored, so the repetition is safe.
+//! The first push of a series carries its labels, and the outcome returns a [`SeriesRef`] to use afterwards. If the
+//! sink no longer knows a ref, because it restarted or dropped an idle series, it reports the series in
+//! [`WriteOutcome::unknown`] and the caller pushes it again with labels. No sample of an unknown series is stored, so
+//! this retry is safe.
 
 use crate::{
     label::Labels,
@@ -23,16 +23,16 @@ mod refusals;
 
 pub use refusals::RefusalNotes;
 
-/// A series as one taker numbers it: valid for that taker, until it restarts or drops the series.
+/// A sink's reference to a series. It is valid only for that sink, until the sink restarts or drops the series.
 ///
-/// Takers that store samples leave bit 31 zero: one that stands before several others marks its own numbers with it.
+/// Sinks that store samples leave bit 31 clear; a sink that routes to several others sets it in its own refs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SeriesRef(pub u64);
 
-/// How a batch names a series.
+/// How a batch identifies a series.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SeriesId {
-    /// By the number that an earlier outcome gave.
+    /// By the ref that an earlier outcome returned.
     Known(SeriesRef),
     /// By its labels: sorted, distinct, valid.
     New(Labels),
@@ -43,10 +43,10 @@ const _: () = assert!(
     "two series of a batch share a cache line"
 );
 
-/// One series of a batch. Its samples end where the next one's begin; the first one's begin at 0.
+/// One series of a batch. In each column, its samples start where those of the previous series end, or at 0.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BatchSeries {
-    /// Which series.
+    /// The ref or labels of the series.
     pub id: SeriesId,
     /// End of its floats in [`WriteBatch::floats`].
     pub floats_end: u32,
@@ -56,10 +56,10 @@ pub struct BatchSeries {
     pub exemplars_end: u32,
 }
 
-/// Samples of one tenant on their way to one taker, in columns, in the sender's order.
+/// Samples of one tenant for one sink, stored in columns in the order they were sent.
 #[derive(Debug, Clone, Default)]
 pub struct WriteBatch {
-    /// Whose samples.
+    /// The tenant that owns the samples.
     pub tenant: Tenant,
     /// The series, each with a slice of the columns below.
     pub series: Vec<BatchSeries>,
@@ -74,7 +74,7 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Closes a series: its samples are what was added to the columns since the last call.
+    /// Appends a series that owns the samples added to the columns since the previous call.
     #[inline]
     pub fn finish_series(&mut self, id: SeriesId) {
         self.series.push(BatchSeries {
@@ -85,7 +85,7 @@ impl WriteBatch {
         });
     }
 
-    /// Forgets the content and keeps the memory.
+    /// Empties the batch but keeps its allocations.
     pub fn clear(&mut self) {
         self.series.clear();
         self.floats.clear();
@@ -95,16 +95,16 @@ impl WriteBatch {
     }
 }
 
-/// A sample that was not simply written.
+/// A sample that was a duplicate or was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exception {
     /// Index of its series in the batch.
     pub series: u32,
     /// Index in the column of its kind.
     pub sample: u32,
-    /// Which column.
+    /// The column that contains the sample.
     pub kind: SampleKind,
-    /// What became of it: [`Verdict::Duplicate`] or [`Verdict::Rejected`].
+    /// [`Verdict::Duplicate`] or [`Verdict::Rejected`].
     pub verdict: Verdict,
 }
 
@@ -119,14 +119,14 @@ pub enum SampleKind {
     Exemplar,
 }
 
-/// What became of a batch. Each sample that no exception names, and whose series is not unknown, is written.
+/// The result of a push. Every sample was written unless it has an exception or its series is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOutcome {
     /// Samples that were duplicates or rejected, in no particular order.
     pub exceptions: Vec<Exception>,
-    /// Refs of the series that came by labels: (index in the batch, ref).
+    /// The refs of the series that were pushed with labels, as (index in the batch, ref).
     pub refs: Vec<(u32, SeriesRef)>,
-    /// Indices of the series whose ref is not known any more; push them again with labels.
+    /// Indexes of the series whose ref is no longer known. Push them again with labels.
     pub unknown: Vec<u32>,
 }
 
@@ -146,23 +146,23 @@ impl WriteOutcome {
     }
 }
 
-/// Why a batch as a whole got no verdicts. It is safe to repeat: what was stored will be a duplicate.
+/// A failure of the whole batch. Retrying is safe, because samples that were already stored count as duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// Starting, overloaded, full disk, lost quorum: try again after the given time.
+    /// A temporary failure, such as startup, overload, a full disk or a lost quorum.
     #[error("{reason}")]
     Unavailable {
-        /// What is in the way, in words for an operator.
+        /// The cause, for operators.
         reason: String,
-        /// When it may be worth trying again.
+        /// The suggested delay before a retry.
         retry_after: Duration,
     },
 }
 
-/// Takes samples. Implemented by the ingester, the replicator and the client of a remote node.
+/// A sink for samples. Implemented by the ingester, the replicator and the client of a remote node.
 pub trait Push: Send + Sync {
-    /// Takes a batch. When it answers `Ok`, every sample with verdict written or duplicate is as durable as the policy of the
-    /// taker says (promise P1). Batches of one caller may be pushed at the same time.
+    /// Pushes a batch. After `Ok`, every written or duplicate sample is as durable as the sink's sync policy
+    /// guarantees. A caller may push several batches concurrently.
     fn push<'a>(&'a self, batch: &'a WriteBatch, received: Timestamp)
     -> BoxFuture<'a, Result<WriteOutcome, PushError>>;
 

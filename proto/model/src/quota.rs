@@ -1,7 +1,7 @@
 //! Divides a consumer's share of the memory budget among tenants and their requests.
 //!
-//! Each read has a [`Lease`] on the [`Quota`] of its process, and runs inside [`Lease::scope`]. Code at any depth charges
-//! that lease with [`hold`] or a [`Hold`] before it allocates. Outside a scope, nothing is charged or refused.
+//! Each read has a [`Lease`] on the [`Quota`] of its process, and runs inside [`Lease::scope`]. Code at any depth
+//! charges that lease with [`hold`] or a [`Hold`] before it allocates. Outside a scope, nothing is charged or refused.
 
 use crate::{
     env::Spawn,
@@ -114,7 +114,7 @@ impl Lease {
         CURRENT.scope(self, work)
     }
 
-    /// Whose it is.
+    /// Returns the tenant that holds the lease.
     pub fn tenant(&self) -> &Tenant {
         &self.tenant
     }

@@ -4,7 +4,7 @@ use crate::{label::Labels, matcher::anchored};
 use regex::Regex;
 use std::collections::BTreeMap;
 
-/// Most rules of one list.
+/// Maximum number of rules in a list.
 const RULES_MAX: usize = 1_000;
 
 /// One rule before validation.
@@ -42,14 +42,14 @@ struct Rule {
     regex: Regex,
 }
 
-/// A list of rules, checked.
+/// A validated list of relabelling rules.
 #[derive(Debug, Default)]
 pub struct Relabel(Vec<Rule>);
 
 type Set = BTreeMap<String, String>;
 
 impl Relabel {
-    /// Checks the rules; the error names the one that is wrong, counted from 1.
+    /// Validates the rules. The error names the first invalid rule, counting from 1.
     pub fn new(rules: Vec<RuleConfig>) -> Result<Self, String> {
         if rules.len() > RULES_MAX {
             return Err(format!("{} rules exceed the limit of {RULES_MAX}", rules.len()));
@@ -74,7 +74,7 @@ impl Relabel {
         })
     }
 
-    /// The labels after all rules; `None` when one of them drops the series.
+    /// Applies all rules. Returns `None` if a rule drops the series.
     pub fn apply(&self, labels: Labels) -> Option<Labels> {
         if self.0.is_empty() {
             return Some(labels);
@@ -86,7 +86,7 @@ impl Relabel {
                 return None;
             }
         }
-        // Names are distinct, being keys, and no empty value is ever put in.
+        // Map keys are distinct, and `put` never inserts an empty value.
         Labels::new(set).ok()
     }
 }
@@ -125,7 +125,7 @@ impl Rule {
         Ok(Self { config, action, regex })
     }
 
-    /// Changes the labels; false when the series is dropped.
+    /// Applies the rule to `set`. Returns false if the series is dropped.
     fn apply(&self, set: &mut Set) -> bool {
         let config = &self.config;
         let value = || {
@@ -196,7 +196,7 @@ impl Rule {
     }
 }
 
-/// A label with an empty value is a label that is not there.
+/// Sets a label, or removes it if `value` is empty.
 fn put(set: &mut Set, name: String, value: String) {
     match value.is_empty() {
         true => set.remove(&name),
@@ -204,7 +204,7 @@ fn put(set: &mut Set, name: String, value: String) {
     };
 }
 
-/// As Prometheus shards: the second half of the MD5 sum.
+/// The hash of Prometheus's `hashmod`: the last eight bytes of the MD5 sum.
 fn hash(text: &str) -> u64 {
     use md5::{Digest, Md5};
     let sum: [u8; 16] = Md5::digest(text.as_bytes()).into();

@@ -39,7 +39,7 @@ pub struct Alert {
     pub labels: Labels,
     /// Expanded annotations.
     pub annotations: Labels,
-    /// Its state.
+    /// The state of the alert.
     pub state: AlertState,
     /// When the condition began to hold.
     pub active_at: Timestamp,

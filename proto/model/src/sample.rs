@@ -1,4 +1,4 @@
-//! Values at points in time.
+//! Samples, exemplars and sample buffers.
 
 pub use crate::stale::{STALE_NAN, STALE_NAN_BITS, is_stale};
 use crate::{
@@ -11,27 +11,27 @@ use std::sync::Arc;
 /// A float at a point in time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FloatSample {
-    /// When.
+    /// The timestamp.
     pub at: Timestamp,
-    /// What; equality of samples is equality of its bits.
+    /// The value. Values are compared by their bits.
     pub value: f64,
-    /// When the counter began, 0 when unknown.
+    /// The start timestamp of the counter, or 0 if unknown.
     pub start: Timestamp,
 }
 
 /// A native histogram at a point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistogramSample {
-    /// When.
+    /// The timestamp.
     pub at: Timestamp,
-    /// When the counter began, 0 when unknown.
+    /// The start timestamp of the counter, or 0 if unknown.
     pub start: Timestamp,
-    /// What.
+    /// The value.
     pub histogram: Arc<Histogram>,
 }
 
 impl HistogramSample {
-    /// Forgets what is known of a reset since the sample before, for when another one stands there now. A gauge stays one.
+    /// Changes a `Reset` or `NotReset` hint to `Unknown`. Call it when the preceding sample has changed.
     pub fn forget_reset(&mut self) {
         if matches!(self.histogram.reset_hint, ResetHint::Reset | ResetHint::NotReset) {
             Arc::make_mut(&mut self.histogram).reset_hint = ResetHint::Unknown;
@@ -50,23 +50,23 @@ pub struct Exemplar {
     pub at: Timestamp,
 }
 
-/// Decoded samples of one series in columns, ascending by time, no timestamp twice.
+/// Decoded samples of one series in columns, sorted by time and without duplicate timestamps.
 ///
-/// Floats and histograms lie apart; a timestamp is in one of the two.
+/// Floats and histograms are stored separately, and a timestamp occurs in only one of them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SampleBuffer {
     /// Timestamps of `values`.
     pub timestamps: Vec<Timestamp>,
     /// Float values, bit-exact, stale markers included.
     pub values: Vec<f64>,
-    /// Start timestamps of the floats: empty when all are unknown, else one for each.
+    /// Start timestamps of the floats: empty if all are unknown, otherwise one per float.
     pub starts: Vec<Timestamp>,
     /// Histograms, stale ones included.
     pub histograms: Vec<HistogramSample>,
 }
 
 impl SampleBuffer {
-    /// Forgets the samples and keeps the memory.
+    /// Empties the buffer but keeps its allocations.
     pub fn clear(&mut self) {
         self.timestamps.clear();
         self.values.clear();
@@ -84,8 +84,8 @@ impl SampleBuffer {
         self.timestamps.is_empty() && self.histograms.is_empty()
     }
 
-    /// Adds histogram `index` of a run behind the last one. What its hint says of a reset is about the one before it in the run, so it is
-    /// forgotten behind any other.
+    /// Appends `run[index]`. Its reset hint refers to its predecessor in `run`, so the hint is cleared if the buffer
+    /// ends with a different sample.
     pub fn push_histogram_of(&mut self, run: &[HistogramSample], index: usize) {
         let Some(sample) = run.get(index) else { return };
         let before = index.checked_sub(1).map(|before| &run[before]);
@@ -99,7 +99,7 @@ impl SampleBuffer {
         self.histograms.push(sample);
     }
 
-    /// Adds a float behind the last one.
+    /// Appends a float sample.
     #[inline]
     pub fn push_float(&mut self, at: Timestamp, value: f64) {
         self.timestamps.push(at);
@@ -109,7 +109,7 @@ impl SampleBuffer {
         }
     }
 
-    /// Adds a float with its start timestamp behind the last one.
+    /// Appends a float sample with a start timestamp.
     pub fn push_float_started(&mut self, at: Timestamp, value: f64, start: Timestamp) {
         if start != 0 && self.starts.is_empty() {
             self.starts.resize(self.timestamps.len(), 0);

@@ -1,4 +1,4 @@
-//! The read seam: ask for series by matchers and time, get their samples.
+//! The read interface: select series by matchers and time range, and read their samples.
 
 mod distributed;
 mod first;
@@ -31,34 +31,34 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
 use std::{fmt, sync::Arc};
 
-/// What to select.
+/// A request for series.
 #[derive(Debug, Clone)]
 pub struct SelectRequest {
-    /// All must match. At least one should not match the empty string.
+    /// The matchers, all of which must match. At least one should not match the empty string.
     pub matchers: Vec<Matcher>,
-    /// Samples outside are not needed, and may be left out.
+    /// The time range. Samples outside it may be omitted.
     pub range: TimeRange,
-    /// Whether series must come sorted by labels. Merging needs it; a lone source is faster without.
+    /// Whether series must be sorted by labels. Merging needs this; a single source is faster without it.
     pub sorted: bool,
     /// Whether only labels are needed and samples may be left out.
     pub labels_only: bool,
-    /// At most so many series, 0 for no limit.
+    /// Maximum number of series; 0 for no limit.
     pub limit: usize,
-    /// Of blocks only those whose label [`BLOCK_ID`] matches all; empty for every block. What lies in no block, as in a head, has that
-    /// label with no value.
+    /// Restricts the read to blocks whose [`BLOCK_ID`] label satisfies all these matchers. For data outside blocks,
+    /// such as the head, that label is empty.
     pub blocks: Vec<Matcher>,
-    /// What the samples are for.
+    /// How the samples will be used.
     pub hints: Hints,
-    /// Where to count what is held for the answer before it is given, if the asker counts it.
+    /// The account to charge for memory that the source buffers for the response, if the caller tracks it.
     pub account: Option<Arc<dyn Account>>,
 }
 
-/// Counts the bytes that a source holds for an answer besides what it has given out, so that whoever asks can bound them with his own.
+/// Tracks the memory that a source buffers for a response, so that the caller can count it against its own limit.
 pub trait Account: Send + Sync + fmt::Debug {
-    /// Holds `bytes` more; an error when that is more than may be held, and then the answer ends with it.
+    /// Charges `bytes`. Fails if the limit is exceeded, and the response must then end with that error.
     fn hold(&self, bytes: usize) -> Result<(), SelectError>;
 
-    /// Holds `bytes` less.
+    /// Releases `bytes`.
     fn release(&self, bytes: usize);
 }
 
@@ -72,11 +72,11 @@ impl Account for Lease {
     }
 }
 
-/// The label by which a question names blocks: their ULID. Thanos's name.
+/// The label by which a request selects blocks, as in Thanos. Its value is the block's ULID.
 pub const BLOCK_ID: &str = "__block_id";
 
 impl SelectRequest {
-    /// Sorted series with samples, without limit and hints.
+    /// Creates a request for sorted series with samples, without a limit or hints.
     pub fn new(matchers: Vec<Matcher>, range: TimeRange) -> Self {
         Self {
             matchers,
@@ -90,34 +90,34 @@ impl SelectRequest {
         }
     }
 
-    /// Whether the block with this ULID is among those that are asked; "" stands for what lies in none.
-    pub fn asks_block(&self, ulid: &str) -> bool {
+    /// Returns whether the request includes the block with this ULID. Pass `""` for data outside blocks.
+    pub fn includes_block(&self, ulid: &str) -> bool {
         let value = |matcher: &Matcher| if &*matcher.name == BLOCK_ID { ulid } else { "" };
         self.blocks.iter().all(|matcher| matcher.matches(value(matcher)))
     }
 }
 
-/// What the samples will be used for. A source may use it to read less; ignoring it is always right.
+/// How the samples will be used. A source may use hints to read less, and may always ignore them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hints {
-    /// Step of the query in milliseconds, 0 for an instant.
+    /// The query step in milliseconds; 0 for an instant query.
     pub step_ms: i64,
     /// Width of the range selector in milliseconds, 0 without one.
     pub range_ms: i64,
-    /// So many milliseconds before the range Prometheus begins to read, where the first evaluation of a subquery lies behind the begin of
-    /// its window. Only who goes on from what was there before needs to look.
+    /// How many milliseconds before the range Prometheus would start reading, when a subquery's first evaluation is
+    /// later than the start of its window. It matters only to readers whose result depends on earlier samples.
     pub lead_ms: i64,
     /// The function or aggregation around the selector, or empty.
     pub function: String,
-    /// Labels of the aggregation around it.
+    /// The grouping labels of the enclosing aggregation.
     pub grouping: Vec<String>,
     /// Whether `grouping` is `by` (else `without`).
     pub by: bool,
-    /// Whether only the newest sample of each series is looked at. Whoever chooses among samples by those around them must not pass
-    /// it on.
+    /// Whether only the newest sample of each series is needed. A reader that chooses samples by their neighbours, such
+    /// as deduplication, must not forward this hint.
     pub newest_only: bool,
-    /// The labels that are looked at, `None` for all. A source may leave others out of its series, so that several look alike, but
-    /// only of an answer that need not be sorted: who merges series asks for sorted ones with all labels, or for identities.
+    /// The labels that the query uses; `None` for all. In an unsorted response, a source may omit other labels, so
+    /// several series may have equal label sets. A caller that merges series must request sorted series or identities.
     pub labels: Option<Arc<[String]>>,
 }
 
@@ -128,18 +128,19 @@ pub struct Chunk {
     pub min_time: Timestamp,
     /// Timestamp of its last sample.
     pub max_time: Timestamp,
-    /// Encoding byte of the block format: 1 XOR, 2 histogram, 3 float histogram, 4 XOR2, 5 and 6 histograms with start timestamps.
+    /// Encoding byte of the block format: 1 XOR, 2 histogram, 3 float histogram, 4 XOR2, 5 and 6 histograms with start
+    /// timestamps.
     pub encoding: u8,
     /// The chunk's data, without length, encoding byte and checksum.
     pub data: Bytes,
 }
 
-/// The samples of one series, decoded when asked for.
+/// The samples of one series, decoded on demand.
 pub trait Samples: Send + Sync {
-    /// Appends the samples inside `range` to `buffer`, ascending, no timestamp twice.
+    /// Appends the samples in `range` to `buffer`, sorted by time and without duplicate timestamps.
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError>;
 
-    /// The chunks that hold the samples, ascending by start; they may overlap and stretch beyond the asked range.
+    /// Returns the chunks, sorted by start time. They may overlap and extend beyond the requested range.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError>;
 
     /// Visits what [`Self::chunks`] returns, without copying it where that is possible.
@@ -147,8 +148,8 @@ pub trait Samples: Send + Sync {
         self.chunks().map(|chunks| chunks.iter().for_each(visit))
     }
 
-    /// The one sample that there is, if it is a float and needs no decoding: a question that looks at nothing else of very many series
-    /// is spared a buffer for each. `None` says nothing.
+    /// Returns the only sample if it is a float that needs no decoding, which saves instant queries a buffer per
+    /// series. After `None`, use [`Self::read`].
     fn lone_float(&self) -> Option<(Timestamp, f64)> {
         None
     }
@@ -171,76 +172,76 @@ pub trait Samples: Send + Sync {
         None
     }
 
-    /// Has what [`Self::read`] will look at fetched into the cache, for who reads one series after the other. Changes nothing but time.
+    /// Prefetches the data that [`Self::read`] will access into the CPU cache. Affects only performance.
     fn prefetch(&self) {}
 
-    /// Bytes of chunks that live as long as this does and are not shared with the store, for the bounds of queries. A guess will do;
-    /// those that only point to what is there anyway hold none.
+    /// Estimates the chunk bytes that this value owns, for query memory limits. Data shared with the store does not
+    /// count.
     fn held_bytes(&self) -> usize {
         0
     }
 }
 
-/// A series of an answer.
+/// A series in a response.
 pub struct Series {
-    /// Its labels, external labels included.
+    /// The labels, including external labels.
     pub labels: Labels,
-    /// Its samples.
+    /// The samples.
     pub samples: Box<dyn Samples>,
 }
 
-/// An answer: series in batches, so that a large one needs no large memory.
+/// A response that streams series in batches to bound memory use.
 pub trait SeriesSet: Send {
-    /// The next batch; `None` after the last. Batches are not empty. After an error nothing more comes.
+    /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>>;
 
-    /// How many series may still come at most, for who keeps room for them; 0 when that is not known.
+    /// Returns an upper bound on the remaining series, for preallocation, or 0 if unknown.
     fn series_max(&self) -> usize {
         0
     }
 
-    /// What makes the answer incomplete, in words (promise P7). Final after the last batch.
+    /// Returns the reasons why the response may be incomplete. Final after the last batch.
     fn warnings(&self) -> Vec<String>;
 
-    /// ULIDs of the blocks that were looked into, where the source tells. Final after the last batch.
+    /// Returns the ULIDs of the queried blocks, if the source reports them. Final after the last batch.
     fn blocks(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// Series with what tells each apart.
+/// A batch of series with their identities.
 pub type IdentifiedBatch = Vec<(Identity, Series)>;
 
-/// An answer whose series each come with what tells them apart, so that who merges them need not look at labels. In no particular
-/// order, none twice.
+/// A response whose series carry an [`Identity`], so that they can be merged without comparing labels. Series are
+/// unordered and distinct.
 pub trait IdentifiedSet: Send {
-    /// The next batch; `None` after the last. Batches are not empty. After an error nothing more comes.
+    /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<IdentifiedBatch, SelectError>>>;
 
-    /// How many series may still come at most.
+    /// Returns an upper bound on the remaining series.
     fn series_max(&self) -> usize;
 
-    /// Before the first batch, hands over all series as inventories, or none. They then do not come from [`Self::next`].
-    /// A series may have a part in each inventory. Where parts conflict, the earlier one wins.
+    /// Before the first batch, hands over all series as inventories, or none. They then do not come from
+    /// [`Self::next`]. A series may have a part in each inventory. Where parts conflict, the earlier one wins.
     fn inventories(&mut self, _listing: &Listing) -> Vec<Box<dyn Inventory>> {
         Vec::new()
     }
 
-    /// What makes the answer incomplete, in words. Final after the last batch.
+    /// Returns the reasons why the response may be incomplete. Final after the last batch.
     fn warnings(&self) -> Vec<String>;
 
-    /// ULIDs of the blocks that were looked into, where the source tells. Final after the last batch.
+    /// Returns the ULIDs of the queried blocks, if the source reports them. Final after the last batch.
     fn blocks(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// An answer that is a list, with what makes it incomplete (promise P7).
+/// A list response with warnings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed<T> {
-    /// What was found.
+    /// The results.
     pub items: Vec<T>,
-    /// What makes the list incomplete, in words.
+    /// The reasons why the list may be incomplete.
     pub warnings: Vec<String>,
 }
 
@@ -253,7 +254,7 @@ impl<T> Default for Listed<T> {
     }
 }
 
-/// A list that lacks nothing.
+/// Creates a list without warnings.
 impl<T> From<Vec<T>> for Listed<T> {
     fn from(items: Vec<T>) -> Self {
         Self {
@@ -272,19 +273,19 @@ pub struct ExemplarSeries {
     pub exemplars: Vec<Exemplar>,
 }
 
-/// Why samples could not be read.
+/// An error from a read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectError {
-    /// The request asks for more than it may.
+    /// The request exceeds a limit.
     #[error("{0}")]
     Limit(String),
-    /// A source that the answer needs did not answer.
+    /// A required source did not respond.
     #[error("{0}")]
     Unavailable(String),
-    /// Stored bytes are damaged; says where.
+    /// Stored data is corrupt. The message gives the location.
     #[error("{0}")]
     Corrupt(String),
-    /// The asker has gone, or time is up.
+    /// The caller cancelled the request, or it timed out.
     #[error("{0}")]
     Canceled(String),
 }
@@ -317,13 +318,14 @@ impl From<Refusal> for SelectError {
     }
 }
 
-/// Gives samples back, of one tenant. Implemented by the head, the store gateway, the fan-out and the client of a remote node.
+/// A source of one tenant's samples. Implemented by the head, the store gateway, the fan-out and the client of a remote
+/// node.
 pub trait Select: Send + Sync {
-    /// Series that match, with their samples.
+    /// Returns the matching series and their samples.
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>>;
 
-    /// The same in no particular order, with identities made with `key`; series may lack labels as for a question without order. `None`
-    /// when the source does not know identities, which is for remote ones.
+    /// Like an unsorted [`Self::select`], with identities computed from `key`. Labels may be omitted as described at
+    /// [`Hints::labels`]. Returns `None` if the source cannot compute identities, as is the case for remote sources.
     fn select_identified(
         &self,
         _request: &SelectRequest,
@@ -374,7 +376,8 @@ pub trait Select: Send + Sync {
         self.distributed()?.open_session()
     }
 
-    /// Names of the labels of the series that match (all series when `matchers` is empty). `limit` 0 means none.
+    /// Returns the label names of the matching series, or of all series if `matchers` is empty. A `limit` of 0 means no
+    /// limit.
     fn label_names(
         &self,
         matchers: Vec<Matcher>,
@@ -382,7 +385,7 @@ pub trait Select: Send + Sync {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>>;
 
-    /// Values of the label `name` among the series that match. `limit` 0 means none.
+    /// Returns the values of the label `name` in the matching series. A `limit` of 0 means no limit.
     fn label_values(
         &self,
         name: String,
@@ -391,7 +394,7 @@ pub trait Select: Send + Sync {
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>>;
 
-    /// Exemplars of the series that match any of the selectors. Sources without exemplars answer with none.
+    /// Returns the exemplars of the series that match any of the selectors. The default returns none.
     fn exemplars(
         &self,
         _selectors: Vec<Vec<Matcher>>,
@@ -400,15 +403,15 @@ pub trait Select: Send + Sync {
         Box::pin(async { Ok(Listed::default()) })
     }
 
-    /// Metadata of metric families, all when `family` is `None`. Sources without metadata answer with none.
+    /// Returns the metadata of `family`, or of all metric families for `None`. The default returns none.
     fn metadata(&self, _family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
         Box::pin(async { Ok(Listed::default()) })
     }
 }
 
-/// Gives each tenant its own [`Select`], so that whatever reads through it cannot see another tenant.
+/// Provides a separate [`Select`] per tenant, which isolates tenants from each other.
 pub trait SelectTenants: Send + Sync {
-    /// The read side of one tenant; a tenant without data gets one that finds nothing.
+    /// Returns the source for `tenant`, which is empty if the tenant has no data.
     fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select>;
 
     /// Like [`Self::tenant`], but series may include downsampled data; see [`Samples::resolution`].
@@ -420,7 +423,7 @@ pub trait SelectTenants: Send + Sync {
     fn tenants(&self) -> Vec<Tenant>;
 }
 
-/// A [`SeriesSet`] of series that are already at hand.
+/// A [`SeriesSet`] of series that are already in memory.
 pub struct ReadySet {
     series: Option<Vec<Series>>,
     warnings: Vec<String>,
@@ -428,7 +431,7 @@ pub struct ReadySet {
 }
 
 impl ReadySet {
-    /// An answer of one batch.
+    /// Creates a set with a single batch.
     pub fn new(series: Vec<Series>, warnings: Vec<String>) -> Self {
         Self {
             series: Some(series).filter(|series| !series.is_empty()),
@@ -437,12 +440,12 @@ impl ReadySet {
         }
     }
 
-    /// The same with the blocks that it was made of.
+    /// Sets the ULIDs of the queried blocks.
     pub fn of_blocks(self, blocks: Vec<String>) -> Self {
         Self { blocks, ..self }
     }
 
-    /// What was made of all series of `set`: they, and its words about itself.
+    /// Creates a set of `series` derived from the exhausted `set`, keeping its warnings and queried blocks.
     pub fn remade(series: Vec<Series>, set: &dyn SeriesSet) -> Self {
         Self::new(series, set.warnings()).of_blocks(set.blocks())
     }
@@ -460,5 +463,14 @@ impl SeriesSet for ReadySet {
 
     fn blocks(&self) -> Vec<String> {
         self.blocks.clone()
+    }
+}
+
+// Released names.
+impl SelectRequest {
+    #[doc(hidden)]
+    #[inline]
+    pub fn asks_block(&self, ulid: &str) -> bool {
+        self.includes_block(ulid)
     }
 }

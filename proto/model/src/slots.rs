@@ -1,21 +1,22 @@
-//! From hashes to the numbers of slots: a table in which the first look mostly finds, in one place of memory that can be fetched ahead.
+//! An open-addressing hash table from hashes to slot numbers, with prefetching.
 //!
-//! Each entry is one word: half of it a hash, half the number. Both where an entry belongs and whether it may be the one are told by the
-//! word itself, so neither a look-up nor a larger table has to visit slots, which lie elsewhere. With a million series a table is in no
-//! cache; those of libraries wait for memory twice for each entry, and cannot be told what will be asked next.
+//! Each entry is one word that holds a 32-bit hash and a 32-bit slot number, so probing and resizing never touch the
+//! slots themselves. With a million series the table exceeds the CPU caches. General-purpose tables then incur two
+//! cache misses per lookup and offer no way to prefetch.
 
 use crate::cpu::prefetch::prefetch;
 
-/// An entry that nothing is in. No slot has the number in its lower half.
+/// Marks an empty entry. No slot has the number `u32::MAX`.
 const EMPTY: u64 = u64::MAX;
 
-/// Entries of the smallest table.
+/// Minimum number of entries.
 const ENTRIES_MIN: usize = 8;
 
-/// Where the slots with a hash are. Hashes must be keyed: who can choose them makes every look-up walk all entries.
+/// Maps hashes to slot numbers by linear probing. Hashes must be keyed, or an attacker could make every lookup scan the
+/// whole table.
 #[derive(Debug, Default)]
 pub struct SlotTable {
-    /// None, or a power of two of them; never all taken.
+    /// The length is zero or a power of two, and a non-empty table always has an empty entry.
     entries: Vec<u64>,
     count: usize,
 }
@@ -29,34 +30,38 @@ fn hash_of(entry: u64) -> u32 {
 }
 
 impl SlotTable {
-    /// The places where an entry may be, beginning with the one where it should be.
+    /// Returns the probe sequence for `hash`.
     #[inline]
-    fn places(&self, hash: u32) -> impl Iterator<Item = usize> + use<> {
+    fn probe_sequence(&self, hash: u32) -> impl Iterator<Item = usize> + use<> {
         let last = self.entries.len().wrapping_sub(1);
         (0..self.entries.len()).map(move |step| (hash as usize).wrapping_add(step) & last)
     }
 
-    /// Has the place fetched where a hash would be looked for first.
+    /// Prefetches the first entry that a lookup of `hash` would probe.
     #[inline]
     pub fn prefetch(&self, hash: u32) {
-        if let Some(entry) = self.places(hash).next().and_then(|place| self.entries.get(place)) {
+        if let Some(entry) = self
+            .probe_sequence(hash)
+            .next()
+            .and_then(|index| self.entries.get(index))
+        {
             prefetch(entry);
         }
     }
 
-    /// The first slot with this hash of which `is_it` says so: two may have the same.
+    /// Returns the first slot with this hash that satisfies `is_match`. Different slots can have the same hash.
     #[inline]
-    pub fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> Option<u32> {
-        let entries = self.places(hash).map(|place| self.entries[place]);
+    pub fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> Option<u32> {
+        let entries = self.probe_sequence(hash).map(|index| self.entries[index]);
         let mut entries = entries.take_while(|entry| *entry != EMPTY);
-        let found = entries.find(|entry| hash_of(*entry) == hash && is_it(*entry as u32));
+        let found = entries.find(|entry| hash_of(*entry) == hash && is_match(*entry as u32));
         found.map(|entry| entry as u32)
     }
 
-    /// Adds a slot that is not there, and whose number is not `u32::MAX`.
+    /// Inserts a slot, which must not be present and must not be `u32::MAX`.
     #[inline]
     pub fn add(&mut self, hash: u32, slot: u32) {
-        // With three quarters of the places taken, a look-up still mostly ends in the cache line that it begins in.
+        // At a load factor of 3/4, most lookups still stay within one cache line.
         if self.count * 4 >= self.entries.len() * 3 {
             self.resize(self.entries.len() * 2);
         }
@@ -64,28 +69,31 @@ impl SlotTable {
         self.count += 1;
     }
 
-    /// Takes a slot out, if it is there with this hash.
+    /// Removes a slot if it is present with this hash.
     pub fn remove(&mut self, hash: u32, slot: u32) {
-        let mut taken = self.places(hash).take_while(|place| self.entries[*place] != EMPTY);
-        let Some(mut hole) = taken.find(|place| self.entries[*place] == entry(hash, slot)) else {
+        let mut occupied = self
+            .probe_sequence(hash)
+            .take_while(|index| self.entries[*index] != EMPTY);
+        let Some(mut hole) = occupied.find(|index| self.entries[*index] == entry(hash, slot)) else {
             return;
         };
-        // A look-up ends at the first empty place, so entries that were put behind the hole because it was taken move up.
+        // Backward-shift deletion: a lookup stops at the first empty entry, so entries displaced past the hole move
+        // back.
         let last = self.entries.len() - 1;
-        let mut place = (hole + 1) & last;
-        while self.entries[place] != EMPTY {
-            let distance = |from: usize| place.wrapping_sub(from) & last;
-            if distance(hash_of(self.entries[place]) as usize) >= distance(hole) {
-                self.entries[hole] = self.entries[place];
-                hole = place;
+        let mut index = (hole + 1) & last;
+        while self.entries[index] != EMPTY {
+            let distance = |from: usize| index.wrapping_sub(from) & last;
+            if distance(hash_of(self.entries[index]) as usize) >= distance(hole) {
+                self.entries[hole] = self.entries[index];
+                hole = index;
             }
-            place = (place + 1) & last;
+            index = (index + 1) & last;
         }
         self.entries[hole] = EMPTY;
         self.count -= 1;
     }
 
-    /// Gives memory back when at most a quarter of the places is taken.
+    /// Shrinks the table if at most a quarter of it is occupied.
     pub fn shrink(&mut self) {
         let len = (self.count * 2).next_power_of_two();
         if len < self.entries.len() {
@@ -93,7 +101,7 @@ impl SlotTable {
         }
     }
 
-    /// Bytes of memory.
+    /// Returns the allocated size in bytes.
     pub fn memory(&self) -> usize {
         size_of_val(self.entries.as_slice())
     }
@@ -101,14 +109,17 @@ impl SlotTable {
     #[cold]
     fn resize(&mut self, len: usize) {
         let entries = std::mem::replace(&mut self.entries, vec![EMPTY; len.max(ENTRIES_MIN)]);
-        let taken = entries.into_iter().filter(|entry| *entry != EMPTY);
-        taken.for_each(|entry| self.put(entry));
+        let occupied = entries.into_iter().filter(|entry| *entry != EMPTY);
+        occupied.for_each(|entry| self.put(entry));
     }
 
     #[inline]
     fn put(&mut self, entry: u64) {
-        if let Some(place) = self.places(hash_of(entry)).find(|place| self.entries[*place] == EMPTY) {
-            self.entries[place] = entry;
+        if let Some(index) = self
+            .probe_sequence(hash_of(entry))
+            .find(|index| self.entries[*index] == EMPTY)
+        {
+            self.entries[index] = entry;
         }
     }
 }
@@ -119,7 +130,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn memory_follows_what_is_there() {
+    fn table_grows_and_shrinks_with_its_contents() {
         let hash = |slot: u32| slot.wrapping_mul(0x9e37_79b9).rotate_left(16);
         let mut table = SlotTable::default();
         (0..10_000).for_each(|slot| table.add(hash(slot), slot));
@@ -133,23 +144,23 @@ mod tests {
     }
 
     proptest! {
-        /// Hashes are few and lie around zero, so that many are equal and their entries go round the end of the table.
+        /// The hashes are few and near zero, so that they collide and probes wrap around the end of the table.
         #[test]
-        fn what_is_there_is_found_and_nothing_else(
+        fn finds_exactly_the_inserted_slots(
             hashes in prop::collection::vec((-12..12).prop_map(i32::cast_unsigned), 40),
             changes in prop::collection::vec((0..40u32, any::<bool>()), 0..200),
         ) {
-            let (mut table, mut there) = (SlotTable::default(), [false; 40]);
-            for (slot, comes) in changes {
+            let (mut table, mut present) = (SlotTable::default(), [false; 40]);
+            for (slot, insert) in changes {
                 let hash = hashes[slot as usize];
                 table.prefetch(hash);
-                match (std::mem::replace(&mut there[slot as usize], comes), comes) {
+                match (std::mem::replace(&mut present[slot as usize], insert), insert) {
                     (false, true) => table.add(hash, slot),
                     (true, true) => table.shrink(),
                     (_, false) => table.remove(hash, slot),
                 }
-                for ((slot, hash), there) in (0..).zip(&hashes).zip(there) {
-                    prop_assert_eq!(table.find(*hash, |found| found == slot), there.then_some(slot));
+                for ((slot, hash), present) in (0..).zip(&hashes).zip(present) {
+                    prop_assert_eq!(table.find(*hash, |found| found == slot), present.then_some(slot));
                 }
             }
         }

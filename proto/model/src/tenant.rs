@@ -1,8 +1,8 @@
-//! Who a sample belongs to.
+//! Tenant ids and tenant headers.
 
 use std::{fmt, sync::Arc};
 
-/// The tenant of requests that name none, as in Thanos.
+/// The tenant of requests that do not specify one, as in Thanos.
 pub const DEFAULT_TENANT: &str = "default-tenant";
 
 /// The id of [`Tenant::all`] between processes.
@@ -11,13 +11,13 @@ pub const ALL_TENANTS: &str = "<all>";
 /// Longest accepted tenant id in bytes. Mimir and Loki use the same bound.
 pub const TENANT_BYTES_MAX: usize = 150;
 
-/// A validated tenant id: 1 to 150 bytes of letters, digits and `! - _ . * ' ( )`, neither `.` nor `..`.
+/// A validated tenant id: 1 to 150 bytes of letters, digits and `! - _ . * ' ( )`, other than `.` and `..`.
 ///
-/// The alphabet is the one that Mimir documents, so an id can stand in a path, a label and an object key.
+/// This is Mimir's alphabet, which is safe in paths, labels and object keys.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Tenant(Arc<str>);
 
-/// Why a string is no tenant id.
+/// The reason a string is not a valid tenant id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TenantError {
     /// The id is the empty string.
@@ -32,7 +32,7 @@ pub enum TenantError {
 }
 
 impl Tenant {
-    /// Checks `id` and makes a tenant of it.
+    /// Validates `id` as a tenant id.
     pub fn new(id: &str) -> Result<Self, TenantError> {
         if id.is_empty() {
             return Err(TenantError::Empty);
@@ -76,31 +76,31 @@ impl fmt::Display for Tenant {
     }
 }
 
-/// Headers that name the tenant, as Thanos and as Mimir, Cortex and Loki users know them.
+/// The tenant headers: that of Thanos, and that of Mimir, Cortex and Loki.
 pub const TENANT_HEADERS: [&str; 2] = ["thanos-tenant", "x-scope-orgid"];
 
 /// What Thanos's query frontend puts in `X-Scope-OrgID` when its client sent no tenant. Beside `THANOS-TENANT` it is a
 /// placeholder; alone it is an ordinary tenant (Mimir's default).
 pub const PLACEHOLDER_ORG_ID: &str = "anonymous";
 
-/// Why a request's tenant is not clear.
+/// The reason the tenant of a request cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CarrierError {
-    /// A carrier holds something that is no tenant id.
+    /// A header contains an invalid tenant id.
     #[error("{carrier}: {error}")]
     Invalid {
-        /// Where it was found.
+        /// The name of the header.
         carrier: &'static str,
-        /// What is wrong with it.
+        /// The validation error.
         error: TenantError,
     },
-    /// Two carriers name different tenants.
+    /// Two headers name different tenants.
     #[error("the request names two tenants: {0} and {1}")]
     Contradiction(Tenant, Tenant),
 }
 
-/// The tenant that the headers of a request name, the default tenant when they name none. `header` looks one up by its
-/// lower-case name. Headers that contradict each other are refused rather than ranked.
+/// Returns the tenant named by the request headers, or the default tenant. `header` looks up a header by its lower-case
+/// name. Conflicting headers are an error.
 pub fn tenant_of<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Result<Tenant, CarrierError> {
     let mut found: Option<Tenant> = None;
     for carrier in TENANT_HEADERS {
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hostile_ids_are_refused() {
+    fn unsafe_ids_are_rejected() {
         for id in [
             "",
             ".",

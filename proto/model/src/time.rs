@@ -1,4 +1,4 @@
-//! Points and spans of time: milliseconds since the Unix epoch, as Prometheus counts them. They may be negative.
+//! Timestamps and time ranges in milliseconds since the Unix epoch, as in Prometheus. Timestamps may be negative.
 
 mod calendar;
 mod duration;
@@ -10,55 +10,55 @@ use std::ops::Range;
 /// A point in time in milliseconds since the Unix epoch.
 pub type Timestamp = i64;
 
-/// Samples are grouped so that no chunk or fresh block crosses a multiple of this span (two hours).
+/// The block range of two hours. No chunk or newly cut block crosses a multiple of it.
 pub const BLOCK_RANGE_MS: i64 = 2 * 60 * 60 * 1000;
 
-/// Timestamps that somebody meant as seconds: those of the years 2001 to 2286. As milliseconds they lie in early 1970.
+/// Timestamps that were probably meant as seconds: the years 2001 to 2286 in seconds, but early 1970 in milliseconds.
 pub const SECONDS: Range<Timestamp> = 1_000_000_000..10_000_000_000;
 
-/// A span of time with both ends included.
+/// A time range, inclusive at both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimeRange {
-    /// First millisecond that belongs to the span.
+    /// The first timestamp in the range.
     pub min: Timestamp,
-    /// Last millisecond that belongs to the span.
+    /// The last timestamp in the range.
     pub max: Timestamp,
 }
 
 impl TimeRange {
-    /// The span that holds every timestamp.
+    /// The range of all timestamps.
     pub const ALL: TimeRange = TimeRange {
         min: i64::MIN,
         max: i64::MAX,
     };
 
-    /// A span from `min` to `max`, both included; empty when `min > max`.
+    /// Creates the range from `min` to `max` inclusive, which is empty if `min > max`.
     pub const fn new(min: Timestamp, max: Timestamp) -> Self {
         Self { min, max }
     }
 
-    /// Whether no timestamp lies in the span.
+    /// Returns whether the range contains no timestamp.
     pub const fn is_empty(&self) -> bool {
         self.min > self.max
     }
 
-    /// Whether `at` lies in the span.
+    /// Returns whether the range contains `at`.
     pub const fn contains(&self, at: Timestamp) -> bool {
         self.min <= at && at <= self.max
     }
 
-    /// Whether the two spans share a timestamp.
+    /// Returns whether the two ranges overlap.
     pub const fn overlaps(&self, other: TimeRange) -> bool {
         self.min <= other.max && other.min <= self.max
     }
 
-    /// The part that both spans share; empty when they do not overlap.
+    /// Returns the intersection, which is empty if the ranges do not overlap.
     pub fn intersect(&self, other: TimeRange) -> TimeRange {
         TimeRange::new(self.min.max(other.min), self.max.min(other.max))
     }
 }
 
-/// The start of the aligned two-hour span that holds `at`.
+/// Returns the start of the aligned two-hour block range that contains `at`.
 pub const fn block_start(at: Timestamp) -> Timestamp {
     at - at.rem_euclid(BLOCK_RANGE_MS)
 }

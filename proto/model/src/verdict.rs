@@ -1,40 +1,40 @@
-//! What became of each sample: one bad sample never costs a good one.
+//! Per-sample verdicts, so that an invalid sample never causes a valid one to be rejected.
 
 use std::fmt;
 
-/// What became of one sample.
+/// The result of pushing one sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// It is stored as durably as the policy says.
+    /// The sample is stored, as durably as the sync policy guarantees.
     Written,
-    /// The very same sample was stored before; a success (promise P2).
+    /// An identical sample was already stored. This counts as success.
     Duplicate,
-    /// It can never be stored, however often it is sent.
+    /// The sample is rejected permanently; a retry would not help.
     Rejected(Reason),
 }
 
-/// Why a sample can never be stored.
+/// The reason a sample was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Reason {
     /// Older than the newest sample of its series, outside the out-of-order window.
     OutOfOrder,
-    /// The timestamp is taken by another value.
+    /// The series already has a different value at this timestamp.
     DuplicateTimestamp,
-    /// Older than anything that is still accepted.
+    /// Older than the oldest timestamp that is still accepted.
     TooOld,
-    /// Further ahead of our clock than is allowed.
+    /// Too far ahead of the local clock.
     TooFarInFuture,
     /// No `__name__`.
     MissingMetricName,
     /// Not UTF-8, empty name, or beyond a length limit.
     InvalidLabel,
-    /// A label name stands twice.
+    /// A label name occurs twice.
     DuplicateLabel,
     /// More labels than allowed.
     TooManyLabels,
-    /// A histogram that contradicts itself.
+    /// The histogram fails validation.
     InvalidHistogram,
-    /// The tenant has as many series as it may; known series are still accepted.
+    /// The tenant has reached its series limit. Existing series are still accepted.
     SeriesLimit,
     /// A remote write 2.0 series points outside the symbol table.
     InvalidSymbolRef,
@@ -45,7 +45,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Every reason, for metrics that are to exist from the start.
+    /// All reasons, so that their metrics can be registered at startup.
     pub const ALL: [Reason; 13] = [
         Reason::OutOfOrder,
         Reason::DuplicateTimestamp,
@@ -62,7 +62,7 @@ impl Reason {
         Reason::InvalidExemplar,
     ];
 
-    /// A stable id for metrics and answers.
+    /// Returns a stable id for metrics and responses.
     pub const fn id(self) -> &'static str {
         match self {
             Reason::OutOfOrder => "out_of_order",
@@ -82,7 +82,7 @@ impl Reason {
     }
 }
 
-/// The phrases that senders and Grafana look for in an answer.
+/// Clients and Grafana match on these phrases in error responses.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -4,23 +4,23 @@
 use model::push::WriteBatch;
 use parking_lot::Mutex;
 
-/// Batches kept in one place.
+/// Maximum number of batches in a pool.
 const BATCHES_MAX: usize = 4;
 
-/// Larger batches are not kept: in four of this size are some 4 MB.
+/// Batches with a larger column are not pooled. Four batches of this size take about 4 MB.
 const ITEMS_MAX: usize = 1 << 14;
 
-/// Batches to be used again.
+/// A pool of reusable batches.
 #[derive(Debug, Default)]
-pub struct Spares(Mutex<Vec<WriteBatch>>);
+pub struct BatchPool(Mutex<Vec<WriteBatch>>);
 
-impl Spares {
-    /// An empty batch, with memory if there is one.
+impl BatchPool {
+    /// Returns an empty batch, reusing a pooled one if possible.
     pub fn take(&self) -> WriteBatch {
         self.0.lock().pop().unwrap_or_default()
     }
 
-    /// Keeps the memory of a batch.
+    /// Returns a batch to the pool, unless it is too large or the pool is full.
     pub fn keep(&self, mut batch: WriteBatch) {
         let columns = [
             batch.series.capacity(),
@@ -40,26 +40,30 @@ impl Spares {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use BatchPool as Spares;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use model::{label::Labels, push::SeriesId};
 
     #[test]
-    fn memory_is_kept_within_bounds_and_content_is_not() {
-        let spares = Spares::default();
+    fn pool_reuses_allocations_within_its_limits() {
+        let pool = BatchPool::default();
         let mut batch = WriteBatch::default();
         batch.series.reserve(100);
         batch.finish_series(SeriesId::New(Labels::empty()));
-        spares.keep(batch);
-        let again = spares.take();
+        pool.keep(batch);
+        let again = pool.take();
         assert!(again.series.is_empty() && again.series.capacity() >= 100);
-        assert_eq!(spares.take().series.capacity(), 0);
+        assert_eq!(pool.take().series.capacity(), 0);
         let mut large = WriteBatch::default();
         large.floats.reserve(ITEMS_MAX + 1);
-        spares.keep(large);
-        assert!(spares.0.lock().is_empty());
-        (0..9).for_each(|_| spares.keep(WriteBatch::default()));
-        assert_eq!(spares.0.lock().len(), BATCHES_MAX);
+        pool.keep(large);
+        assert!(pool.0.lock().is_empty());
+        (0..9).for_each(|_| pool.keep(WriteBatch::default()));
+        assert_eq!(pool.0.lock().len(), BATCHES_MAX);
     }
 }

@@ -3,7 +3,7 @@
 //! Addresses outlive their processes. A ring member sends its identity with every response, and the caller's
 //! [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
 
-use super::{causes, raw::Raw, said, topic::Topic};
+use super::{causes, describe_status, raw::Raw, topic::Topic};
 use bytes::Bytes;
 use futures::future::{BoxFuture, poll_fn};
 use http::{HeaderValue, header::CONTENT_TYPE, uri::PathAndQuery};
@@ -72,7 +72,7 @@ impl Verified {
         ready.map_err(|error| causes(&error))?;
         let response = self.call(request).await.map_err(|error| causes(&error))?;
         let refusal = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::Unavailable);
-        Ok(refusal.map_or(Ok(()), |status| Err(said(&status))))
+        Ok(refusal.map_or(Ok(()), |status| Err(describe_status(&status))))
     }
 }
 
@@ -111,7 +111,7 @@ async fn confirm(channel: Channel, request: Bytes) -> Result<(), String> {
     let path = PathAndQuery::from_static(Topic::Ring.path());
     let confirmed = grpc.unary(Request::new(request), path, Raw).await;
     confirmed.map(drop).map_err(|status| {
-        let reason = said(&status);
+        let reason = describe_status(&status);
         format!("the process at this address did not confirm that it is the ring member: {reason}")
     })
 }

@@ -3,7 +3,7 @@
 
 use super::{
     identity::Verified,
-    raw::{Answering, Raw, unary},
+    raw::{Raw, RawResponse, unary},
     unary::{Answerer, UnaryClient},
 };
 use axum::{Router, routing::post};
@@ -34,7 +34,7 @@ pub fn routes(handler: Answerer) -> Router {
 /// The same for another method, which [`UnaryClient::call`](super::unary::UnaryClient::call) reaches.
 pub fn route(path: &'static str, handler: Answerer) -> Router {
     let serve = async move |request: http::Request<axum::body::Body>| {
-        let handle = Box::new(move |payload| -> Answering {
+        let handle = Box::new(move |payload| -> RawResponse {
             let response = handler(payload);
             Box::pin(async move { response.await.map_err(Status::invalid_argument) })
         });
@@ -68,6 +68,6 @@ async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Res
     match response.await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),
-        Err(status) => Err(InspectError::Failed(super::said(&status))),
+        Err(status) => Err(InspectError::Failed(super::describe_status(&status))),
     }
 }

@@ -1,11 +1,12 @@
-//! The client's end of push sessions: a [`Push`] whose taker is another node.
+//! The client side of push sessions: a [`Push`] that forwards to another node.
 //!
-//! One task per peer keeps a session open, dials again when it breaks, and watches for silence. Every push fails at once while the peer
-//! is known to be away, so that a dead neighbour costs nothing; whoever pushes asks [`PushClient::is_up`] first and goes elsewhere. What is
-//! under way is bounded in bytes and in time.
+//! One task per peer keeps a session open, reconnects when it breaks, and detects an unresponsive peer. While the peer
+//! is known to be down, pushes fail immediately; callers check [`PushClient::is_up`] first and choose another node.
+//! Pushes in flight are bounded in bytes and in time.
 //!
-//! Series numbers belong to a session. The [`SeriesRef`]s given out hold the session's *life*, a number that this process never gives
-//! twice, above 32 bits of the session's own number: a number of an earlier session is told as unknown and never sent.
+//! Series numbers are scoped to a session. Each returned [`SeriesRef`] holds the session's *epoch*, which is unique
+//! within this process, in its upper 32 bits and the session's series number in its lower 32 bits. A ref from an
+//! earlier session is reported as unknown and never sent.
 
 mod latency;
 mod queue;
@@ -37,34 +38,34 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How a client behaves.
+/// The settings of a [`PushClient`].
 #[derive(Debug, Clone)]
 pub struct PushClientSettings {
-    /// How its connection is secured.
+    /// The TLS settings of the connection.
     pub security: Security,
-    /// What the ring of this node is told apart by; a node of another ring refuses the session.
+    /// The id of this node's ring. A node of another ring rejects the session.
     pub ring: Option<u64>,
-    /// Bytes of messages without an answer, whether somebody waits for it or not; beyond it pushes fail at once. A small memory budget
-    /// lowers it.
+    /// Maximum bytes of messages without a response, including those whose caller has given up. Further pushes fail
+    /// immediately. A small memory budget lowers this limit.
     pub queue_bytes_max: usize,
-    /// Longest time for a session to come about.
+    /// Timeout for opening a session.
     pub open_time_max: Duration,
-    /// How long a sign of life may take, after which the peer counts as away until it speaks again.
+    /// Ping timeout, after which the peer counts as down until its next message.
     pub silence_max: Duration,
-    /// Silence after which the session is given up.
+    /// Ping timeout after which the session is closed.
     pub session_silence_max: Duration,
-    /// Pauses between attempts to open a session: from the first, doubling, to the last.
+    /// The initial reconnect delay. It doubles after each failure, up to `pause_last`.
     pub pause_first: Duration,
-    /// The last pause.
+    /// The maximum reconnect delay.
     pub pause_last: Duration,
-    /// A push that is not answered by then fails, however slow the peer usually is: the shortest and the longest such time.
+    /// The minimum and maximum push timeout. Within these bounds it adapts to the peer's latency.
     pub answer_time: (Duration, Duration),
-    /// How long to wait for an answer before another node is asked as well: the shortest and the longest such time.
+    /// The minimum and maximum delay before a push is hedged to another node.
     pub patience: (Duration, Duration),
-    /// A peer is late when it has left a push unanswered for longer than several times what is usual for it: the shortest and the longest
-    /// such time.
+    /// The minimum and maximum age of an outstanding push at which the peer counts as slow. Within these bounds it is a
+    /// multiple of the peer's usual latency.
     pub late_after: (Duration, Duration),
-    /// A session in which a push has been left unanswered for so long is given up, and with it what lies in its queues.
+    /// The session is closed, and its queued pushes fail, when a push has had no response for this long.
     pub unanswered_max: Duration,
 }
 
@@ -87,21 +88,21 @@ impl Default for PushClientSettings {
     }
 }
 
-/// Gives every session of a process a number of its own.
+/// Assigns each push session of a process a unique epoch.
 #[derive(Debug, Default)]
-pub struct Lives(AtomicU32);
+pub struct SessionEpochs(AtomicU32);
 
-impl Lives {
-    /// The next life; none when all were given.
+impl SessionEpochs {
+    /// Returns the next epoch, or `None` if they are exhausted.
     pub fn next(&self) -> Option<u32> {
         let taken = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |life| life.checked_add(1));
-        taken.ok().map(|life| life + 1)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |epoch| epoch.checked_add(1));
+        taken.ok().map(|epoch| epoch + 1)
     }
 }
 
-/// What a client has done so far.
+/// The cumulative counters of a client.
 #[derive(Debug, Default)]
 pub struct PushClientCounts {
     /// Bytes of messages sent.
@@ -112,14 +113,14 @@ pub struct PushClientCounts {
     pub labels: AtomicU64,
     /// Sessions opened.
     pub sessions: AtomicU64,
-    /// Pushes that got no verdicts.
+    /// Pushes that failed as a whole.
     pub failures: AtomicU64,
 }
 
-/// Stands for a series that goes by its labels, among the numbers given to [`PushClient::push_part`]. No session gives it.
+/// The placeholder ref that makes [`PushClient::push_part`] send a series with its labels. No session issues it.
 pub const BY_LABELS: SeriesRef = SeriesRef(u64::MAX);
 
-/// Pushes to one peer. The session ends when it is dropped.
+/// A client that pushes to one peer. Dropping it ends the session.
 pub struct PushClient {
     shared: Arc<Shared>,
 }
@@ -129,11 +130,11 @@ struct Shared {
     clock: Arc<dyn Clock>,
     settings: PushClientSettings,
     verifier: Option<Arc<dyn Verifier>>,
-    lives: Arc<Lives>,
+    epochs: Arc<SessionEpochs>,
     state: watch::Sender<State>,
-    /// The peer has been silent for too long although its session is open.
+    /// Whether a ping has timed out while the session is still open.
     silent: AtomicBool,
-    /// The peer was reached and knows nothing of push sessions.
+    /// Whether the peer is reachable but does not implement push sessions.
     foreign: AtomicBool,
     queue: Mutex<Queue>,
     /// Why the peer refused series.
@@ -146,36 +147,36 @@ struct Shared {
 
 #[derive(Clone)]
 enum State {
-    /// Never reached and never missed so far.
-    Dialling,
+    /// The first connection attempt is in progress.
+    Connecting,
     Open(Session),
-    Away(Arc<str>),
+    Down(Arc<str>),
 }
 
 #[derive(Clone)]
 struct Session {
-    life: u32,
-    /// The number of the process at the other end, when it told.
+    epoch: u32,
+    /// The process id from the peer's hello, if it sent one.
     process: Option<u64>,
     send: UnboundedSender<Bytes>,
 }
 
-/// An answer that is waited for.
-struct Wait {
-    answer: oneshot::Receiver<Result<WriteOutcome, PushError>>,
+/// A pending response, with the positions of the series in its request.
+struct PendingResponse {
+    response: oneshot::Receiver<Result<WriteOutcome, PushError>>,
     sent: Vec<u32>,
 }
 
 impl PushClient {
-    /// Dials the peer at `address` and keeps dialling.
-    pub fn new(address: String, lives: Arc<Lives>, env: &Env, settings: PushClientSettings) -> Self {
-        Self::verified(address, lives, env, settings, None)
+    /// Creates a client that connects to `address` in the background and reconnects after failures.
+    pub fn new(address: String, epochs: Arc<SessionEpochs>, env: &Env, settings: PushClientSettings) -> Self {
+        Self::verified(address, epochs, env, settings, None)
     }
 
     /// Like [`Self::new`], and opens no session with a process that `verifier` rejects.
     pub fn verified(
         address: String,
-        lives: Arc<Lives>,
+        epochs: Arc<SessionEpochs>,
         env: &Env,
         settings: PushClientSettings,
         verifier: Option<Arc<dyn Verifier>>,
@@ -187,8 +188,8 @@ impl PushClient {
             clock: Arc::clone(&env.clock),
             settings,
             verifier,
-            lives,
-            state: watch::Sender::new(State::Dialling),
+            epochs,
+            state: watch::Sender::new(State::Connecting),
             silent: AtomicBool::new(false),
             foreign: AtomicBool::new(false),
             next_id: AtomicU64::new(1),
@@ -201,14 +202,14 @@ impl PushClient {
         Self { shared }
     }
 
-    /// Where the peer is.
+    /// Returns the peer's address.
     pub fn address(&self) -> &str {
         &self.shared.address
     }
 
-    /// Whether a push has a chance. A peer that was not missed yet counts as up.
+    /// Returns whether a push could succeed. The peer counts as up during the first connection attempt.
     pub fn is_up(&self) -> bool {
-        !self.shared.silent.load(Ordering::Relaxed) && !matches!(*self.shared.state.borrow(), State::Away(_))
+        !self.shared.silent.load(Ordering::Relaxed) && !matches!(*self.shared.state.borrow(), State::Down(_))
     }
 
     /// Whether a session is open.
@@ -216,7 +217,7 @@ impl PushClient {
         matches!(*self.shared.state.borrow(), State::Open(_))
     }
 
-    /// Whether the peer was reached and knows nothing of push sessions: one of Thanos's receivers, perhaps.
+    /// Returns whether the peer is reachable but does not implement push sessions, like a Thanos receiver.
     pub fn is_foreign(&self) -> bool {
         self.shared.foreign.load(Ordering::Relaxed)
     }
@@ -224,63 +225,64 @@ impl PushClient {
     /// Whether the network works but no process runs at the address: the connection is refused, or the name has no
     /// address.
     pub fn is_absent(&self) -> bool {
-        matches!(&*self.shared.state.borrow(), State::Away(reason) if session::means_absent(reason))
+        matches!(&*self.shared.state.borrow(), State::Down(reason) if session::means_absent(reason))
     }
 
-    /// Why the peer is away, if it is.
-    pub fn away_because(&self) -> Option<String> {
+    /// Returns why the peer is down, or `None` if it is up.
+    pub fn down_reason(&self) -> Option<String> {
         if self.shared.silent.load(Ordering::Relaxed) {
             return Some("it does not respond".to_owned());
         }
         match &*self.shared.state.borrow() {
-            State::Away(reason) => Some(reason.to_string()),
-            State::Dialling | State::Open(_) => None,
+            State::Down(reason) => Some(reason.to_string()),
+            State::Connecting | State::Open(_) => None,
         }
     }
 
-    /// The life that numbers of the open session carry; 0 while there is none.
-    pub fn life(&self) -> u32 {
+    /// Returns the epoch of the open session, or 0 if there is none.
+    pub fn epoch(&self) -> u32 {
         match &*self.shared.state.borrow() {
-            State::Open(session) => session.life,
-            State::Dialling | State::Away(_) => 0,
+            State::Open(session) => session.epoch,
+            State::Connecting | State::Down(_) => 0,
         }
     }
 
-    /// The process that the open session leads to. Two clients with the same one reach the same disk.
+    /// Returns the id of the peer process of the open session. Clients with the same id write to the same disk.
     pub fn process(&self) -> Option<u64> {
         match &*self.shared.state.borrow() {
             State::Open(session) => session.process,
-            State::Dialling | State::Away(_) => None,
+            State::Connecting | State::Down(_) => None,
         }
     }
 
-    /// The life that a number belongs to.
-    pub fn life_of(number: SeriesRef) -> u32 {
+    /// Returns the epoch of the session that issued `number`.
+    pub fn epoch_of(number: SeriesRef) -> u32 {
         (number.0 >> 32) as u32
     }
 
-    /// How long to wait for an answer before somebody else is asked, too.
-    pub fn patience(&self) -> Duration {
-        let (least, most) = self.shared.settings.patience;
+    /// Returns how long to wait for a response before also sending the push to another node.
+    pub fn hedge_delay(&self) -> Duration {
+        let (min, max) = self.shared.settings.patience;
         let usual = self.shared.latency.lock().usual_max();
-        usual.map_or(most, |usual| (usual * 2).clamp(least, most))
+        usual.map_or(max, |usual| (usual * 2).clamp(min, max))
     }
 
-    /// Whether it has left a push unanswered for several times longer than it usually takes: it hangs, or its disk does. It may be asked
-    /// all the same, where nobody else is there.
-    pub fn is_late(&self) -> bool {
-        let unanswered = self.shared.unanswered_for();
+    /// Returns whether a push has been outstanding for several times the usual latency, which suggests that the peer or
+    /// its disk hangs. A slow peer can still be used if there is no alternative.
+    pub fn is_slow(&self) -> bool {
+        let unanswered = self.shared.oldest_pending_age();
         unanswered.is_some_and(|time| time > self.shared.late_after())
     }
 
-    /// What it has done so far.
+    /// Returns the client's counters.
     pub fn counts(&self) -> &PushClientCounts {
         &self.shared.counts
     }
 
-    /// Sends some series of a batch, each by the number given for it, or by its labels ([`BY_LABELS`]); gives the answer to come, which names
-    /// series by their place among those. The batch itself is not needed any more when this returns: nothing of it is copied but into
-    /// the message. `None` when that cannot be done at once, with one message that leaves nothing out: then nothing was sent.
+    /// Sends the given `series` of a batch, each by its ref in `numbers` or with its labels ([`BY_LABELS`]). The
+    /// returned future yields an outcome that indexes series by their position in `series`. The batch is encoded
+    /// directly into the message and is not borrowed afterwards. Returns `None`, and sends nothing, unless all series
+    /// can be sent immediately in a single message.
     pub fn push_part(
         &self,
         batch: &WriteBatch,
@@ -290,19 +292,19 @@ impl PushClient {
     ) -> Option<BoxFuture<'static, Result<WriteOutcome, PushError>>> {
         let session = match &*self.shared.state.borrow() {
             State::Open(session) if !self.shared.silent.load(Ordering::Relaxed) => session.clone(),
-            State::Open(_) | State::Dialling | State::Away(_) => return None,
+            State::Open(_) | State::Connecting | State::Down(_) => return None,
         };
         let begun = self.shared.clock.monotonic();
-        let part = PartOfLife {
+        let part = BatchPart {
             series,
             numbers,
-            life: session.life,
+            epoch: session.epoch,
         };
         let sent = self.shared.send_whole(&session, batch, received, &part)?;
         let shared = Arc::clone(&self.shared);
         Some(Box::pin(async move {
             let result = match sent {
-                Ok(mut wait) => shared.answer(session.life, &mut wait, begun).await,
+                Ok(mut wait) => shared.response(session.epoch, &mut wait, begun).await,
                 Err(error) => Err(error),
             };
             shared.count_failure(result)
@@ -327,52 +329,52 @@ impl Push for PushClient {
     }
 }
 
-/// A whole batch; what is known goes by its number of one life.
-struct OfLife<'a> {
+/// A whole batch to send. Series whose ref is from another epoch are omitted.
+struct WholeBatch<'a> {
     batch: &'a WriteBatch,
-    life: u32,
+    epoch: u32,
 }
 
-impl Sent for OfLife<'_> {
+impl Sent for WholeBatch<'_> {
     fn count(&self) -> usize {
         self.batch.series.len()
     }
 
     #[inline]
-    fn series(&self, place: usize) -> (usize, Option<Name>) {
-        let name = match &self.batch.series[place].id {
-            SeriesId::Known(number) => number_of(*number, self.life),
+    fn series(&self, position: usize) -> (usize, Option<Name>) {
+        let name = match &self.batch.series[position].id {
+            SeriesId::Known(number) => number_of(*number, self.epoch),
             SeriesId::New(_) => Some(Name::Labels),
         };
-        (place, name)
+        (position, name)
     }
 }
 
-/// Some series of a batch; those with a number go by it, if it is one of this life.
-struct PartOfLife<'a> {
+/// Some series of a batch to send. Series whose ref is from another epoch are omitted.
+struct BatchPart<'a> {
     series: &'a [u32],
     numbers: &'a [SeriesRef],
-    life: u32,
+    epoch: u32,
 }
 
-impl Sent for PartOfLife<'_> {
+impl Sent for BatchPart<'_> {
     fn count(&self) -> usize {
         self.series.len().min(self.numbers.len())
     }
 
     #[inline]
-    fn series(&self, place: usize) -> (usize, Option<Name>) {
-        let name = match self.numbers[place] {
+    fn series(&self, position: usize) -> (usize, Option<Name>) {
+        let name = match self.numbers[position] {
             BY_LABELS => Some(Name::Labels),
-            number => number_of(number, self.life),
+            number => number_of(number, self.epoch),
         };
-        (self.series[place] as usize, name)
+        (self.series[position] as usize, name)
     }
 }
 
 #[inline]
-fn number_of(number: SeriesRef, life: u32) -> Option<Name> {
-    (PushClient::life_of(number) == life).then_some(Name::Number(number.0 as u32))
+fn number_of(number: SeriesRef, epoch: u32) -> Option<Name> {
+    (PushClient::epoch_of(number) == epoch).then_some(Name::Number(number.0 as u32))
 }
 
 impl Shared {
@@ -383,21 +385,21 @@ impl Shared {
         }
     }
 
-    /// The open session. While the peer is dialled for the first time it is waited for.
+    /// Returns the open session. Waits only for the first connection attempt.
     async fn session(&self) -> Result<Session, PushError> {
         if self.silent.load(Ordering::Relaxed) {
             return Err(self.unavailable("does not respond"));
         }
         let mut state = self.state.subscribe();
-        let wait = state.wait_for(|state| !matches!(state, State::Dialling));
+        let wait = state.wait_for(|state| !matches!(state, State::Connecting));
         let state = match within(&*self.clock, self.settings.open_time_max, wait).await {
             Some(Ok(state)) => state.clone(),
             Some(Err(_)) | None => return Err(self.unavailable("is still connecting")),
         };
         match state {
             State::Open(session) => Ok(session),
-            State::Away(reason) => Err(self.unavailable(reason)),
-            State::Dialling => Err(self.unavailable("is still connecting")),
+            State::Down(reason) => Err(self.unavailable(reason)),
+            State::Connecting => Err(self.unavailable("is still connecting")),
         }
     }
 
@@ -408,7 +410,7 @@ impl Shared {
         let mut outcome = WriteOutcome::default();
         let mut sent = 0;
         for mut wait in waits {
-            let part = self.answer(session.life, &mut wait, begun).await?;
+            let part = self.response(session.epoch, &mut wait, begun).await?;
             sent += wait.sent.len();
             let part = part.of_whole(batch, &wait.sent);
             let part = part.ok_or_else(|| self.unavailable("returned results for samples that were not sent"))?;
@@ -417,9 +419,9 @@ impl Shared {
             outcome.refs.extend(part.refs);
         }
         if sent < batch.series.len() {
-            let life = session.life;
+            let epoch = session.epoch;
             let is_stale = |index: &u32| match &batch.series[*index as usize].id {
-                SeriesId::Known(number) => PushClient::life_of(*number) != life,
+                SeriesId::Known(number) => PushClient::epoch_of(*number) != epoch,
                 SeriesId::New(_) => false,
             };
             outcome.unknown.extend((0..batch.series.len() as u32).filter(is_stale));
@@ -427,15 +429,20 @@ impl Shared {
         Ok(outcome)
     }
 
-    /// The answer to a message that was sent at `begun`, in the terms of the message, with numbers of our own.
-    async fn answer(&self, life: u32, wait: &mut Wait, begun: Duration) -> Result<WriteOutcome, PushError> {
+    /// Waits for the response to a message sent at `begun`, and adds the epoch to the refs in it.
+    async fn response(
+        &self,
+        epoch: u32,
+        wait: &mut PendingResponse,
+        begun: Duration,
+    ) -> Result<WriteOutcome, PushError> {
         let spent = self.clock.monotonic().saturating_sub(begun);
         let limit = self.answer_time().saturating_sub(spent);
-        let mut outcome = match within(&*self.clock, limit, &mut wait.answer).await {
+        let mut outcome = match within(&*self.clock, limit, &mut wait.response).await {
             Some(Ok(result)) => result?,
             Some(Err(_)) => return Err(self.unavailable("the session ended before the response")),
             None => {
-                // A peer that became slow for good is given more time from now on.
+                // Record the timeout as a latency, so that a persistently slow peer gets a longer timeout.
                 self.latency.lock().observe(spent + limit);
                 return Err(self.unavailable("timed out"));
             }
@@ -445,7 +452,7 @@ impl Shared {
             .observe(self.clock.monotonic().saturating_sub(begun));
         outcome.refs.retain_mut(|(_, reference)| {
             let number = reference.0;
-            *reference = SeriesRef(u64::from(life) << 32 | number);
+            *reference = SeriesRef(u64::from(epoch) << 32 | number);
             number <= u64::from(u32::MAX)
         });
         Ok(outcome)
@@ -458,12 +465,17 @@ impl Shared {
         result
     }
 
-    /// Writes the batch into messages and sends them.
-    fn send_all(&self, session: &Session, batch: &WriteBatch, received: Timestamp) -> Result<Vec<Wait>, PushError> {
+    /// Encodes the batch into one or more messages and sends them.
+    fn send_all(
+        &self,
+        session: &Session,
+        batch: &WriteBatch,
+        received: Timestamp,
+    ) -> Result<Vec<PendingResponse>, PushError> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
-        let series = OfLife {
+        let series = WholeBatch {
             batch,
-            life: session.life,
+            epoch: session.epoch,
         };
         let mut waits = Vec::with_capacity(1);
         let mut first = 0;
@@ -487,14 +499,14 @@ impl Shared {
         Ok(waits)
     }
 
-    /// Writes some series into one message and sends it; `None` when they are not all in it.
+    /// Sends `part` as one message. Returns `None`, and sends nothing, if the message would omit a series.
     fn send_whole(
         &self,
         session: &Session,
         batch: &WriteBatch,
         received: Timestamp,
-        part: &PartOfLife<'_>,
-    ) -> Option<Result<Wait, PushError>> {
+        part: &BatchPart<'_>,
+    ) -> Option<Result<PendingResponse, PushError>> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let written = writer.write(id, batch, received, 0, part);
@@ -516,47 +528,89 @@ impl Shared {
         self.counts.samples.fetch_add(samples as u64, Ordering::Relaxed);
     }
 
-    fn send(&self, session: &Session, id: u64, tenant: &Tenant, written: Written) -> Result<Wait, PushError> {
-        let (bytes, (answered, answer)) = (written.message.len(), oneshot::channel());
+    fn send(
+        &self,
+        session: &Session,
+        id: u64,
+        tenant: &Tenant,
+        written: Written,
+    ) -> Result<PendingResponse, PushError> {
+        let (bytes, (respond, response)) = (written.message.len(), oneshot::channel());
         let push = Waiting {
             tenant: tenant.clone(),
             since: self.clock.monotonic(),
             bytes,
-            answered,
+            respond,
         };
         let queued = self.queue.lock().push(id, push, written.message.into(), &session.send);
         queued.map_err(|reason| self.unavailable(reason))?;
         self.counts.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        Ok(Wait {
-            answer,
+        Ok(PendingResponse {
+            response,
             sent: written.sent,
         })
     }
 
-    /// For how long the oldest push without an answer has been under way.
-    fn unanswered_for(&self) -> Option<Duration> {
+    /// Returns the age of the oldest push without a response.
+    fn oldest_pending_age(&self) -> Option<Duration> {
         let oldest = self.queue.lock().oldest()?;
         Some(self.clock.monotonic().saturating_sub(oldest))
     }
 
     fn answer_time(&self) -> Duration {
-        let (least, most) = self.settings.answer_time;
+        let (min, max) = self.settings.answer_time;
         let usual = self.latency.lock().usual_max();
-        usual.map_or(most, |usual| (usual * 8).clamp(least, most))
+        usual.map_or(max, |usual| (usual * 8).clamp(min, max))
     }
 
     fn late_after(&self) -> Duration {
-        let (least, most) = self.settings.late_after;
+        let (min, max) = self.settings.late_after;
         let usual = self.latency.lock().usual_max();
-        usual.map_or(most, |usual| (usual * 3).clamp(least, most))
+        usual.map_or(max, |usual| (usual * 3).clamp(min, max))
     }
 
-    /// Fails everything that waits.
+    /// Fails all pending pushes.
     fn fail_all(&self, reason: &str) {
         let waiting = self.queue.lock().take_all();
         for push in waiting {
-            // Whoever waited may have gone.
-            let _ = push.answered.send(Err(self.unavailable(reason)));
+            // The caller may have stopped waiting.
+            let _ = push.respond.send(Err(self.unavailable(reason)));
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+pub use SessionEpochs as Lives;
+
+impl PushClient {
+    #[doc(hidden)]
+    #[inline]
+    pub fn away_because(&self) -> Option<String> {
+        self.down_reason()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn life(&self) -> u32 {
+        self.epoch()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn life_of(number: SeriesRef) -> u32 {
+        Self::epoch_of(number)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn patience(&self) -> Duration {
+        self.hedge_delay()
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_late(&self) -> bool {
+        self.is_slow()
     }
 }

@@ -1,12 +1,12 @@
-//! The server's end of push sessions: reads messages, hands batches to the taker of this node, sends the verdicts back.
+//! The server side of push sessions: decodes batches, pushes them to the local sink and returns the outcomes.
 //!
-//! The taker is the ingester itself. So what one node forwarded can never be forwarded again: there is no way to say it.
+//! The sink is the ingester itself, so a forwarded batch is never forwarded again.
 
 mod intake;
 mod numbers;
 
 use super::{
-    batch_pool::Spares,
+    batch_pool::BatchPool,
     raw::{Raw, unimplemented},
 };
 use crate::push::{
@@ -25,7 +25,7 @@ use model::{
     memory::Budget,
     push::{Push, PushError, WriteBatch, WriteOutcome},
 };
-use numbers::Numbered;
+use numbers::SeriesNumbers;
 use parking_lot::Mutex;
 use std::{
     convert::Infallible,
@@ -44,35 +44,35 @@ use tonic::{
     server::{Grpc, NamedService, StreamingService},
 };
 
-/// Path of the one method.
+/// The path of the service's only method.
 pub(super) const PATH: &str = "/narthex.v1.Push/Session";
 
-/// The header that tells the ring of who opens a session.
+/// The metadata key that carries the client's ring id.
 pub(super) const RING: &str = "narthex-ring";
 
-/// Messages of one session that are being taken at the same time. They share an fsync. One tenant may have half as many.
+/// Maximum number of concurrent pushes per session; they share fsyncs. One tenant may have half as many.
 const MESSAGES_MAX: usize = 4096;
 
-/// The service.
+/// The gRPC service for push sessions.
 #[derive(Clone)]
 pub struct PushService {
-    taker: Arc<dyn Push>,
+    sink: Arc<dyn Push>,
     process: u64,
-    welcome: Welcome,
+    ring_check: RingCheck,
     intake: Arc<Intake>,
 }
 
-/// Says why a node of a ring, if it is of one, may not push to this one.
-type Welcome = Arc<dyn Fn(Option<u64>) -> Result<(), String> + Send + Sync>;
+/// Checks a client's ring id, if it has one, and returns the reason for rejecting it.
+type RingCheck = Arc<dyn Fn(Option<u64>) -> Result<(), String> + Send + Sync>;
 
 impl PushService {
-    /// Hands what comes to `taker`. `process` is a number that no other process has: by it clients know that two addresses lead to the same
-    /// one.
-    pub fn new(taker: Arc<dyn Push>, process: u64) -> Self {
+    /// Creates a service that pushes to `sink`. `process` is a unique id by which clients detect that two addresses
+    /// lead to the same process.
+    pub fn new(sink: Arc<dyn Push>, process: u64) -> Self {
         Self {
-            taker,
+            sink,
             process,
-            welcome: Arc::new(|_| Ok(())),
+            ring_check: Arc::new(|_| Ok(())),
             intake: Intake::new(&Budget::new(usize::MAX), MESSAGES_MAX / 2),
         }
     }
@@ -83,15 +83,16 @@ impl PushService {
         Self { intake, ..self }
     }
 
-    /// The same for those whose ring is `welcome`. Addresses outlive nodes: who opens a session may be looking for another one.
-    pub fn for_rings(self, welcome: impl Fn(Option<u64>) -> Result<(), String> + Send + Sync + 'static) -> Self {
-        let welcome = Arc::new(welcome);
-        Self { welcome, ..self }
+    /// Accepts only sessions whose ring id passes `ring_check`. Addresses get reused, so a client may have meant
+    /// another node.
+    pub fn for_rings(self, ring_check: impl Fn(Option<u64>) -> Result<(), String> + Send + Sync + 'static) -> Self {
+        let ring_check = Arc::new(ring_check);
+        Self { ring_check, ..self }
     }
 
     fn check_ring(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let ring = metadata.get(RING).and_then(|ring| ring.to_str().ok()?.parse().ok());
-        (self.welcome)(ring).map_err(Status::failed_precondition)
+        (self.ring_check)(ring).map_err(Status::failed_precondition)
     }
 }
 
@@ -120,7 +121,7 @@ impl Service<http::Request<Body>> for PushService {
     }
 }
 
-/// Opens sessions.
+/// The handler that opens sessions.
 struct Open(PushService);
 
 impl StreamingService<Bytes> for Open {
@@ -135,43 +136,43 @@ impl StreamingService<Bytes> for Open {
         let mut hello = Vec::new();
         write_hello(PROTOCOL_VERSION, self.0.process, &mut hello);
         Box::pin(ready(Ok(Response::new(Session {
-            taker: Arc::clone(&self.0.taker),
-            series: Arc::new(Mutex::new(Numbered::within(self.0.intake.budget()))),
+            sink: Arc::clone(&self.0.sink),
+            series: Arc::new(Mutex::new(SeriesNumbers::within(self.0.intake.budget()))),
             intake: Arc::clone(&self.0.intake),
-            spares: Arc::default(),
+            pool: Arc::default(),
             messages: request.into_inner(),
-            under_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             hello: Some(hello.into()),
-            unsent: false,
+            needs_flush: false,
             ended: false,
         }))))
     }
 }
 
-/// A session, as the stream of what it says. It is driven by the connection's own task for this stream: a message is committed where it
-/// was read, and its answer written where it is known, without passing it from task to task.
+/// A session, as its stream of responses. The connection's task for this stream drives it, so a push is read, committed
+/// and answered without a handoff between tasks.
 struct Session {
-    taker: Arc<dyn Push>,
-    series: Arc<Mutex<Numbered>>,
+    sink: Arc<dyn Push>,
+    series: Arc<Mutex<SeriesNumbers>>,
     intake: Arc<Intake>,
-    spares: Arc<Spares>,
+    pool: Arc<BatchPool>,
     messages: Streaming<Bytes>,
-    /// Batches that are being taken; each gives its answer.
-    under_way: FuturesUnordered<BoxFuture<'static, Bytes>>,
+    /// The pushes in progress. Each yields its encoded response.
+    in_flight: FuturesUnordered<BoxFuture<'static, Bytes>>,
     hello: Option<Bytes>,
-    /// Something was said that may not have left yet.
-    unsent: bool,
-    /// Nothing more comes.
+    /// Whether a response may still be in the send buffer.
+    needs_flush: bool,
+    /// Whether no more requests will be read.
     ended: bool,
 }
 
 impl Session {
-    /// Hears a message; gives what is to be said at once, if anything.
-    fn hear(&mut self, message: &[u8]) -> Option<Result<Bytes, Status>> {
+    /// Handles one request. Returns the response if it is available immediately.
+    fn handle(&mut self, message: &[u8]) -> Option<Result<Bytes, Status>> {
         if self.series.lock().is_full() {
             tracing::info!("a push session ran out of series references; closing it so that a new one starts");
             self.ended = true;
-            self.under_way.clear();
+            self.in_flight.clear();
             return None;
         }
         let mut admitted = None;
@@ -185,9 +186,9 @@ impl Session {
                 }
             }
         }
-        match read_client_message(message, self.spares.take()) {
+        match read_client_message(message, self.pool.take()) {
             Ok(ClientMessage::Push(request)) => {
-                self.under_way.push(Box::pin(self.outcome(request, admitted)));
+                self.in_flight.push(Box::pin(self.outcome(request, admitted)));
                 None
             }
             Ok(ClientMessage::Ping { id }) => {
@@ -198,13 +199,13 @@ impl Session {
             Err(error) => {
                 tracing::warn!(%error, "a node sent an invalid push message; closing its session");
                 self.ended = true;
-                self.under_way.clear();
+                self.in_flight.clear();
                 Some(Err(Status::invalid_argument(error.to_string())))
             }
         }
     }
 
-    /// Takes a batch; gives the answer.
+    /// Pushes a batch to the sink and returns the encoded outcome.
     fn outcome(
         &self,
         request: PushRequest,
@@ -215,22 +216,22 @@ impl Session {
             received,
             mut batch,
         } = request;
-        let (taker, numbered) = (Arc::clone(&self.taker), Arc::clone(&self.series));
-        let spares = Arc::clone(&self.spares);
+        let (sink, numbered) = (Arc::clone(&self.sink), Arc::clone(&self.series));
+        let pool = Arc::clone(&self.pool);
         async move {
             let unknown = numbered.lock().resolve(&mut batch, received);
-            let taken = take(&*taker, &batch, unknown, received, &numbered);
-            // A fault in the taker costs this batch its answer, not the others their session.
-            let result = AssertUnwindSafe(taken).catch_unwind().await;
+            let pushed = push_known(&*sink, &batch, unknown, received, &numbered);
+            // A panic in the sink fails only this batch, not the session.
+            let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(unavailable("internal ingester error; see its log")));
             let mut message = Vec::new();
             write_outcome(id, &result, &mut message);
             if result.is_ok_and(|outcome| outcome.has_refused_series())
-                && let Some(note) = taker.explain_refusal(&batch.tenant)
+                && let Some(note) = sink.explain_refusal(&batch.tenant)
             {
                 write_note(&note, &mut message);
             }
-            spares.keep(batch);
+            pool.keep(batch);
             drop(admitted);
             message.into()
         }
@@ -246,28 +247,29 @@ impl Stream for Session {
             if let Some(hello) = session.hello.take() {
                 return Poll::Ready(Some(Ok(hello)));
             }
-            if let Poll::Ready(Some(answer)) = session.under_way.poll_next_unpin(context) {
-                session.unsent = true;
-                return Poll::Ready(Some(Ok(answer)));
+            if let Poll::Ready(Some(response)) = session.in_flight.poll_next_unpin(context) {
+                session.needs_flush = true;
+                return Poll::Ready(Some(Ok(response)));
             }
-            if mem::take(&mut session.unsent) {
-                // What was said lies in a buffer until nothing more is said at once. It leaves before the next batch is committed.
+            if mem::take(&mut session.needs_flush) {
+                // Responses are buffered until the stream is pending. Yield, so that they are flushed before the next
+                // batch is committed.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if session.ended && session.under_way.is_empty() {
+            if session.ended && session.in_flight.is_empty() {
                 return Poll::Ready(None);
             }
-            if session.ended || session.under_way.len() >= MESSAGES_MAX {
+            if session.ended || session.in_flight.len() >= MESSAGES_MAX {
                 return Poll::Pending;
             }
             match ready!(session.messages.poll_next_unpin(context)) {
                 Some(Ok(message)) => {
-                    if let Some(said) = session.hear(&message) {
-                        return Poll::Ready(Some(said));
+                    if let Some(response) = session.handle(&message) {
+                        return Poll::Ready(Some(response));
                     }
                 }
-                // Who left does not wait for answers.
+                // The client has disconnected, so pending responses are dropped.
                 Some(Err(_)) => return Poll::Ready(None),
                 None => session.ended = true,
             }
@@ -282,15 +284,15 @@ fn unavailable(reason: &str) -> PushError {
     }
 }
 
-async fn take(
-    taker: &dyn Push,
+async fn push_known(
+    sink: &dyn Push,
     batch: &WriteBatch,
     unknown: Vec<u32>,
     received: i64,
-    numbered: &Mutex<Numbered>,
+    numbered: &Mutex<SeriesNumbers>,
 ) -> Result<WriteOutcome, PushError> {
     if unknown.is_empty() {
-        let mut outcome = taker.push(batch, received).await?;
+        let mut outcome = sink.push(batch, received).await?;
         numbered.lock().number(&batch.tenant, &mut outcome);
         return Ok(outcome);
     }
@@ -299,7 +301,7 @@ async fn take(
         .collect();
     let ids = kept.iter().map(|index| batch.series[*index as usize].id.clone());
     let part = batch.part(&kept, ids.collect());
-    let mut outcome = taker.push(&part, received).await?;
+    let mut outcome = sink.push(&part, received).await?;
     numbered.lock().number(&batch.tenant, &mut outcome);
     let Some(mut outcome) = outcome.of_whole(batch, &kept) else {
         return Err(unavailable(

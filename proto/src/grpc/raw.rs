@@ -1,4 +1,4 @@
-//! gRPC with messages as bytes, for services whose messages are read and written by hand.
+//! gRPC with raw byte messages, for services that encode and decode by hand.
 
 use bytes::{Buf, BufMut, Bytes};
 use futures::future::BoxFuture;
@@ -10,33 +10,33 @@ use tonic::{
     server::{Grpc, UnaryService},
 };
 
-/// Answers one question of bytes with bytes.
-pub(crate) type Answering = BoxFuture<'static, Result<Bytes, Status>>;
+/// The pending response to a unary request.
+pub(crate) type RawResponse = BoxFuture<'static, Result<Bytes, Status>>;
 
-/// Answers the questions of one call.
-pub(crate) type Answerer = Box<dyn Fn(Bytes) -> Answering + Send + Sync>;
+/// The handler of a unary method.
+pub(crate) type RawHandler = Box<dyn Fn(Bytes) -> RawResponse + Send + Sync>;
 
-struct Unary(Answerer);
+struct Unary(RawHandler);
 
 impl UnaryService<Bytes> for Unary {
     type Response = Bytes;
     type Future = BoxFuture<'static, Result<Response<Bytes>, Status>>;
 
     fn call(&mut self, request: Request<Bytes>) -> Self::Future {
-        let answer = (self.0)(request.into_inner());
-        Box::pin(async move { answer.await.map(Response::new) })
+        let response = (self.0)(request.into_inner());
+        Box::pin(async move { response.await.map(Response::new) })
     }
 }
 
-/// Serves a call of a method with one question and one answer. Questions longer than `bytes_max` are refused.
-pub(crate) async fn unary(request: http::Request<Body>, bytes_max: usize, answer: Answerer) -> http::Response<Body> {
+/// Serves one unary call. Messages longer than `bytes_max` are rejected.
+pub(crate) async fn unary(request: http::Request<Body>, bytes_max: usize, handler: RawHandler) -> http::Response<Body> {
     let mut grpc = Grpc::new(Raw)
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(bytes_max);
-    grpc.unary(Unary(answer), request).await
+    grpc.unary(Unary(handler), request).await
 }
 
-/// Passes messages through as they are.
+/// A codec that passes bytes through unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Raw;
 
@@ -74,7 +74,7 @@ impl Decoder for Raw {
     }
 }
 
-/// The answer to a method that a service does not have.
+/// Returns the response for an unknown method.
 pub(crate) fn unimplemented<E>() -> impl Future<Output = Result<http::Response<Body>, E>> {
     let status = Status::new(Code::Unimplemented, "no such method");
     ready(Ok(status.into_http()))

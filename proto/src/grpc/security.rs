@@ -1,7 +1,7 @@
-//! TLS between nodes: what a connection is made of, on both ends, and words for what goes wrong with certificates.
+//! TLS between nodes, for both servers and clients, with actionable messages for certificate errors.
 //!
-//! A [`Security`] is shared by the listener and by all who dial. Its keys may change at any time; connections that come about later
-//! use the new ones. Without keys everything is spoken in the clear.
+//! The listener and all clients share one [`Security`]. Its keys can be replaced at any time and apply to new
+//! connections. Without keys, connections are plaintext.
 
 use super::network::{self, Socket};
 use futures::{Stream, StreamExt, future::Either, stream};
@@ -34,40 +34,40 @@ use tonic::{
 };
 use tower::Service;
 
-/// How long the two ends may take to agree on keys.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// After a connection that could not be accepted.
+/// Delay after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a refused caller is listened to.
+/// Read timeout while draining a rejected connection.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Handshakes at the same time; more wait in the kernel's queue.
+/// Maximum number of concurrent handshakes. Further connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 1024;
 
-/// The first byte of whatever begins with TLS.
+/// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
 
-/// What a caller is told that does not speak TLS to a node that does.
-const SPEAK_TLS: &str = "this port uses TLS: give the client --grpc.config.file with a tls_config (for an --endpoint: --endpoint.tls \
+/// The error sent to a plaintext client that connects to a TLS listener.
+const TLS_REQUIRED: &str = "this port uses TLS: give the client --grpc.config.file with a tls_config (for an --endpoint: --endpoint.tls \
      with --endpoint.tls-ca, plus --endpoint.tls-cert and --endpoint.tls-key if client certificates are required)";
 
-/// Keys for both ends.
+/// The TLS configuration of the server and of clients.
 #[derive(Clone, Default)]
 pub struct Keys {
-    /// For the listener; in the clear without.
+    /// The listener's configuration; `None` for plaintext.
     pub server: Option<Arc<ServerConfig>>,
-    /// For those who dial; in the clear without.
+    /// The clients' configuration; `None` for plaintext.
     pub client: Option<ClientKeys>,
 }
 
-/// Keys of those who dial.
+/// The TLS configuration of clients.
 #[derive(Clone)]
 pub struct ClientKeys {
-    /// Whom to trust, and what to show.
+    /// The trusted roots and the client certificate.
     pub config: Arc<ClientConfig>,
-    /// The name in the certificates of other nodes when it is not that of their address.
+    /// The name to verify in server certificates, if it differs from the host in the address.
     pub server_name: Option<String>,
 }
 
@@ -80,7 +80,7 @@ struct Substitution {
     tls: Arc<ClientConfig>,
 }
 
-/// How connections between nodes are secured. Clones share it.
+/// The TLS settings for connections between nodes, shared between clones.
 #[derive(Clone, Default)]
 pub struct Security(Arc<RwLock<Keys>>, Option<Arc<Substitution>>);
 
@@ -93,7 +93,7 @@ impl fmt::Debug for Security {
 }
 
 impl Security {
-    /// Connections that come about from now on use these keys.
+    /// Replaces the keys. Existing connections are not affected.
     pub fn set(&self, keys: Keys) {
         *self.0.write() = keys;
     }
@@ -105,7 +105,7 @@ impl Security {
         Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })))
     }
 
-    /// Dials the host and port of an URI.
+    /// Returns a connector that dials the host and port of a URI.
     pub(crate) fn connector(
         &self,
     ) -> impl Service<Uri, Response = TokioIo<Connection>, Error = io::Error, Future: Send> + Send + 'static {
@@ -149,26 +149,26 @@ impl Security {
         Ok(Connection::Tls(Box::new(stream.into())))
     }
 
-    /// The connections of a listener, after their handshake. Those whose handshake fails do not appear.
+    /// Returns the listener's connections after their handshake, omitting those whose handshake fails.
     pub(super) fn accept(&self, listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + use<> {
         let security = self.clone();
         let accepted = TcpIncoming::from(listener).with_nodelay(Some(true));
-        // Out of descriptors, most likely: waiting lets connections end.
+        // The likely cause is a lack of file descriptors, so wait for connections to close.
         let accepted = accepted.then(async |stream| {
             if stream.is_err() {
                 sleep(ACCEPT_PAUSE).await;
             }
             stream
         });
-        let shaken = accepted.map(move |stream| match stream {
+        let handshakes = accepted.map(move |stream| match stream {
             Err(error) => Either::Left(std::future::ready(Some(Err(error)))),
             Ok(stream) => match security.0.read().server.clone() {
                 None => Either::Left(std::future::ready(Some(Ok(Connection::Plain(stream))))),
-                Some(keys) => Either::Right(shake(TlsAcceptor::from(keys), stream)),
+                Some(keys) => Either::Right(handshake(TlsAcceptor::from(keys), stream)),
             },
         });
-        let shaken = shaken.buffer_unordered(HANDSHAKES_MAX);
-        shaken.flat_map(stream::iter)
+        let handshakes = handshakes.buffer_unordered(HANDSHAKES_MAX);
+        handshakes.flat_map(stream::iter)
     }
 }
 
@@ -178,10 +178,10 @@ async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Agrees with a caller on keys; `None` when that cannot be.
-async fn shake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Connection>> {
+/// Performs the server side of the TLS handshake. Logs a failure and returns `None`.
+async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Connection>> {
     let peer = stream.peer_addr().ok();
-    let agree = async {
+    let negotiate = async {
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE {
             refuse(stream).await;
@@ -190,12 +190,12 @@ async fn shake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Co
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => Ok(stream),
             Err((error, stream)) => {
-                hear_out(stream).await;
+                drain(stream).await;
                 Err(error)
             }
         }
     };
-    match timeout(HANDSHAKE_TIME_MAX, agree).await {
+    match timeout(HANDSHAKE_TIME_MAX, negotiate).await {
         Ok(Ok(stream)) => Some(Ok(Connection::Tls(Box::new(stream.into())))),
         Ok(Err(error)) => {
             tracing::info!(?peer, %error, "refused a connection: the TLS handshake failed");
@@ -208,27 +208,27 @@ async fn shake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Result<Co
     }
 }
 
-/// Reads what a refused caller still sends: closing over unread bytes would take back the alert that says why.
-async fn hear_out(mut stream: TcpStream) {
-    let mut scrap = [0; 1024];
-    // Whatever goes wrong, the connection has ended.
+/// Drains a rejected connection. Closing it with unread data would send a reset, which discards the TLS alert.
+async fn drain(mut stream: TcpStream) {
+    let mut discard = [0; 1024];
+    // Errors are irrelevant, because the connection is being closed.
     let _ = stream.shutdown().await;
-    while matches!(timeout(LINGER, stream.read(&mut scrap)).await, Ok(Ok(1..))) {}
+    while matches!(timeout(LINGER, stream.read(&mut discard)).await, Ok(Ok(1..))) {}
 }
 
-/// Answers every call of a connection in the clear with what to do.
+/// Responds to every call on a plaintext connection with instructions for enabling TLS.
 async fn refuse(stream: TcpStream) {
-    let answer = tower::service_fn(async |_: http::Request<hyper::body::Incoming>| {
-        Ok::<http::Response<Body>, Infallible>(Status::failed_precondition(SPEAK_TLS).into_http())
+    let service = tower::service_fn(async |_: http::Request<hyper::body::Incoming>| {
+        Ok::<http::Response<Body>, Infallible>(Status::failed_precondition(TLS_REQUIRED).into_http())
     });
     let builder = Builder::new(TokioExecutor::new());
-    // How it ends does not matter: the caller has its answer or has gone.
+    // Errors are irrelevant: the client either got the response or disconnected.
     let _ = builder
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(answer))
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .await;
 }
 
-/// An error of TLS with what to do about it.
+/// Adds configuration advice to a TLS error.
 fn advise(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let advice = match inner {
@@ -265,7 +265,7 @@ impl AsyncRead for Connection {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_read(context, into),
             Connection::Other(stream) => Pin::new(stream).poll_read(context, into),
-            // In TLS 1.3 the other end may refuse our certificate after the handshake is over for us.
+            // In TLS 1.3, the server may reject the client certificate after the client has completed its handshake.
             Connection::Tls(stream) => Pin::new(stream).poll_read(context, into).map_err(advise),
         }
     }

@@ -1,16 +1,17 @@
-//! `thanos.WriteableStore/RemoteWrite`: how Thanos's receivers hand series to each other, in both directions.
+//! The client and server of `thanos.WriteableStore/RemoteWrite`, by which Thanos receivers forward series.
 //!
 //! ```text
 //! WriteRequest          { repeated timeseries = 1, tenant = 2, replica = 3, repeated timeseriesTenantData = 4 }
 //! TimeSeriesTenantTuple { repeated timeseries = 1, tenant = 2 }
 //! ```
 //!
-//! Where field 4 is there, fields 1 and 2 count for nothing. The series are those of remote write 1.0, so the part of each tenant becomes a
-//! body of that, series by series as they stand. We send fields 1 and 2, which Thanos of any age reads; a batch of ours has one tenant.
+//! If field 4 is present, fields 1 and 2 are ignored. The series are remote write 1.0 messages, so each tenant's series
+//! are copied unchanged into a remote write 1.0 body. The client sends fields 1 and 2, which all Thanos versions read,
+//! because a batch has only one tenant.
 
 use super::{
     causes, endpoint,
-    raw::{Answering, Raw, unary, unimplemented},
+    raw::{Raw, RawResponse, unary, unimplemented},
     security::Security,
 };
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, wire};
@@ -30,13 +31,13 @@ use tonic::{
     Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService, transport::Channel,
 };
 
-/// Path of the one method.
+/// The path of the service's only method.
 const PATH: &str = "/thanos.WriteableStore/RemoteWrite";
 
-/// Longest message that is taken, compressed or not. Thanos has no bound; a request of its senders has some megabytes at most.
+/// Maximum message size, compressed or not. Thanos has no limit, but its requests are a few megabytes at most.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Tenants of one message.
+/// Maximum number of tenants in one message.
 pub const TENANTS_MAX: usize = 10_000;
 
 /// Thanos closes connections that ping more often than every ten seconds, or while no call is open.
@@ -44,34 +45,34 @@ const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 const MESSAGE: &str = "thanos.WriteRequest";
 
-/// A message taken apart.
+/// A decoded write request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RemoteWrite {
-    /// Which copy of its series this is, counted from 1; 0 when they are not replicated yet.
+    /// The replica number, starting at 1; 0 if the series have not been replicated yet.
     pub replica: i64,
     /// Tenants, each with its series as a body of remote write 1.0.
     pub parts: Vec<(String, Vec<u8>)>,
 }
 
-/// Why a write is not taken as a whole.
+/// The reason a write failed, fully or in part.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRefusal {
-    /// Some samples can never be stored; the others are.
+    /// Some samples were rejected permanently; the others were stored.
     #[error("{0}")]
     Conflict(String),
-    /// The message makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Not now.
+    /// A temporary failure.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// Takes writes.
-pub type TakeWrite = Arc<dyn Fn(RemoteWrite) -> BoxFuture<'static, Result<(), WriteRefusal>> + Send + Sync>;
+/// The handler of incoming writes.
+pub type WriteHandler = Arc<dyn Fn(RemoteWrite) -> BoxFuture<'static, Result<(), WriteRefusal>> + Send + Sync>;
 
 impl RemoteWrite {
-    /// Takes a message apart.
+    /// Decodes a `thanos.WriteRequest`.
     pub fn read(message: &[u8]) -> Result<Self, WireError> {
         read(message).map_err(|fault| fault.within(MESSAGE))
     }
@@ -81,7 +82,7 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
     let mut replica = 0;
     let mut sole = (String::new(), Vec::new());
     let mut parts: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut places: HashMap<&[u8], usize> = HashMap::new();
+    let mut indexes: HashMap<&[u8], usize> = HashMap::new();
     let mut reader = Reader::new(message);
     while let Some(tag) = reader.tag()? {
         match tag.field {
@@ -100,8 +101,8 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
             4 => {
                 tag.expect(wire::BYTES)?;
                 let (tenant, series) = tuple(reader.bytes()?)?;
-                let place = match places.get(tenant) {
-                    Some(place) => *place,
+                let index = match indexes.get(tenant) {
+                    Some(index) => *index,
                     None if parts.len() == TENANTS_MAX => {
                         return Err(Fault::TooMany {
                             field: 4,
@@ -110,11 +111,11 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
                     }
                     None => {
                         parts.push((text(2, tenant)?, Vec::new()));
-                        places.insert(tenant, parts.len() - 1);
+                        indexes.insert(tenant, parts.len() - 1);
                         parts.len() - 1
                     }
                 };
-                parts[place].1.extend(series);
+                parts[index].1.extend(series);
             }
             _ => reader.skip(tag)?,
         }
@@ -149,14 +150,14 @@ fn text(field: u32, bytes: &[u8]) -> Result<String, Fault> {
     String::from_utf8(bytes.to_vec()).map_err(|_| Fault::Utf8 { field })
 }
 
-/// The message for series of one tenant, which are given as a body of remote write 1.0.
+/// Encodes a request for one tenant. `series` is a remote write 1.0 body.
 pub fn write_request(tenant: &str, replica: i64, mut series: Vec<u8>) -> Bytes {
     put_bytes(&mut series, 2, tenant.as_bytes());
     put_integer(&mut series, 3, replica as u64);
     series.into()
 }
 
-/// Hands series to one of Thanos's receivers.
+/// A client that forwards series to a Thanos receiver.
 #[derive(Debug, Clone)]
 pub struct WriteClient {
     address: String,
@@ -164,7 +165,7 @@ pub struct WriteClient {
 }
 
 impl WriteClient {
-    /// A client of the receiver at `address`; the connection comes about when it is needed.
+    /// Creates a client for the receiver at `address`. It connects on first use.
     pub fn new(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
             address: address.to_owned(),
@@ -175,7 +176,7 @@ impl WriteClient {
         })
     }
 
-    /// Sends a message. It waits as long as the connection lives; the caller gives up by dropping the future.
+    /// Sends a request. There is no timeout; drop the future to cancel.
     pub async fn write(&self, message: Bytes) -> Result<(), WriteRefusal> {
         let mut grpc = Grpc::new(self.channel.clone());
         let unavailable = |error: String| WriteRefusal::Unavailable(format!("{}: {error}", self.address));
@@ -195,18 +196,18 @@ impl WriteClient {
     }
 }
 
-/// The service that hands messages to a [`TakeWrite`].
+/// The gRPC service that passes requests to a [`WriteHandler`].
 #[derive(Clone)]
 pub struct WriteableStore {
-    take: TakeWrite,
+    handler: WriteHandler,
     budget: Arc<Budget>,
 }
 
 impl WriteableStore {
-    /// Hands what comes to `take`.
-    pub fn new(take: TakeWrite) -> Self {
+    /// Creates a service that passes requests to `handler`.
+    pub fn new(handler: WriteHandler) -> Self {
         let budget = Budget::new(usize::MAX);
-        Self { take, budget }
+        Self { handler, budget }
     }
 
     /// Charges the messages in progress to `budget`.
@@ -233,15 +234,18 @@ impl Service<http::Request<Body>> for WriteableStore {
         if request.uri().path() != PATH {
             return Box::pin(unimplemented());
         }
-        let (take, charge) = (Arc::clone(&self.take), Arc::new(self.budget.charge(Consumer::Writes)));
+        let (handler, charge) = (
+            Arc::clone(&self.handler),
+            Arc::new(self.budget.charge(Consumer::Writes)),
+        );
         let request = request.map(|body| charged(body, Arc::clone(&charge)));
         Box::pin(async move {
             let parts = Arc::clone(&charge);
-            let take = Box::new(move |message: Bytes| match reserve(&parts, message.len()) {
-                Ok(()) => taken(&take, &message),
-                Err(status) => Box::pin(std::future::ready(Err(status))) as Answering,
+            let handler = Box::new(move |message: Bytes| match reserve(&parts, message.len()) {
+                Ok(()) => handle(&handler, &message),
+                Err(status) => Box::pin(std::future::ready(Err(status))) as RawResponse,
             });
-            let response = unary(request, MESSAGE_BYTES_MAX, take).await;
+            let response = unary(request, MESSAGE_BYTES_MAX, handler).await;
             drop(charge);
             Ok(response)
         })
@@ -270,12 +274,12 @@ fn reserve(charge: &Charge, bytes: usize) -> Result<(), Status> {
     charge_message(charge, bytes).map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// Hands a message on; the answer is empty.
-fn taken(take: &TakeWrite, message: &[u8]) -> Answering {
-    let taken = RemoteWrite::read(message).map(|write| take(write));
+/// Decodes a request and passes it to `handler`. A successful response is empty.
+fn handle(handler: &WriteHandler, message: &[u8]) -> RawResponse {
+    let pending = RemoteWrite::read(message).map(|write| handler(write));
     Box::pin(async move {
-        let taken = taken.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        match taken.await {
+        let pending = pending.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        match pending.await {
             Ok(()) => Ok(Bytes::new()),
             Err(WriteRefusal::Conflict(text)) => Err(Status::already_exists(text)),
             Err(WriteRefusal::Invalid(text)) => Err(Status::invalid_argument(text)),
@@ -283,6 +287,10 @@ fn taken(take: &TakeWrite, message: &[u8]) -> Answering {
         }
     })
 }
+
+// Released names.
+#[doc(hidden)]
+pub use WriteHandler as TakeWrite;
 
 #[cfg(test)]
 mod tests {
@@ -295,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_read() {
+    fn single_tenant_and_multi_tenant_requests_are_decoded() {
         let old = [field(1, b"x"), field(2, b"a"), vec![0x18, 2], field(1, b"y")].concat();
         let write = RemoteWrite::read(&old).unwrap();
         assert_eq!(write.replica, 2);
@@ -317,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_bytes_are_errors() {
+    fn malformed_requests_are_errors() {
         let whole = field(4, &[field(1, b"series"), field(2, b"tenant")].concat());
         for end in 1..whole.len() {
             assert!(RemoteWrite::read(&whole[..end]).is_err(), "{end}");

@@ -3,9 +3,9 @@
 /// What a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
-    /// The group that agrees on the ring.
+    /// The Raft group that replicates the ring.
     Ring,
-    /// Series to be deleted wherever there are copies.
+    /// A deletion of series on all replicas.
     Deletion,
 }
 

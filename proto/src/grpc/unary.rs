@@ -2,7 +2,7 @@
 
 use super::{
     identity::{Verified, Verifier},
-    raw::{Answering, Raw, unary, unimplemented},
+    raw::{Raw, RawResponse, unary, unimplemented},
     security::Security,
 };
 use bytes::Bytes;
@@ -19,26 +19,24 @@ use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, s
 
 pub use super::topic::Topic;
 
-/// Connections that are kept; more than any ring has members.
+/// Maximum number of cached channels, which exceeds the size of any ring.
 const CHANNELS_MAX: usize = 1_000;
 
-/// Why a question got no answer.
+/// An error from a unary call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AskError {
-    /// The other side was not reached.
+pub enum UnaryError {
+    /// The peer could not be reached.
     #[error("{0}")]
     Unreachable(String),
-    /// The other side does not want to answer.
+    /// The peer rejected the request.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Answers questions.
-pub type Answerer = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
+/// The handler of the requests of one [`Topic`].
+pub type UnaryHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
-pub use UnaryClient as Asker;
-
-/// Asks nodes by their address and keeps the connections.
+/// A client that calls nodes by address and caches the connections.
 #[derive(Debug)]
 pub struct UnaryClient {
     security: Security,
@@ -48,7 +46,7 @@ pub struct UnaryClient {
 }
 
 impl UnaryClient {
-    /// Answers longer than `message_bytes_max` are refused.
+    /// Creates a client that rejects messages longer than `message_bytes_max`.
     pub fn new(message_bytes_max: usize, security: Security) -> Self {
         Self {
             security,
@@ -64,32 +62,32 @@ impl UnaryClient {
         Self { verifier, ..self }
     }
 
-    /// Asks the node at `address`. It waits as long as the connection lives; the caller gives up by dropping the future.
-    pub async fn ask(&self, address: &str, topic: Topic, question: Bytes) -> Result<Bytes, AskError> {
+    /// Sends a request to the node at `address`. There is no timeout; drop the future to cancel.
+    pub async fn request(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
         let channel = self.channel(address)?;
         if topic == Topic::Deletion && self.verifier.is_some() {
-            let checked = channel.clone().ping().await.map_err(AskError::Unreachable)?;
-            checked.map_err(AskError::Unreachable)?;
+            let checked = channel.clone().ping().await.map_err(UnaryError::Unreachable)?;
+            checked.map_err(UnaryError::Unreachable)?;
         }
         let mut grpc = Grpc::new(channel)
             .max_decoding_message_size(self.message_bytes_max)
             .max_encoding_message_size(self.message_bytes_max);
         grpc.ready()
             .await
-            .map_err(|error| AskError::Unreachable(super::causes(&error)))?;
-        let answer = grpc
-            .unary(Request::new(question), PathAndQuery::from_static(topic.path()), Raw)
+            .map_err(|error| UnaryError::Unreachable(super::causes(&error)))?;
+        let response = grpc
+            .unary(Request::new(payload), PathAndQuery::from_static(topic.path()), Raw)
             .await;
-        match answer {
-            Ok(answer) => Ok(answer.into_inner()),
+        match response {
+            Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::InvalidArgument => {
-                Err(AskError::Refused(status.message().to_owned()))
+                Err(UnaryError::Refused(status.message().to_owned()))
             }
-            Err(status) => Err(AskError::Unreachable(super::said(&status))),
+            Err(status) => Err(UnaryError::Unreachable(super::describe_status(&status))),
         }
     }
 
-    pub(super) fn channel(&self, address: &str) -> Result<Verified, AskError> {
+    pub(super) fn channel(&self, address: &str) -> Result<Verified, UnaryError> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
@@ -97,7 +95,7 @@ impl UnaryClient {
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }
-        let mut channel = Verified::new(super::channel(address, &self.security).map_err(AskError::Unreachable)?);
+        let mut channel = Verified::new(super::channel(address, &self.security).map_err(UnaryError::Unreachable)?);
         if let Some(verifier) = &self.verifier {
             channel = channel.by(address, Arc::clone(verifier));
         }
@@ -106,28 +104,28 @@ impl UnaryClient {
     }
 }
 
-/// The service that hands questions to an [`Answerer`] for each topic.
+/// The gRPC service that dispatches each request to the [`UnaryHandler`] of its topic.
 #[derive(Clone)]
-pub struct AskService {
-    answerers: Arc<[(Topic, Answerer)]>,
+pub struct MembersService {
+    handlers: Arc<[(Topic, UnaryHandler)]>,
     message_bytes_max: usize,
 }
 
-impl AskService {
-    /// Questions longer than `message_bytes_max` are refused.
-    pub fn new(answerers: impl Into<Arc<[(Topic, Answerer)]>>, message_bytes_max: usize) -> Self {
+impl MembersService {
+    /// Creates a service that rejects messages longer than `message_bytes_max`.
+    pub fn new(handlers: impl Into<Arc<[(Topic, UnaryHandler)]>>, message_bytes_max: usize) -> Self {
         Self {
-            answerers: answerers.into(),
+            handlers: handlers.into(),
             message_bytes_max,
         }
     }
 }
 
-impl NamedService for AskService {
+impl NamedService for MembersService {
     const NAME: &'static str = "narthex.v1.Members";
 }
 
-impl Service<http::Request<Body>> for AskService {
+impl Service<http::Request<Body>> for MembersService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -138,16 +136,34 @@ impl Service<http::Request<Body>> for AskService {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let Some((_, answerer)) = self.answerers.iter().find(|(topic, _)| topic.path() == path) else {
+        let Some((_, handler)) = self.handlers.iter().find(|(topic, _)| topic.path() == path) else {
             return Box::pin(unimplemented());
         };
-        let (answerer, bytes_max) = (Arc::clone(answerer), self.message_bytes_max);
+        let (handler, bytes_max) = (Arc::clone(handler), self.message_bytes_max);
         Box::pin(async move {
-            let ask = Box::new(move |question| -> Answering {
-                let answer = answerer(question);
-                Box::pin(async move { answer.await.map_err(Status::invalid_argument) })
+            let raw_handler = Box::new(move |payload| -> RawResponse {
+                let response = handler(payload);
+                Box::pin(async move { response.await.map_err(Status::invalid_argument) })
             });
-            Ok(unary(request, bytes_max, ask).await)
+            Ok(unary(request, bytes_max, raw_handler).await)
         })
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+pub use MembersService as AskService;
+#[doc(hidden)]
+pub use UnaryClient as Asker;
+#[doc(hidden)]
+pub use UnaryError as AskError;
+#[doc(hidden)]
+pub use UnaryHandler as Answerer;
+
+impl UnaryClient {
+    #[doc(hidden)]
+    #[inline]
+    pub async fn ask(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
+        self.request(address, topic, payload).await
     }
 }

@@ -1,4 +1,4 @@
-//! Histograms over the wire and back, and what must not come through.
+//! Round-trip and rejection tests of the histogram codec.
 
 use super::*;
 use model::histogram::CUSTOM_BUCKETS_SCHEMA;
@@ -80,7 +80,7 @@ fn histogram() -> impl Strategy<Value = Histogram> {
 
 proptest! {
     #[test]
-    fn histograms_come_back(histogram in histogram(), at in any::<i64>(), start in any::<i64>()) {
+    fn histograms_round_trip(histogram in histogram(), at in any::<i64>(), start in any::<i64>()) {
         let sample = HistogramSample { at, start, histogram: Arc::new(histogram) };
         let mut bytes = Vec::new();
         encode(&mut bytes, &sample);
@@ -129,7 +129,7 @@ fn by_index(spans: &[Span], buckets: &[f64]) -> Vec<(i64, f64)> {
 }
 
 #[test]
-fn schemas_up_to_52_are_merged_down_to_8() {
+fn schemas_up_to_52_are_reduced_to_8() {
     for (schema, expected) in [(8, 8), (9, 8), (52, 8), (-4, -4)] {
         let decoded = decode(&wire_of(integer(
             schema,
@@ -147,14 +147,14 @@ fn schemas_up_to_52_are_merged_down_to_8() {
 }
 
 #[test]
-fn the_member_of_the_oneof_decides_the_kind() {
+fn count_field_decides_between_integer_and_float() {
     let float = Histogram {
         count: 7.5,
         ..Histogram::default()
     };
     assert!(!decode(&wire_of(float)).unwrap().histogram.integer);
     assert!(decode(&wire_of(integer(0, vec![], vec![]))).unwrap().histogram.integer);
-    // Both members: the last one holds.
+    // If both members of the oneof are present, the last one wins.
     let mut both = Vec::new();
     put_integer(&mut both, 1, 3);
     put_double(&mut both, 2, 2.5);
@@ -163,7 +163,7 @@ fn the_member_of_the_oneof_decides_the_kind() {
 }
 
 #[test]
-fn a_stale_marker_comes_through_bit_for_bit_and_alone() {
+fn stale_marker_is_preserved_and_its_buckets_dropped() {
     let mut stale = integer(99, vec![span(0, 7)], vec![-4.0]);
     stale.sum = STALE_NAN;
     let decoded = decode(&wire_of(stale)).unwrap().histogram;
@@ -172,7 +172,7 @@ fn a_stale_marker_comes_through_bit_for_bit_and_alone() {
 }
 
 #[test]
-fn custom_buckets_come_back() {
+fn custom_buckets_round_trip() {
     let mut custom = integer(CUSTOM_BUCKETS_SCHEMA, vec![span(0, 3)], vec![1.0, 0.0, 2.0]);
     custom.custom_values = vec![0.5, 2.5];
     assert_eq!(*decode(&wire_of(custom.clone())).unwrap().histogram, custom);
@@ -201,7 +201,7 @@ fn lists_may_be_packed_or_not() {
 }
 
 #[test]
-fn a_million_buckets_cost_no_memory_to_refuse() {
+fn too_many_buckets_are_rejected() {
     let mut bytes = Vec::new();
     put_integer(&mut bytes, 1, 0);
     put_bytes(&mut bytes, 12, &vec![0u8; 1_000_000]);
@@ -209,7 +209,7 @@ fn a_million_buckets_cost_no_memory_to_refuse() {
 }
 
 #[test]
-fn contradictions_and_overflows_are_told() {
+fn inconsistent_counts_and_overflows_are_errors() {
     let mut bytes = Vec::new();
     put_bytes(&mut bytes, 11, &[0x10, 0x02]);
     put_integer(&mut bytes, 12, zigzag(i64::MAX));

@@ -19,14 +19,14 @@ use model::{
 };
 use std::time::Duration;
 
-/// Longest text of an error that is kept.
+/// Longer error messages from the server are truncated to this many bytes.
 const REASON_BYTES_MAX: usize = 1 << 10;
 
 fn inside(fault: Fault) -> WireError {
     fault.within("push message")
 }
 
-/// The columns of a push, not understood yet.
+/// The encoded columns of a push.
 #[derive(Default)]
 struct Columns<'a> {
     series: &'a [u8],
@@ -37,7 +37,7 @@ struct Columns<'a> {
     starts: Option<&'a [u8]>,
 }
 
-/// Reads what a client sent. Samples go into `batch`, of which only the memory is used.
+/// Decodes a client message. `batch` is cleared, and its allocations are reused for the samples.
 pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<ClientMessage, MessageError> {
     batch.clear();
     let (mut id, mut message_kind, mut received) = (0, kind::PUSH, 0);
@@ -124,11 +124,11 @@ impl Columns<'_> {
         Ok(())
     }
 
-    /// Reads the series; gives how many floats, histograms and exemplars they claim.
+    /// Decodes the series column. Returns the declared numbers of floats, histograms and exemplars.
     fn series(&self, batch: &mut WriteBatch) -> Result<(usize, usize, usize), MessageError> {
         let mut series = Reader::new(self.series);
         let mut labels = Reader::new(self.labels);
-        // Each varint ends with such a byte, and most series are one varint.
+        // Count the varints by their final bytes. Most series are a single varint.
         let most = self.series.iter().filter(|byte| **byte < 0x80).count();
         batch.series.reserve_exact(most.min(MESSAGE_ITEMS_MAX));
         let mut number: i64 = 0;
@@ -167,7 +167,8 @@ impl Columns<'_> {
     }
 }
 
-/// The value that a length of four bits stands for, and the bytes behind it. `first` is the first byte of the last value that was not 0.
+/// Decodes a value with the four-bit code `length`, and returns it with the remaining bytes. `first` tracks the first
+/// byte of the last non-zero value.
 #[inline]
 fn float<'a>(bytes: &'a [u8], length: usize, first: &mut u8) -> Result<(f64, &'a [u8]), MessageError> {
     let (same, significant) = match length.checked_sub(usize::from(SAME_FIRST)) {
@@ -176,7 +177,7 @@ fn float<'a>(bytes: &'a [u8], length: usize, first: &mut u8) -> Result<(f64, &'a
     };
     let taken = significant - same;
     let missing = || MessageError::Column("a missing value");
-    // Eight bytes at once wherever there are so many, also where the value has fewer.
+    // Load eight bytes at once if they are available, even for a shorter value.
     let (word, rest) = match bytes.split_first_chunk() {
         Some((word, _)) => (u64::from_be_bytes(*word), &bytes[taken..]),
         None => {
@@ -231,7 +232,7 @@ fn metadata(bytes: &[u8]) -> Result<Metadata, MessageError> {
     })
 }
 
-/// Reads what a server sent.
+/// Decodes a server message.
 pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> {
     let (mut id, mut message_kind, mut version, mut process, mut retry_after_ms) = (0, kind::OUTCOME, 0, 0, 0);
     let mut unavailable = None;
@@ -346,8 +347,8 @@ fn exceptions(bytes: &[u8]) -> Result<Vec<Exception>, MessageError> {
         let verdict = match code >> 2 {
             DUPLICATE => Verdict::Duplicate,
             reason => {
-                let place = usize::try_from(reason - REASONS_FROM).unwrap_or(usize::MAX);
-                let reason = REASONS.get(place);
+                let position = usize::try_from(reason - REASONS_FROM).unwrap_or(usize::MAX);
+                let reason = REASONS.get(position);
                 Verdict::Rejected(*reason.ok_or(MessageError::Column("unknown rejection reason"))?)
             }
         };

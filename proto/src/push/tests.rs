@@ -13,19 +13,19 @@ use std::{sync::Arc, time::Duration};
 
 const NOW: Timestamp = 1_790_000_000_000;
 
-/// All series of a batch but one, under the names that they have in it.
+/// Sends all series of a batch under their own ids, optionally omitting one.
 struct Without<'a>(&'a WriteBatch, Option<usize>);
 
 impl Sent for Without<'_> {
     fn count(&self) -> usize {
         self.0.series.len()
     }
-    fn series(&self, place: usize) -> (usize, Option<Name>) {
-        let name = match &self.0.series[place].id {
+    fn series(&self, position: usize) -> (usize, Option<Name>) {
+        let name = match &self.0.series[position].id {
             SeriesId::Known(SeriesRef(number)) => Name::Number(*number as u32),
             SeriesId::New(_) => Name::Labels,
         };
-        (place, Some(name).filter(|_| self.1 != Some(place)))
+        (position, Some(name).filter(|_| self.1 != Some(position)))
     }
 }
 
@@ -33,7 +33,7 @@ fn numbered(batch: &WriteBatch) -> Without<'_> {
     Without(batch, None)
 }
 
-/// Reads a message into memory that was used before.
+/// Decodes a message into a previously used batch.
 fn read(bytes: &[u8]) -> Result<ClientMessage, MessageError> {
     let mut used = WriteBatch::default();
     used.floats.push(FloatSample {
@@ -45,7 +45,7 @@ fn read(bytes: &[u8]) -> Result<ClientMessage, MessageError> {
     read_client_message(bytes, used)
 }
 
-fn through(batch: &WriteBatch) -> PushRequest {
+fn round_trip(batch: &WriteBatch) -> PushRequest {
     let written = PushWriter::default().write(7, batch, NOW, 0, &numbered(batch));
     assert_eq!(written.next, batch.series.len());
     match read(&written.message).unwrap() {
@@ -77,7 +77,7 @@ fn labels(name: &str) -> Labels {
 }
 
 #[test]
-fn a_batch_of_everything_comes_back() {
+fn batch_with_every_kind_of_data_round_trips() {
     let mut batch = WriteBatch {
         tenant: Tenant::new("team-a").unwrap(),
         ..WriteBatch::default()
@@ -115,14 +115,14 @@ fn a_batch_of_everything_comes_back() {
         unit: "seconds".into(),
         help: "h".into(),
     });
-    let request = through(&batch);
+    let request = round_trip(&batch);
     assert_eq!((request.id, request.received), (7, NOW));
     assert_same(&request.batch, &batch);
-    assert_same(&through(&WriteBatch::default()).batch, &WriteBatch::default());
+    assert_same(&round_trip(&WriteBatch::default()).batch, &WriteBatch::default());
 }
 
 #[test]
-fn a_steady_series_takes_few_bytes() {
+fn known_series_take_under_six_bytes_per_sample() {
     let mut batch = WriteBatch::default();
     for number in 0..2000_u64 {
         let value = if number % 4 == 0 { 0.0 } else { (number * 977) as f64 };
@@ -139,7 +139,7 @@ fn a_steady_series_takes_few_bytes() {
 }
 
 #[test]
-fn what_is_too_long_goes_in_several_messages() {
+fn large_batch_is_split_into_several_messages() {
     let mut batch = WriteBatch::default();
     for number in 0..10 {
         let text = format!("{number}{}", "x".repeat(1 << 20));
@@ -188,7 +188,7 @@ fn a_series_without_a_number_is_left_out() {
     assert_eq!(request.batch.floats[1].at, NOW + 2);
 }
 
-fn answer(message: &ServerMessage) -> Vec<u8> {
+fn encode_response(message: &ServerMessage) -> Vec<u8> {
     let mut bytes = Vec::new();
     match message {
         ServerMessage::Hello { version, process } => write_hello(*version, *process, &mut bytes),
@@ -199,7 +199,7 @@ fn answer(message: &ServerMessage) -> Vec<u8> {
 }
 
 #[test]
-fn answers_come_back() {
+fn server_messages_round_trip() {
     let exceptions = Reason::ALL.iter().enumerate().map(|(index, reason)| Exception {
         series: index as u32,
         sample: u32::MAX,
@@ -240,7 +240,7 @@ fn answers_come_back() {
             result: Err(unavailable),
         },
     ] {
-        assert_eq!(read_server_message(&answer(&message)).unwrap(), message);
+        assert_eq!(read_server_message(&encode_response(&message)).unwrap(), message);
     }
     let mut ping = Vec::new();
     write_ping(6, &mut ping);
@@ -248,7 +248,7 @@ fn answers_come_back() {
 }
 
 #[test]
-fn fields_of_a_later_version_are_passed_over() {
+fn unknown_fields_are_skipped() {
     let mut bytes = Vec::new();
     crate::protobuf::put_bytes(&mut bytes, 200, b"later");
     write_hello(2, 5, &mut bytes);
@@ -260,9 +260,9 @@ fn fields_of_a_later_version_are_passed_over() {
 }
 
 #[test]
-fn contradictions_are_errors() {
+fn inconsistent_messages_are_errors() {
     use crate::protobuf::{put_bytes, put_integer};
-    let lie = |fields: &[(u32, &[u8])]| {
+    let error_for = |fields: &[(u32, &[u8])]| {
         let mut bytes = Vec::new();
         put_bytes(&mut bytes, field::TENANT, b"a");
         for (field, value) in fields {
@@ -270,21 +270,23 @@ fn contradictions_are_errors() {
         }
         read(&bytes).unwrap_err().to_string()
     };
-    assert!(lie(&[(field::SERIES, &[0])]).contains("float count"));
-    assert!(lie(&[(field::SERIES, &[0]), (field::TIMES, &[0]), (field::LENGTHS, &[9])]).contains("a missing value"));
-    assert!(lie(&[(field::TIMES, &[0])]).contains("continues after"));
-    assert!(lie(&[(field::SERIES, &[4])]).contains("out of range"));
-    assert!(lie(&[(field::SERIES, &[2, 0, 1, 0])]).contains("histogram or exemplar count"));
-    assert!(lie(&[(field::SERIES, &[2, 0xff, 0xff, 0xff, 0xff, 0x7f, 0, 0])]).contains("more samples"));
-    assert!(lie(&[(field::LABELS, &[0])]).contains("labels without a series"));
+    assert!(error_for(&[(field::SERIES, &[0])]).contains("float count"));
     assert!(
-        lie(&[
+        error_for(&[(field::SERIES, &[0]), (field::TIMES, &[0]), (field::LENGTHS, &[9])]).contains("a missing value")
+    );
+    assert!(error_for(&[(field::TIMES, &[0])]).contains("continues after"));
+    assert!(error_for(&[(field::SERIES, &[4])]).contains("out of range"));
+    assert!(error_for(&[(field::SERIES, &[2, 0, 1, 0])]).contains("histogram or exemplar count"));
+    assert!(error_for(&[(field::SERIES, &[2, 0xff, 0xff, 0xff, 0xff, 0x7f, 0, 0])]).contains("more samples"));
+    assert!(error_for(&[(field::LABELS, &[0])]).contains("labels without a series"));
+    assert!(
+        error_for(&[
             (field::SERIES, &[1]),
             (field::LABELS, &[2, 1, b'a', 1, b'b', 1, b'a', 1, b'c'])
         ])
         .contains("duplicated")
     );
-    assert!(lie(&[(field::TENANT, b"../x")]).contains("tenant id"));
+    assert!(error_for(&[(field::TENANT, b"../x")]).contains("tenant id"));
     let mut later = Vec::new();
     put_integer(&mut later, field::KIND, 99);
     assert!(read(&later).is_err() && read_server_message(&later).is_err());
@@ -294,7 +296,7 @@ fn contradictions_are_errors() {
 }
 
 #[test]
-fn a_first_byte_that_repeats_is_left_out() {
+fn repeated_first_byte_of_a_value_is_omitted() {
     let bytes = |values: &[f64]| {
         let mut batch = WriteBatch::default();
         for (number, value) in values.iter().enumerate() {
@@ -305,17 +307,17 @@ fn a_first_byte_that_repeats_is_left_out() {
             });
             batch.finish_series(known(number as u64));
         }
-        assert_same(&through(&batch).batch, &batch);
+        assert_same(&round_trip(&batch).batch, &batch);
         PushWriter::default()
             .write(1, &batch, NOW, 0, &numbered(&batch))
             .message
             .len()
     };
-    // Ten significant digits, of the same size or not; a zero in between changes nothing.
+    // Full-length values with equal or different first bytes. A zero in between has no effect.
     let (one, other) = (1.000_000_001, 1e50_f64.sqrt() * 1.1);
     assert_eq!(bytes(&[one, other, one]), bytes(&[one, one, one]) + 2);
     assert_eq!(bytes(&[one, 0.0, one]), bytes(&[one, one, 0.0]));
-    // Values of one byte have nothing to leave out.
+    // One-byte values never omit their first byte.
     assert_eq!(
         bytes(&[f64::from_bits(0x40 << 56); 3]),
         bytes(&[f64::from_bits(0x41 << 56); 3])
@@ -324,26 +326,26 @@ fn a_first_byte_that_repeats_is_left_out() {
 
 proptest! {
     #[test]
-    fn noise_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = read(&bytes);
         let _ = read_server_message(&bytes);
     }
 
     #[test]
-    fn a_damaged_message_never_panics(place in 0usize..400, byte in any::<u8>()) {
+    fn a_damaged_message_never_panics(position in 0usize..400, byte in any::<u8>()) {
         let mut batch = WriteBatch::default();
         for number in 0..20 {
             batch.floats.push(FloatSample { at: NOW, value: number as f64 * 0.1, start: number });
             batch.finish_series(if number % 3 == 0 { SeriesId::New(labels("a")) } else { known(number as u64) });
         }
         let mut message = PushWriter::default().write(1, &batch, NOW, 0, &numbered(&batch)).message;
-        let place = place % message.len();
-        message[place] ^= byte;
+        let position = position % message.len();
+        message[position] ^= byte;
         let _ = read(&message);
     }
 
     #[test]
-    fn floats_come_back(samples in prop::collection::vec((any::<i64>(), any::<u64>(), any::<i64>(), 0u32..5), 0..60)) {
+    fn float_samples_round_trip(samples in prop::collection::vec((any::<i64>(), any::<u64>(), any::<i64>(), 0u32..5), 0..60)) {
         let mut batch = WriteBatch::default();
         for (index, (at, bits, start, shift)) in samples.into_iter().enumerate() {
             let value = f64::from_bits(bits << (shift * 16).min(63));
@@ -355,6 +357,6 @@ proptest! {
         }
         let end = batch.series.last().map_or(0, |series| series.floats_end as usize);
         batch.floats.truncate(end);
-        assert_same(&through(&batch).batch, &batch);
+        assert_same(&round_trip(&batch).batch, &batch);
     }
 }

@@ -13,25 +13,25 @@ use model::{
     time::Timestamp,
     verdict::Verdict,
 };
-/// What of a batch is sent, and by what names.
+/// Selects the series of a batch to send, and how each is identified.
 pub trait Sent {
-    /// How many series.
+    /// Returns the number of selected series.
     fn count(&self) -> usize;
 
-    /// Series number `place` of those: its index in the batch, and its name. Without a name it is left out of the message.
-    fn series(&self, place: usize) -> (usize, Option<Name>);
+    /// Returns the batch index and the name of the selected series at `position`. A series without a name is omitted.
+    fn series(&self, position: usize) -> (usize, Option<Name>);
 }
 
 /// How a series is named in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Name {
-    /// By the labels that it has in the batch.
+    /// By its labels from the batch.
     Labels,
-    /// By its number of the session.
+    /// By its session-scoped number.
     Number(u32),
 }
 
-/// Writes a batch in one message or more. It keeps its columns, so that writing does not allocate.
+/// Encodes a batch into one or more messages, reusing its column buffers.
 #[derive(Debug, Default)]
 pub struct PushWriter {
     series: Vec<u8>,
@@ -45,7 +45,7 @@ pub struct PushWriter {
     floats: usize,
     histograms: usize,
     has_starts: bool,
-    /// Differences of zero that are not written yet; those at the end never are.
+    /// Number of zero timestamp deltas not yet written. Trailing ones are never written.
     same_times: usize,
     number: u32,
     at: Timestamp,
@@ -53,21 +53,22 @@ pub struct PushWriter {
     first: u8,
 }
 
-/// A message, and what it holds.
+/// An encoded message and a summary of its contents.
 #[derive(Debug)]
 pub struct Written {
-    /// Its bytes.
+    /// The encoded message.
     pub message: Vec<u8>,
-    /// Places of the series that it holds, ascending; answers count by this list.
+    /// The positions of the included series, ascending. The response indexes into this list.
     pub sent: Vec<u32>,
-    /// How many floats and histograms it holds.
+    /// Number of floats and histograms in the message.
     pub samples: usize,
-    /// The place that the next message begins with; all are written when that is their number.
+    /// The position at which the next message starts. It equals the number of series after the last message.
     pub next: usize,
 }
 
 impl PushWriter {
-    /// Writes the message `id` with series from the place `first` on, as many as fit. Metadata goes with the first message.
+    /// Encodes message `id` with as many series as fit, starting at position `first`. The first message also carries
+    /// the metadata.
     pub fn write(
         &mut self,
         id: u64,
@@ -99,7 +100,7 @@ impl PushWriter {
         }
     }
 
-    /// Puts the columns together.
+    /// Assembles the message from the columns.
     fn message(&self, id: u64, batch: &WriteBatch, received: Timestamp) -> Vec<u8> {
         let columns = [&self.series, &self.labels, &self.times, &self.lengths, &self.values];
         let bytes: usize = columns.iter().map(|column| column.len() + 8).sum();
@@ -144,7 +145,7 @@ impl PushWriter {
         (self.same_times, self.first) = (0, 0);
     }
 
-    /// Adds a series with its samples; false when it is left out.
+    /// Appends a series and its samples. Returns false if the series is omitted.
     #[inline]
     fn series(&mut self, batch: &WriteBatch, index: usize, name: Option<Name>) -> bool {
         let [floats, histograms, exemplars] = batch.columns(index);
@@ -198,9 +199,9 @@ impl PushWriter {
         let bits = sample.value.to_bits();
         let significant = 8 - (bits.trailing_zeros() / 8).min(8) as usize;
         let first = (bits >> 56) as u8;
-        // Sign and most of the exponent: neighbours often have the same.
+        // The first byte holds the sign and most of the exponent, which consecutive values often share.
         let same = significant > 1 && first == self.first;
-        // All eight bytes, of which some go again: a copy of known length is a fraction of the work.
+        // Append all eight bytes and truncate, because a fixed-size copy is much faster.
         let end = self.values.len() + significant - usize::from(same);
         let from_there = bits << (8 * u32::from(same));
         self.values.extend_from_slice(&from_there.to_be_bytes());
@@ -222,7 +223,7 @@ impl PushWriter {
         self.start(sample);
     }
 
-    /// Most samples have no start: the column is filled from the first that has one.
+    /// Appends a start timestamp. Most samples have none, so the column is created only when one does.
     #[inline]
     fn start(&mut self, sample: &FloatSample) {
         if sample.start != 0 && !self.has_starts {
@@ -270,26 +271,26 @@ fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     }
 }
 
-/// Writes a question for a sign of life.
+/// Encodes a ping.
 pub fn write_ping(id: u64, out: &mut Vec<u8>) {
     put_integer(out, field::ID, id);
     put_integer(out, field::KIND, kind::PING);
 }
 
-/// Writes the answer to a ping.
+/// Encodes the response to a ping.
 pub fn write_pong(id: u64, out: &mut Vec<u8>) {
     put_integer(out, field::ID, id);
     put_integer(out, field::KIND, kind::PONG);
 }
 
-/// Writes the opening of a session.
+/// Encodes the first message of a session.
 pub fn write_hello(version: u64, process: u64, out: &mut Vec<u8>) {
     put_integer(out, field::KIND, kind::HELLO);
     put_integer(out, field::VERSION, version);
     put_integer(out, field::PROCESS, process);
 }
 
-/// Writes what became of a push.
+/// Encodes the response to a push.
 pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mut Vec<u8>) {
     put_integer(out, field::ID, id);
     put_integer(out, field::KIND, kind::OUTCOME);
@@ -310,10 +311,10 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
         let code = match exception.verdict {
             Verdict::Duplicate => DUPLICATE,
             Verdict::Rejected(reason) => {
-                let place = REASONS.iter().position(|other| *other == reason);
-                REASONS_FROM + place.expect("every reason has a number") as u64
+                let position = REASONS.iter().position(|other| *other == reason);
+                REASONS_FROM + position.expect("every reason has a number") as u64
             }
-            // It is what no exception means.
+            // `Written` is implied by the absence of an exception.
             Verdict::Written => continue,
         };
         let kind = match exception.kind {

@@ -1,9 +1,9 @@
-//! The streamed answer: frames, each a `prometheus.ChunkedReadResponse` with one series, or a part of one.
+//! The streamed response. Each frame is a `prometheus.ChunkedReadResponse` with all or part of one series.
 //!
 //! ```text
-//! ┌───────────────┬──────────────────────────────────┬─────────┐
-//! │ length uvarint│ CRC-32C of the message, 4 bytes BE│ message │
-//! └───────────────┴──────────────────────────────────┴─────────┘
+//! ┌────────────────┬────────────────────────────────────┬─────────┐
+//! │ length uvarint │ CRC-32C of the message, 4 bytes BE │ message │
+//! └────────────────┴────────────────────────────────────┴─────────┘
 //! ```
 
 use crate::protobuf::{Fault, Reader, Tag, WireError, put_bytes, put_integer, put_varint, wire};
@@ -12,34 +12,34 @@ use model::{label::Labels, select::Chunk};
 /// Bytes of the checksum.
 const CHECKSUM_BYTES: usize = 4;
 
-/// Why bytes are no frame.
+/// An error from reading a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The stream ends inside a frame.
     #[error("the stream ends inside a frame")]
     Truncated,
-    /// The frame is longer than the reader takes.
+    /// The frame exceeds the reader's size limit.
     #[error("a frame of {len} bytes exceeds the limit of {max}")]
     TooLong {
-        /// What the frame claims.
+        /// The declared length in bytes.
         len: u64,
-        /// What is taken.
+        /// The limit in bytes.
         max: usize,
     },
-    /// The message is not the one that was sent.
+    /// The checksum does not match the message.
     #[error("the checksum of a frame does not match its message")]
     Checksum,
-    /// The message is not what it should be.
+    /// The message is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
 }
 
-/// What of a frame's bound is left for chunks when its labels are written: a bound counts labels and chunks.
+/// Returns how many bytes of `frame_bytes_max` remain for chunks after the labels.
 pub fn frame_room(labels: &Labels, frame_bytes_max: usize) -> usize {
     frame_bytes_max.saturating_sub(labels.text_len() + 4 * labels.len())
 }
 
-/// Appends a frame with chunks of a series that answers query number `query`.
+/// Appends a frame with chunks of one series, for the query with index `query`.
 pub fn encode_frame(out: &mut Vec<u8>, query: usize, labels: &Labels, chunks: &[Chunk]) {
     let mut series = Vec::new();
     let mut part = Vec::new();
@@ -74,15 +74,15 @@ fn put_unless_zero(out: &mut Vec<u8>, field: u32, value: u64) {
 /// A series of a frame.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FramedSeries {
-    /// Number of the query that it answers.
+    /// The index of the query in the request.
     pub query: u64,
-    /// Name and value of each label, as they came.
+    /// The label names and values, in wire order.
     pub labels: Vec<(String, String)>,
-    /// Some of its chunks, or all.
+    /// Some or all chunks of the series.
     pub chunks: Vec<Chunk>,
 }
 
-/// Reads the next frame and moves `rest` behind it; `None` at the end. A frame with several series is an error: the
+/// Reads the next frame and moves `rest` past it; `None` at the end. A frame with several series is an error: the
 /// schema allows it, but neither Prometheus nor Narthex writes one.
 pub fn read_frame(rest: &mut &[u8], frame_bytes_max: usize) -> Result<Option<FramedSeries>, FrameError> {
     if rest.is_empty() {
@@ -242,13 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back() {
+    fn frames_round_trip() {
         let (bytes, expected) = frames();
         assert_eq!(read_all(&bytes), Ok(expected));
     }
 
     #[test]
-    fn a_frame_has_the_bytes_that_the_protocol_says() {
+    fn frame_encoding_matches_the_protocol() {
         let mut out = Vec::new();
         encode_frame(
             &mut out,
@@ -261,19 +261,19 @@ mod tests {
                 data: vec![0xaa].into(),
             }],
         );
-        // Zero is not written; fields stand in the order of their numbers.
+        // Zero values are omitted, and fields are in numeric order.
         let message = [
             0x0a, 0x11, 0x0a, 0x06, 0x0a, 1, b'a', 0x12, 1, b'b', 0x12, 0x07, 0x10, 1, 0x18, 1, 0x22, 1, 0xaa, 0x10, 1,
         ];
         assert_eq!(out[0] as usize, message.len());
         assert_eq!(out[5..], message);
-        // The checksum of the word that its definition gives as an example is the one it says.
+        // The standard check value of CRC-32C.
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283);
         assert_eq!(out[1..5], crc32c::crc32c(&message).to_be_bytes());
     }
 
     #[test]
-    fn torn_damaged_and_huge_frames_are_errors() {
+    fn truncated_corrupt_and_oversized_frames_are_errors() {
         let (bytes, _) = frames();
         assert_eq!(read_all(&bytes[..bytes.len() - 1]), Err(FrameError::Truncated));
         assert_eq!(read_all(&bytes[..3]), Err(FrameError::Truncated));

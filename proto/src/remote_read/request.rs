@@ -1,38 +1,38 @@
-//! The request: queries, each with matchers and a span of time, and the forms of answers that the asker understands.
+//! The remote read request: queries with matchers and a time range, and the response types that the client accepts.
 
 use crate::protobuf::{Fault, Reader, Tag, WireError, put_bytes, put_integer, put_varint, wire};
 use model::{matcher::MatchOp, time::TimeRange};
 
-/// Queries that one request may hold. Prometheus sends one.
+/// Maximum number of queries in a request. Prometheus sends one.
 const QUERIES_MAX: usize = 1000;
 
-/// Matchers, and labels of the hints, that one query may have.
+/// Maximum number of matchers, and of grouping labels, in a query.
 const MATCHERS_MAX: usize = 1000;
 
 /// `prometheus.ReadRequest`
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadRequest {
-    /// Each is answered on its own.
+    /// The queries, each of which gets its own result.
     pub queries: Vec<Query>,
-    /// Numbers of the forms that the asker understands, best first; none at all means samples.
+    /// The accepted response types in order of preference. An empty list means samples.
     pub accepted: Vec<u64>,
 }
 
 /// `prometheus.Query`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
-    /// Which samples, both ends included.
+    /// The time range, inclusive.
     pub range: TimeRange,
     /// All must match.
     pub matchers: Vec<LabelMatcher>,
-    /// What the samples are for, when the asker tells.
+    /// How the samples will be used, if the client says.
     pub hints: Option<Hints>,
 }
 
-/// `prometheus.LabelMatcher`. The expression of a regular one is not compiled yet.
+/// `prometheus.LabelMatcher`. Regular expressions are not compiled yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelMatcher {
-    /// How it compares.
+    /// The comparison operator.
     pub op: MatchOp,
     /// Name of the label.
     pub name: String,
@@ -49,17 +49,17 @@ pub struct Hints {
     pub function: String,
     /// Start of the time that the function needs.
     pub start_ms: i64,
-    /// End of it.
+    /// End of the time that the function needs.
     pub end_ms: i64,
     /// Labels of the aggregation.
     pub grouping: Vec<String>,
-    /// Whether they are those of `by`.
+    /// Whether `grouping` is a `by` clause rather than `without`.
     pub by: bool,
     /// Width of the range selector in milliseconds.
     pub range_ms: i64,
 }
 
-/// A form of answers.
+/// A response type of remote read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseType {
     /// One message with all samples.
@@ -69,7 +69,7 @@ pub enum ResponseType {
 }
 
 impl ResponseType {
-    /// Its number on the wire.
+    /// Returns the protobuf enum number.
     pub const fn number(self) -> u64 {
         match self {
             ResponseType::Samples => 0,
@@ -77,7 +77,7 @@ impl ResponseType {
         }
     }
 
-    /// Its name in the definition.
+    /// Returns the protobuf enum name.
     pub const fn as_str(self) -> &'static str {
         match self {
             ResponseType::Samples => "SAMPLES",
@@ -89,7 +89,7 @@ impl ResponseType {
 }
 
 impl ReadRequest {
-    /// Reads the message. Regular expressions are not looked at.
+    /// Decodes a request. Regular expressions are not validated.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut request = Self::default();
         request.read(bytes).map_err(|fault| fault.within("ReadRequest"))?;
@@ -115,7 +115,7 @@ impl ReadRequest {
         Ok(())
     }
 
-    /// A list of numbers, packed or one by one. What nobody can understand is not worth keeping twice.
+    /// Reads the accepted response types, packed or not. Duplicates are dropped, and at most 16 are kept.
     fn read_accepted(&mut self, tag: Tag, reader: &mut Reader<'_>) -> Result<(), Fault> {
         let mut keep = |number: u64| {
             if !self.accepted.contains(&number) && self.accepted.len() < 16 {
@@ -134,7 +134,7 @@ impl ReadRequest {
         Ok(())
     }
 
-    /// The first form in the asker's list that we have; samples when the list is empty; `None` when we have none of them.
+    /// Returns the client's most preferred supported type, `Samples` if it lists none, or `None` if none is supported.
     pub fn response_type(&self) -> Option<ResponseType> {
         if self.accepted.is_empty() {
             return Some(ResponseType::Samples);
@@ -338,13 +338,13 @@ mod tests {
     }
 
     #[test]
-    fn a_request_comes_back() {
+    fn request_round_trips() {
         assert_eq!(ReadRequest::decode(&request().encode()), Ok(request()));
         assert_eq!(ReadRequest::decode(&[]), Ok(ReadRequest::default()));
     }
 
     #[test]
-    fn the_first_form_that_is_known_is_taken() {
+    fn first_supported_response_type_is_chosen() {
         let cases: [(&[u64], Option<ResponseType>); 6] = [
             (&[], Some(ResponseType::Samples)),
             (&[0], Some(ResponseType::Samples)),
@@ -360,12 +360,12 @@ mod tests {
             };
             assert_eq!(request.response_type(), expected, "{accepted:?}");
         }
-        // The same list, one number at a time.
+        // The same list, unpacked.
         assert_eq!(ReadRequest::decode(&[0x10, 1, 0x10, 0]).unwrap().accepted, [1, 0]);
     }
 
     #[test]
-    fn matchers_of_no_known_kind_and_names_that_are_no_text_are_refused() {
+    fn unknown_matcher_types_and_invalid_utf8_are_rejected() {
         let unknown = [0x0a, 0x04, 0x1a, 0x02, 0x08, 0x04];
         let error = ReadRequest::decode(&unknown).unwrap_err();
         assert_eq!(
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn floods_of_queries_and_matchers_are_refused() {
+    fn too_many_queries_or_matchers_are_rejected() {
         let many = [0x0a, 0x00].repeat(QUERIES_MAX + 1);
         assert!(ReadRequest::decode(&many).is_err());
         let mut query = Vec::new();

@@ -1,4 +1,4 @@
-//! The answer of samples: `prometheus.ReadResponse`, one result for each query, compressed as a whole.
+//! The samples response: a `prometheus.ReadResponse` with one result per query, compressed as a whole.
 
 use crate::{
     compression::snappy,
@@ -14,7 +14,8 @@ use model::{
     sample::{FloatSample, HistogramSample, SampleBuffer},
 };
 
-/// Makes the answer, result after result. A result has the fields of a remote write request with nothing but series.
+/// Encodes the response one result at a time. A result has the same encoding as a remote write request with only
+/// series.
 #[derive(Debug, Default)]
 pub struct SamplesEncoder {
     out: Vec<u8>,
@@ -43,29 +44,29 @@ impl SamplesEncoder {
         put_bytes(&mut self.out, 1, &result);
     }
 
-    /// Bytes that the answer takes so far.
+    /// Returns the uncompressed size so far in bytes.
     pub fn held_bytes(&self) -> usize {
         self.out.len() + self.result.len()
     }
 
-    /// The body of the response.
+    /// Returns the compressed response body.
     pub fn finish(self) -> Vec<u8> {
         snappy(&self.out)
     }
 }
 
-/// A series of an answer.
+/// A series in a samples response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SampledSeries {
-    /// Name and value of each label, as they came.
+    /// The label names and values, in wire order.
     pub labels: Vec<(String, String)>,
-    /// Its floats.
+    /// The float samples, as (timestamp, value).
     pub floats: Vec<(i64, f64)>,
-    /// Its histograms.
+    /// The histogram samples.
     pub histograms: Vec<HistogramSample>,
 }
 
-/// Reads an answer that is not compressed any more: the series of each result.
+/// Decodes a decompressed response into the series of each result.
 pub fn decode_samples(bytes: &[u8]) -> Result<Vec<Vec<SampledSeries>>, HistogramError> {
     let within = |fault: Fault| fault.within("ReadResponse");
     let mut results = Vec::new();

@@ -1,7 +1,7 @@
-//! Remote write requests, made: for the load generator, for tests, and for whoever forwards.
+//! Remote write encoders, for forwarding, the load generator and tests.
 //!
-//! Encoders write what they are told, valid or not: labels in the given order, empty or repeated. They return protobuf;
-//! compress it with [`crate::compression::snappy`].
+//! They do not validate: labels are written in the given order, even if empty or repeated. The output is uncompressed
+//! protobuf; compress it with [`crate::compression::snappy`].
 
 use crate::histogram;
 use crate::protobuf::{put_bytes, put_double, put_integer, put_tag, put_varint, wire};
@@ -9,7 +9,7 @@ use model::metadata::{Metadata, MetricType};
 use model::sample::{Exemplar, FloatSample, HistogramSample};
 use std::collections::HashMap;
 
-/// What a series carries besides its labels.
+/// The samples and exemplars of a series.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Points<'a> {
     /// Float samples.
@@ -20,7 +20,7 @@ pub struct Points<'a> {
     pub exemplars: &'a [Exemplar],
 }
 
-/// Makes a request of remote write 1.0.
+/// Encodes a remote write 1.0 request.
 #[derive(Debug, Default)]
 pub struct V1Encoder {
     out: Vec<u8>,
@@ -70,7 +70,7 @@ impl V1Encoder {
         put_bytes(&mut self.out, 3, &self.message);
     }
 
-    /// The request; the encoder is empty afterwards.
+    /// Returns the encoded request and resets the encoder.
     pub fn finish(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out)
     }
@@ -85,11 +85,11 @@ fn put_labels<'l>(out: &mut Vec<u8>, label: &mut Vec<u8>, labels: impl IntoItera
     }
 }
 
-/// Makes a request of remote write 2.0.
+/// Encodes a remote write 2.0 request.
 #[derive(Debug, Default)]
 pub struct V2Encoder {
     symbols: Vec<u8>,
-    /// Number of each symbol but the empty one, which is number 0.
+    /// The index of each symbol except the empty string, which is always 0.
     numbers: HashMap<String, u32>,
     out: Vec<u8>,
     series: Vec<u8>,
@@ -140,7 +140,7 @@ impl V2Encoder {
         self.series = series;
     }
 
-    /// The number of a symbol, which is added when it is new.
+    /// Returns the index of a symbol, adding it if it is new.
     pub fn symbol(&mut self, text: &str) -> u32 {
         if text.is_empty() {
             return 0;
@@ -154,7 +154,7 @@ impl V2Encoder {
         number
     }
 
-    /// The request; the encoder is empty afterwards.
+    /// Returns the encoded request and resets the encoder.
     pub fn finish(&mut self) -> Vec<u8> {
         let mut request = Vec::with_capacity(self.symbols.len() + self.out.len() + 2);
         put_bytes(&mut request, 4, b"");

@@ -1,13 +1,13 @@
-//! Remote write 1.0 (`prometheus.WriteRequest`), walked in place.
+//! A zero-copy decoder of remote write 1.0 (`prometheus.WriteRequest`).
 //!
 //! ```text
 //! WriteRequest { timeseries = 1, metadata = 3 }
 //! TimeSeries   { labels = 1 { name = 1, value = 2 }, samples = 2, exemplars = 3, histograms = 4 }
 //! ```
 //!
-//! The receiver walks [`Entries`] and then the [`Points`] of each series. Labels are handed out as the bytes that stand
-//! in the request, since a steady sender repeats them and a known byte string need not be understood again.
-//! Fields may come in any order, messages may be concatenated, unknown fields are passed over.
+//! The receiver iterates over [`Entries`], and then over the [`Points`] of each series. Labels are returned as raw
+//! bytes, because clients repeat them and known bytes need not be parsed again. Fields may come in any order, messages
+//! may be concatenated, and unknown fields are skipped.
 
 use super::plain::PlainSamples;
 use crate::protobuf::{Fault, Reader, Tag, WireError, last_varint, leading_field, short_leading_field, wire};
@@ -23,14 +23,14 @@ const SAMPLE: &str = "Sample";
 const EXEMPLAR: &str = "Exemplar";
 const METADATA: &str = "MetricMetadata";
 
-/// A top-level field of a request, its series in the form that the walk was asked for.
+/// A top-level field of a request. `S` is the caller's representation of a series.
 #[derive(Debug, Clone, Copy)]
 pub enum Entry<'a, S = Series<'a>> {
     /// A series with its samples.
     Series(S),
     /// Metadata of a metric family, for [`metadata`].
     Metadata(&'a [u8]),
-    /// A field of remote write 2.0, which version 1.0 does not know. Legal, but a hint at a wrong content type.
+    /// A field of remote write 2.0. It is legal as an unknown field, but suggests a wrong content type.
     Version2,
 }
 
@@ -49,13 +49,13 @@ pub fn entries(body: &[u8]) -> Entries<'_> {
 }
 
 impl<'a> Entries<'a> {
-    /// The next entry, `None` at the end. After an error nothing sensible follows.
+    /// Returns the next entry, or `None` at the end. Do not continue after an error.
     #[inline]
     pub fn next_entry(&mut self) -> Result<Option<Entry<'a>>, WireError> {
         self.next_with(Series::new)
     }
 
-    /// The message of the series that comes next, if one of less than 16 KiB does, and the entries behind it. Nothing is taken yet.
+    /// Peeks at the next entry. If it is a series below 16 KiB, returns its message and the entries after it.
     #[inline(always)]
     pub fn leading_series(&self) -> Option<(&'a [u8], Self)> {
         let (message, rest) = short_leading_field(self.reader.rest(), 0x0a)?;
@@ -63,7 +63,7 @@ impl<'a> Entries<'a> {
         Some((message, Self { reader }))
     }
 
-    /// The next entry; `series` makes something of the message of a series, which need not be looked at.
+    /// Returns the next entry, using `series` to convert the raw message of a series.
     #[inline(always)]
     pub fn next_with<S>(
         &mut self,
@@ -99,15 +99,15 @@ pub struct Series<'a> {
 }
 
 impl<'a> Series<'a> {
-    /// Finds the end of the leading label fields; nothing else is looked at yet.
+    /// Finds the end of the leading label fields, without parsing anything else.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Result<Self, WireError> {
         let mut rest = bytes;
-        while let Some((_, behind)) = leading_field(rest, 0x0a) {
-            rest = behind;
+        while let Some((_, remaining)) = leading_field(rest, 0x0a) {
+            rest = remaining;
         }
         if let [0x0a, tail @ ..] = rest {
-            // It did not end well; this says why.
+            // A label field is malformed; let the reader produce the error.
             Reader::new(tail).bytes().map_err(|fault| fault.within(SERIES))?;
         }
         Ok(Self {
@@ -116,12 +116,13 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// A series whose leading label fields are the first `labels_end` bytes, if nothing speaks against it at once. The caller must make
-    /// sure that these bytes are the same as those of a series that [`Series::new`] divided there: then it would do so again.
+    /// Creates a series whose leading labels are the first `labels_end` bytes, without scanning them. The caller
+    /// guarantees that these bytes equal the leading labels of a series from [`Series::new`]. Returns `None` if
+    /// `labels_end` is out of range or another label follows.
     #[inline]
     pub fn divided(bytes: &'a [u8], labels_end: usize) -> Option<Self> {
         let rest = bytes.get(labels_end..)?;
-        // One more label would belong to the others.
+        // A following label would be part of the leading labels.
         (rest.first() != Some(&0x0a)).then_some(Self { bytes, labels_end })
     }
 
@@ -131,20 +132,21 @@ impl<'a> Series<'a> {
         self.bytes
     }
 
-    /// The label fields at the beginning: all of them, unless [`Points`] meets a [`Point::Label`] later.
+    /// Returns the label fields at the start of the message. These are all labels unless [`Points`] yields a
+    /// [`Point::Label`].
     #[inline]
     pub fn leading_labels(&self) -> &'a [u8] {
         &self.bytes[..self.labels_end]
     }
 
-    /// The only sample, if it is a float as [`PlainSamples`] reads it and nothing else stands behind the leading labels.
+    /// Returns the sample if the leading labels are followed only by one float that [`PlainSamples`] can read.
     #[inline]
     pub fn lone_sample(&self, samples: &mut PlainSamples) -> Option<FloatSample> {
-        let (sample, behind) = samples.read(&self.bytes[self.labels_end..])?;
-        behind.is_empty().then_some(sample)
+        let (sample, remaining) = samples.read(&self.bytes[self.labels_end..])?;
+        remaining.is_empty().then_some(sample)
     }
 
-    /// Everything behind the leading labels.
+    /// Returns the fields after the leading labels.
     #[inline]
     pub fn points(&self) -> Points<'a> {
         Points {
@@ -152,12 +154,12 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Name and value of every label, wherever it stands in the message.
+    /// Returns every label, wherever it occurs in the message.
     pub fn labels(&self) -> LabelPairs<'a> {
         labels(self.bytes)
     }
 
-    /// Appends all label fields one behind the other: what [`Series::leading_labels`] would be had they come first.
+    /// Appends all label fields to `out`, as [`Series::leading_labels`] would return them if they all came first.
     pub fn gather_labels(&self, out: &mut Vec<u8>) -> Result<(), WireError> {
         out.extend_from_slice(self.leading_labels());
         let mut points = self.points();
@@ -170,7 +172,7 @@ impl<'a> Series<'a> {
     }
 }
 
-/// What stands behind the leading labels of a series.
+/// A field after the leading labels of a series.
 #[derive(Debug, Clone, Copy)]
 pub enum Point<'a> {
     /// A float sample.
@@ -179,11 +181,11 @@ pub enum Point<'a> {
     Histogram(&'a [u8]),
     /// An exemplar, for [`exemplar`].
     Exemplar(&'a [u8]),
-    /// A label that does not stand with the others; rare.
+    /// A label that follows another kind of field; rare.
     Label(&'a [u8]),
 }
 
-/// Iterates over the fields of a series behind its leading labels.
+/// Iterates over the fields of a series after its leading labels.
 #[derive(Debug, Clone)]
 pub struct Points<'a> {
     reader: Reader<'a>,
@@ -213,10 +215,10 @@ impl<'a> Points<'a> {
     }
 }
 
-/// A `Sample` message of either version: value, timestamp, and in 2.0 the start timestamp.
+/// Decodes a `Sample` message. `HAS_START` enables the start timestamp of remote write 2.0.
 #[inline]
 pub(crate) fn sample<const HAS_START: bool>(bytes: &[u8]) -> Result<FloatSample, Fault> {
-    // What every known sender writes: value, then timestamp, and nothing else.
+    // Fast path for the encoding of all known clients: the value followed by the timestamp.
     if let [0x09, tail @ ..] = bytes
         && let Some((value, [0x10, tail @ ..])) = tail.split_first_chunk::<8>()
         && let Some(at) = last_varint(bytes, tail.len())
@@ -281,7 +283,7 @@ fn label_pairs<'a>(bytes: &'a [u8], message: &'static str) -> LabelPairs<'a> {
 }
 
 impl<'a> LabelPairs<'a> {
-    /// The next pair, if a label comes next that is short and as every known sender writes it.
+    /// Fast path: reads the next label if it is short and in the usual encoding.
     #[inline]
     fn plain_pair(&mut self) -> Option<RawPair<'a>> {
         let [0x0a, len @ 0..0x80, tail @ ..] = self.reader.rest() else {
@@ -322,7 +324,7 @@ impl<'a> Iterator for LabelPairs<'a> {
     }
 }
 
-/// What every known sender writes: name, then value, and nothing else. Mostly their lengths have one byte.
+/// Fast path for the usual encoding of a label: the name followed by the value, each with a one-byte length.
 #[inline]
 fn plain_pair(bytes: &[u8]) -> Option<RawPair<'_>> {
     let [0x0a, name_len @ 0..0x80, tail @ ..] = bytes else {
@@ -351,10 +353,10 @@ fn any_pair(bytes: &[u8]) -> Result<RawPair<'_>, Fault> {
     Ok((name, value))
 }
 
-/// An exemplar with its labels still on the wire.
+/// An exemplar whose labels are not decoded yet.
 #[derive(Debug, Clone)]
 pub struct Exemplar<'a> {
-    /// Its own labels, such as a trace id.
+    /// The exemplar's labels, such as a trace id.
     pub labels: LabelPairs<'a>,
     /// The observed value.
     pub value: f64,

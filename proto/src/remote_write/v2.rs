@@ -1,12 +1,12 @@
-//! Remote write 2.0 (`io.prometheus.write.v2.Request`), walked in place.
+//! A zero-copy decoder of remote write 2.0 (`io.prometheus.write.v2.Request`).
 //!
 //! ```text
-//! Request    { symbols = 4, timeseries = 5 }                 fields 1 to 3 are those of 1.0 and reserved
+//! Request    { symbols = 4, timeseries = 5 }                 fields 1 to 3 are reserved for 1.0
 //! TimeSeries { labels_refs = 1, samples = 2, histograms = 3, exemplars = 4, metadata = 5 }
 //! ```
 //!
-//! All text lies in the symbol table and everything else points into it. The receiver reads [`symbols`] first, which
-//! works wherever they stand in the message, then walks [`Entries`] and the [`Field`]s of each series.
+//! All strings are references into the symbol table. The receiver first reads the [`symbols`], which may occur anywhere
+//! in the message, and then iterates over [`Entries`] and the [`Field`]s of each series.
 
 use super::{plain::PlainSamples, v1};
 use crate::protobuf::{Fault, Reader, Tag, WireError, leading_field, short_leading_field, wire};
@@ -18,18 +18,19 @@ const SAMPLE: &str = "Sample";
 const EXEMPLAR: &str = "Exemplar";
 const METADATA: &str = "Metadata";
 
-/// The tags of a symbol and of a series as everybody writes them, in one byte: fields 4 and 5, with a length.
+/// The one-byte tags of the length-delimited fields 4 (symbol) and 5 (series).
 const SYMBOL_TAG: u8 = 0x22;
 const SERIES_TAG: u8 = 0x2a;
 
-/// Calls `take` for each symbol in order; it may end the walk by an error of its own.
+/// Calls `take` for each symbol in order, stopping at the first error.
 pub fn symbols<'a, E: From<WireError>>(
     body: &'a [u8],
     mut take: impl FnMut(&'a [u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut reader = Reader::new(body);
     loop {
-        // Most requests are some symbols and then many series; to treat each like anything else would cost several times as much.
+        // Most requests are a run of symbols followed by a run of series. These loops are several times faster than the
+        // general path.
         while let Some((text, rest)) = leading_field(reader.rest(), SYMBOL_TAG) {
             reader = Reader::new(rest);
             take(text)?;
@@ -59,7 +60,7 @@ fn message<'a>(reader: &mut Reader<'a>, tag: Tag, inside: &'static str) -> Resul
 pub enum Entry<'a> {
     /// A series with its samples.
     Series(Series<'a>),
-    /// A field of remote write 1.0, reserved here. Legal, but a hint at a wrong content type.
+    /// A field of remote write 1.0. It is legal as an unknown field, but suggests a wrong content type.
     Version1,
 }
 
@@ -78,7 +79,7 @@ pub fn entries(body: &[u8]) -> Entries<'_> {
 }
 
 impl<'a> Entries<'a> {
-    /// The next entry, `None` at the end. After an error nothing sensible follows.
+    /// Returns the next entry, or `None` at the end. Do not continue after an error.
     #[inline]
     pub fn next_entry(&mut self) -> Result<Option<Entry<'a>>, WireError> {
         if let Some((bytes, rest)) = leading_field(self.reader.rest(), SERIES_TAG) {
@@ -88,7 +89,7 @@ impl<'a> Entries<'a> {
         self.other_entry()
     }
 
-    /// The series that comes next if it is a [`Plain`] one, and the entries behind it. Nothing is taken yet.
+    /// Peeks at the next entry. If it is a [`Plain`] series, returns it and the entries after it.
     #[inline(always)]
     pub fn leading_plain(&self, samples: &mut PlainSamples) -> Option<(Plain<'a>, Self)> {
         let (message, rest) = short_leading_field(self.reader.rest(), SERIES_TAG)?;
@@ -97,7 +98,7 @@ impl<'a> Entries<'a> {
         Some((plain, Self { reader }))
     }
 
-    /// The next entry where a symbol, something unknown or something broken comes first.
+    /// The slow path of `next_entry`, for symbols, unknown fields and malformed input.
     fn other_entry(&mut self) -> Result<Option<Entry<'a>>, WireError> {
         while let Some(tag) = self.reader.tag().map_err(|fault| fault.within(REQUEST))? {
             if tag.field == 5 {
@@ -133,7 +134,7 @@ impl<'a> Series<'a> {
         self.bytes
     }
 
-    /// Its parts, when it is such a series.
+    /// Decodes the series on the fast path, if it has the [`Plain`] form.
     #[inline(always)]
     pub fn plain(&self, samples: &mut PlainSamples) -> Option<Plain<'a>> {
         let (refs, rest) = short_leading_field(self.bytes, 0x0a)?;
@@ -147,7 +148,7 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Its fields.
+    /// Returns an iterator over the fields.
     #[inline]
     pub fn fields(&self) -> Fields<'a> {
         Fields {
@@ -157,7 +158,8 @@ impl<'a> Series<'a> {
     }
 }
 
-/// What nearly all series are: references in one list, one float sample as [`PlainSamples`] reads it, and maybe metadata, in this order.
+/// The usual form of a series: one packed list of label references, one float that [`PlainSamples`] can read, and
+/// optional metadata, in that order.
 #[derive(Debug, Clone, Copy)]
 pub struct Plain<'a> {
     /// The whole message.
@@ -166,7 +168,7 @@ pub struct Plain<'a> {
     pub refs: &'a [u8],
     /// The sample.
     pub sample: FloatSample,
-    /// The field of the metadata, its head included; empty when there is none.
+    /// The metadata field including its tag and length, or empty.
     pub metadata: &'a [u8],
 }
 
@@ -259,8 +261,8 @@ impl<'a> Refs<'a> {
         Ok(())
     }
 
-    /// Appends the references to `out`, but none beyond `max` elements in all, so that a hostile list stays small;
-    /// whether there were more is told by the answer.
+    /// Appends the references to `out` until it has `max` elements, which bounds memory for hostile input. Returns
+    /// whether all of them fit.
     pub fn append_to(&self, out: &mut Vec<u32>, max: usize) -> Result<Complete, WireError> {
         if let Some(single) = self.single {
             if out.len() == max {
@@ -279,22 +281,22 @@ impl<'a> Refs<'a> {
     }
 }
 
-/// Whether a list fitted.
+/// Whether a list fit within its limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Complete {
-    /// All of it.
+    /// All elements fit.
     Yes,
-    /// There was more.
+    /// The list was truncated.
     No,
 }
 
-/// A reference wider than 32 bits becomes the largest one, which no table holds, rather than a valid one by wrapping.
+/// Saturates a reference to 32 bits, so that an oversized one is out of range instead of wrapping to a valid index.
 #[inline]
 fn reference(value: u64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-/// Metadata of a series; text by reference.
+/// The metadata of a series, with strings as symbol references.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MetadataRefs {
     /// Type of the metric.
@@ -325,7 +327,7 @@ fn merge_metadata(mut metadata: MetadataRefs, bytes: &[u8]) -> Result<MetadataRe
     Ok(metadata)
 }
 
-/// An exemplar with its labels still by reference.
+/// An exemplar whose labels are unresolved symbol references.
 #[derive(Debug, Clone)]
 pub struct Exemplar<'a> {
     bytes: &'a [u8],
@@ -336,7 +338,7 @@ pub struct Exemplar<'a> {
 }
 
 impl Exemplar<'_> {
-    /// Appends the references of its labels to `out`, none beyond `max` elements in all.
+    /// Appends the label references to `out` until it has `max` elements.
     pub fn label_refs(&self, out: &mut Vec<u32>, max: usize) -> Result<Complete, WireError> {
         let mut complete = Complete::Yes;
         let mut reader = Reader::new(self.bytes);

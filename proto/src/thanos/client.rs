@@ -1,7 +1,7 @@
-//! Asks another process for series, in model's nouns.
+//! The StoreAPI client, which returns `model` types.
 //!
-//! The querier builds a source of each endpoint upon it. Nothing is read ahead beyond the window of the connection, so a slow
-//! reader slows the other side down; dropping a stream cancels it over there.
+//! The querier builds the source for each endpoint on it. It buffers no more than the HTTP/2 window, so a slow reader
+//! applies backpressure to the server. Dropping a stream cancels the call.
 
 mod inventory;
 mod session;
@@ -43,18 +43,18 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// Series in a frame that we ask for, as Thanos's querier does.
+/// Requested number of series per frame, as in Thanos's querier.
 const BATCH_SERIES: i64 = 64;
 
-/// A peer that does not take our call by then counts as gone.
+/// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How often an idle connection is tried, and how long its answer may take.
+/// The interval and the timeout of keep-alive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What may be on its way to us at once: of one answer, and of all answers of a connection. Stalled streams
-/// must not use up the connection, which all tenants share.
+/// HTTP/2 flow control windows per stream and per connection. Stalled streams must not exhaust the connection's window,
+/// which all tenants share.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
@@ -66,17 +66,17 @@ const SERIES_PATH: &str = "/thanos.Store/Series";
 
 const REPLACED: &str = "another program has taken this address since the last health check";
 
-/// Families and exemplars that one answer may carry.
+/// Maximum number of metric families, or of series with exemplars, in one response.
 const ITEMS_MAX: usize = 1_000_000;
 
-/// How to speak to endpoints behind TLS. All as PEM.
+/// TLS settings for endpoints. Certificates and keys are PEM-encoded.
 #[derive(Debug, Clone, Default)]
 pub struct ClientTls {
-    /// Who signs their certificates; the system's authorities when `None`.
+    /// The CA certificates; `None` uses the system's roots.
     pub authority: Option<Vec<u8>>,
-    /// Our certificate and key, for endpoints that ask for one.
+    /// The client certificate and key, for endpoints that require one.
     pub identity: Option<(Vec<u8>, Vec<u8>)>,
-    /// The name in their certificates when it is not that of the address.
+    /// The name to verify in server certificates, if it differs from the host in the address.
     pub server_name: Option<String>,
 }
 
@@ -91,14 +91,14 @@ fn endpoint(scheme: &str, address: &str) -> Result<Endpoint, String> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
 
-/// What an endpoint says of itself.
+/// An endpoint's response to the Info call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointInfo {
-    /// What kind of component it is.
+    /// The component type, such as `receive` or `store`.
     pub component: String,
-    /// External labels of what it holds. Empty when anything may be there.
+    /// The external label sets of its data. Empty if it may hold any series.
     pub label_sets: Vec<Labels>,
-    /// The span of what it holds.
+    /// The time range of its data.
     pub range: TimeRange,
     /// Whether it serves series at all.
     pub serves_series: bool,
@@ -106,13 +106,13 @@ pub struct EndpointInfo {
     pub serves_exemplars: bool,
     /// Whether it serves metadata.
     pub serves_metadata: bool,
-    /// Whether it can leave labels out before it sorts.
+    /// Whether it can remove replica labels before sorting.
     pub strips_labels: bool,
-    /// Whether it shows a caller only what belongs to the tenant in the call's metadata. Thanos's components do not.
+    /// Whether it returns only the data of the tenant in the call's metadata. Thanos components do not.
     pub isolates_tenants: bool,
 }
 
-/// A connection to an endpoint, made when it is first needed and made again when it breaks.
+/// A client for one endpoint. It connects on first use and reconnects after failures.
 #[derive(Debug, Clone)]
 pub struct StoreClient {
     channel: Verified,
@@ -121,8 +121,8 @@ pub struct StoreClient {
 }
 
 impl StoreClient {
-    /// A client of `host:port`. Must be called inside of the runtime. Only what can be wrong with the address or the certificates is
-    /// an error here.
+    /// Creates a client for `host:port`. Must be called inside the Tokio runtime. Fails only for an invalid address or
+    /// certificate.
     pub fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, String> {
         if tls.is_none() && crate::grpc::network::installed().is_some() {
             return Self::of_node(address, &Security::default());
@@ -142,7 +142,7 @@ impl StoreClient {
         })
     }
 
-    /// A client of another node of the same cluster.
+    /// Creates a client for another node of the same cluster.
     pub fn of_node(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
             channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
@@ -199,7 +199,7 @@ impl StoreClient {
         crate::grpc::inspect::call(self.channel.clone(), payload).await
     }
 
-    /// What the endpoint serves.
+    /// Calls the Info API.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
         let response: Response<wire::InfoResponse> = self.unary(request, INFO_PATH).await?;
@@ -233,7 +233,7 @@ impl StoreClient {
         })
     }
 
-    /// Series that match, without the labels in `without`, sorted.
+    /// Streams the matching series in sorted order, with the labels in `without` removed.
     pub async fn series(
         &self,
         tenant: &Tenant,
@@ -283,7 +283,7 @@ impl StoreClient {
             stored_chunks: true,
             ..wire::SeriesRequest::default()
         };
-        let frames = self.streaming(tagged(message, tenant)?, SERIES_PATH).await?;
+        let frames = self.streaming(tenant_request(message, tenant)?, SERIES_PATH).await?;
         Ok(SeriesStream {
             frames: Some(frames),
             builder: LabelsBuilder::default(),
@@ -292,7 +292,7 @@ impl StoreClient {
         })
     }
 
-    /// Names of labels of the series that match.
+    /// Returns the label names of the matching series.
     pub async fn label_names(
         &self,
         tenant: &Tenant,
@@ -303,7 +303,7 @@ impl StoreClient {
         (self.labels(tenant, &LabelQuery::new(None, matchers.to_vec(), range, limit), None)).await
     }
 
-    /// Values of a label of the series that match.
+    /// Returns the values of a label in the matching series.
     pub async fn label_values(
         &self,
         tenant: &Tenant,
@@ -375,7 +375,7 @@ impl StoreClient {
                     hints,
                     ..Default::default()
                 };
-                self.unary(tagged(request, tenant)?, "/thanos.Store/LabelValues")
+                self.unary(tenant_request(request, tenant)?, "/thanos.Store/LabelValues")
                     .await?
             }
             None => {
@@ -387,7 +387,8 @@ impl StoreClient {
                     hints,
                     ..Default::default()
                 };
-                self.unary(tagged(request, tenant)?, "/thanos.Store/LabelNames").await?
+                self.unary(tenant_request(request, tenant)?, "/thanos.Store/LabelNames")
+                    .await?
             }
         };
         Ok(response)
@@ -408,7 +409,7 @@ impl StoreClient {
             partial_response_strategy: wire::PartialResponse::Warn as i32,
         };
         let mut frames: Streaming<wire::ExemplarsResponse> = self
-            .streaming(tagged(request, tenant)?, "/thanos.Exemplars/Exemplars")
+            .streaming(tenant_request(request, tenant)?, "/thanos.Exemplars/Exemplars")
             .await?;
         let mut found = Listed::default();
         let failed = |status| convert::error_of(&status);
@@ -433,12 +434,12 @@ impl StoreClient {
     pub async fn metadata(&self, tenant: &Tenant, family: Option<&str>) -> Result<Listed<Metadata>, SelectError> {
         let request = wire::MetadataRequest {
             metric: family.unwrap_or("").to_owned(),
-            // Less than 0 is no limit to Thanos, 0 is nothing at all.
+            // In Thanos, a negative limit means no limit, and 0 returns nothing.
             limit: -1,
             partial_response_strategy: wire::PartialResponse::Warn as i32,
         };
         let mut frames: Streaming<wire::MetadataResponse> = self
-            .streaming(tagged(request, tenant)?, "/thanos.Metadata/MetricMetadata")
+            .streaming(tenant_request(request, tenant)?, "/thanos.Metadata/MetricMetadata")
             .await?;
         let mut found = Listed::default();
         while let Some(frame) = frames.message().await.map_err(|status| convert::error_of(&status))? {
@@ -464,8 +465,8 @@ impl StoreClient {
         let expected = *self.program.lock();
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
-        let answer = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
-        let response = answer.map_err(|status| convert::error_of(&status))?;
+        let result = grpc.unary(request, PathAndQuery::from_static(path), codec).await;
+        let response = result.map_err(|status| convert::error_of(&status))?;
         self.verified(path, expected, response)
     }
 
@@ -477,10 +478,10 @@ impl StoreClient {
         let expected = *self.program.lock();
         let mut grpc = self.metered(path).await?;
         let codec = ProstCodec::<Q, A>::default();
-        let answer = grpc
+        let result = grpc
             .server_streaming(request, PathAndQuery::from_static(path), codec)
             .await;
-        let response = answer.map_err(|status| convert::error_of(&status))?;
+        let response = result.map_err(|status| convert::error_of(&status))?;
         self.verified(path, expected, response).map(Response::into_inner)
     }
 
@@ -565,11 +566,11 @@ fn block_hints(blocks: &[Matcher]) -> Option<wire::Any> {
 
 /// Returns the blocks that an endpoint has read, and counts its bucket requests. Hints of other kinds are ignored.
 fn read_hints(hints: &wire::Any) -> Vec<String> {
-    let told = hints
+    let decoded = hints
         .is_a(wire::RESPONSE_HINTS)
         .then(|| wire::SeriesResponseHints::decode(hints.value.clone()));
-    let told = told.and_then(Result::ok).unwrap_or_default();
-    if let Some(stats) = told.query_stats {
+    let decoded = decoded.and_then(Result::ok).unwrap_or_default();
+    if let Some(stats) = decoded.query_stats {
         let requests = [
             stats.postings_fetch_count,
             stats.series_fetch_count,
@@ -578,7 +579,7 @@ fn read_hints(hints: &wire::Any) -> Vec<String> {
         let requests = requests.into_iter().fold(0, i64::saturating_add);
         model::trace::bucket_read(requests.unsigned_abs(), stats.data_downloaded_size_sum.unsigned_abs());
     }
-    told.queried_blocks.into_iter().map(|block| block.id).collect()
+    decoded.queried_blocks.into_iter().map(|block| block.id).collect()
 }
 
 fn tls_config(tls: &ClientTls) -> ClientTlsConfig {
@@ -596,8 +597,8 @@ fn tls_config(tls: &ClientTls) -> ClientTlsConfig {
     }
 }
 
-/// A request in the name of a tenant.
-fn tagged<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
+/// Creates a request with the metadata for the tenant, the trace context and the Narthex client marker.
+fn tenant_request<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     let mut request = Request::new(message);
     let id = MetadataValue::try_from(tenant.as_str())
         .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} is not a valid header value")))?;
@@ -609,9 +610,9 @@ fn tagged<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     Ok(request)
 }
 
-/// An answer with series, as it comes.
+/// A streaming response to a Series call.
 pub struct SeriesStream {
-    /// `None` after the end.
+    /// `None` after the stream has ended.
     frames: Option<Streaming<wire::SeriesResponse>>,
     builder: LabelsBuilder,
     warnings: Vec<String>,
@@ -619,8 +620,8 @@ pub struct SeriesStream {
 }
 
 impl SeriesStream {
-    /// The series of the next frame that has some; `None` after the last. Neighbours with equal labels, also of two frames, are
-    /// parts of one series.
+    /// Returns the series of the next non-empty frame, or `None` at the end. Consecutive entries with equal labels,
+    /// even across frames, are parts of one series.
     pub async fn next(&mut self) -> Option<Result<Vec<WireSeries>, SelectError>> {
         loop {
             let frames = self.frames.as_mut()?;
@@ -659,12 +660,12 @@ impl SeriesStream {
         }
     }
 
-    /// What the endpoint says is missing, so far.
+    /// Returns the warnings received so far.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// The blocks that the endpoint looked into, if blocks were named in the question.
+    /// Returns the blocks that the endpoint queried, if the request had block hints.
     pub fn blocks(&self) -> &[String] {
         &self.blocks
     }

@@ -228,7 +228,7 @@ fn walk_v2_series(series: v2::Series<'_>) -> (Written<u32>, v2::MetadataRefs) {
 }
 
 #[test]
-fn histograms() {
+fn histogram_codec_agrees_with_prost() {
     for_messages("thanos.Histogram", |bytes, decoded| {
         let (sample, mut encoded) = (histogram::decode(bytes).unwrap(), Vec::new());
         assert_eq!(histogram::timestamp(bytes), Some(sample.at));

@@ -1,7 +1,7 @@
-//! Matchers, errors, label sets and metadata between our nouns and those of the wire.
+//! Conversions of matchers, errors, label sets, exemplars and metadata between `model` and wire types.
 
 use super::message::{self as wire, MatcherType};
-use crate::grpc::said;
+use crate::grpc::describe_status;
 use model::{
     label::{Labels, escape_invalid_utf8, is_legacy_name},
     matcher::{MatchOp, Matcher},
@@ -13,7 +13,8 @@ use model::{
 use std::fmt::Write as _;
 use tonic::{Code, Status};
 
-/// The year 1, which no sample is older than. Some implementations calculate with the ends of a range, which the smallest number of 64 bits breaks.
+/// The start of year 1, which is before any sample. Some implementations do arithmetic on range bounds, which overflows
+/// for `i64::MIN`.
 const TIME_MIN: Timestamp = -62_135_596_800_000;
 
 pub(super) fn matcher_to_wire(matcher: &Matcher) -> wire::LabelMatcher {
@@ -30,7 +31,7 @@ pub(super) fn matcher_to_wire(matcher: &Matcher) -> wire::LabelMatcher {
     }
 }
 
-/// Reads matchers; unknown kinds and broken expressions are the caller's fault.
+/// Converts matchers. An unknown type or an invalid expression gives `InvalidArgument`.
 pub(super) fn matchers_from_wire(matchers: &[wire::LabelMatcher]) -> Result<Vec<Matcher>, Status> {
     let read = |matcher: &wire::LabelMatcher| {
         let op = match MatcherType::try_from(matcher.kind) {
@@ -51,12 +52,12 @@ pub(super) fn matchers_from_wire(matchers: &[wire::LabelMatcher]) -> Result<Vec<
     matchers.iter().map(read).collect()
 }
 
-/// A range as it goes out.
+/// Returns the bounds to send, with the start clamped to [`TIME_MIN`].
 pub(super) fn range_to_wire(range: TimeRange) -> (i64, i64) {
     (range.min.max(TIME_MIN), range.max)
 }
 
-/// The status of a failed read.
+/// Converts a read error to a gRPC status.
 pub(super) fn status_of(error: &SelectError) -> Status {
     match error {
         SelectError::Limit(text) => Status::resource_exhausted(text.clone()),
@@ -66,13 +67,13 @@ pub(super) fn status_of(error: &SelectError) -> Status {
     }
 }
 
-/// What a status of an endpoint means to who asked.
+/// Converts an endpoint's gRPC status to a read error.
 pub(super) fn error_of(status: &Status) -> SelectError {
-    let text = said(status);
+    let text = describe_status(status);
     match status.code() {
         Code::ResourceExhausted => SelectError::Limit(text),
         Code::DataLoss => SelectError::Corrupt(text),
-        // Also a cancellation over there: it was not ours, or nobody would read this.
+        // This includes `Cancelled`: the endpoint cancelled the call, since the local caller is still waiting.
         _ => SelectError::Unavailable(text),
     }
 }
@@ -101,7 +102,7 @@ pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
     }
 }
 
-/// Selectors as one expression: `{a="b"} or {c=~"d"}`, which is how the wire carries them.
+/// Formats selectors as one expression, `{a="b"} or {c=~"d"}`, as the Exemplars API requires.
 pub fn selectors_to_query(selectors: &[Vec<Matcher>]) -> String {
     let mut query = String::new();
     for (index, matchers) in selectors.iter().enumerate() {
@@ -120,7 +121,7 @@ pub fn selectors_to_query(selectors: &[Vec<Matcher>]) -> String {
     query
 }
 
-/// A string literal of PromQL, whose escapes are those of Go.
+/// Quotes `text` as a PromQL string literal, which uses Go's escapes.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -167,7 +168,7 @@ pub(super) fn exemplars_from_wire(data: &wire::ExemplarData) -> Result<ExemplarS
     })
 }
 
-/// At most `limit` families, 0 for all.
+/// Converts the metadata of at most `limit` families; 0 for no limit.
 pub(super) fn metadata_to_wire(list: Vec<Metadata>, limit: usize) -> wire::MetaMap {
     let mut map = wire::MetaMap::default();
     for metadata in list {
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_become_an_expression_that_reads_back() {
+    fn selectors_are_formatted_as_a_promql_expression() {
         let selectors = vec![
             vec![
                 Matcher::equal("__name__", "up"),
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_matchers_are_refused() {
+    fn invalid_matchers_are_rejected() {
         let matcher = |kind, value: &str| wire::LabelMatcher {
             kind,
             name: "a".to_owned(),
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_keeps_its_meaning_over_the_wire() {
+    fn errors_round_trip_through_grpc_status() {
         for error in [
             SelectError::Limit("too many".into()),
             SelectError::Unavailable("down".into()),

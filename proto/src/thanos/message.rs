@@ -1,14 +1,13 @@
-//! The messages of Thanos's StoreAPI and its neighbours, field by field as they are on the wire.
+//! The protobuf messages of Thanos's StoreAPI and related APIs.
 //!
-//! Written by hand from the published interface: the derive makes of each attribute what a generator would, and the tests hold
-//! the numbers against bytes. Fields that nobody reads are left out; protobuf passes over them. Series stay bytes here, since
-//! [`super::series`] takes them apart in place.
+//! They are hand-written prost derives, which tests compare with the schemas. Unused fields are omitted and skipped
+//! when decoding. Series stay raw bytes here, because [`super::series`] decodes them in place.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 use std::collections::HashMap;
 
-/// How a label is compared.
+/// The comparison operator of a matcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub(crate) enum MatcherType {
@@ -38,14 +37,14 @@ pub(crate) struct Label {
     pub(crate) value: String,
 }
 
-/// A label set as a message of its own.
+/// A label set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LabelSet {
     #[prost(message, repeated, tag = "1")]
     pub(crate) labels: Vec<Label>,
 }
 
-/// A message whose type stands beside it.
+/// `google.protobuf.Any`: an encoded message with its type URL.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Any {
     #[prost(string, tag = "1")]
@@ -54,7 +53,7 @@ pub(crate) struct Any {
     pub(crate) value: Bytes,
 }
 
-/// What the types of hints call themselves.
+/// The type URLs of hints.
 pub(crate) const REQUEST_HINTS: &str = "type.googleapis.com/hintspb.SeriesRequestHints";
 pub(crate) const LABEL_NAMES_HINTS: &str = "type.googleapis.com/hintspb.LabelNamesRequestHints";
 pub(crate) const LABEL_VALUES_HINTS: &str = "type.googleapis.com/hintspb.LabelValuesRequestHints";
@@ -76,14 +75,14 @@ impl Any {
         self.type_url == KNOWN_LABELS && self.value[..] == model::select::LabelQuery::digest(labels).to_le_bytes()
     }
 
-    /// Whether this is a message of a type, whoever is said to describe it.
+    /// Returns whether the message has the type in `type_url`, ignoring the URL's host.
     pub(crate) fn is_a(&self, type_url: &str) -> bool {
         let name = type_url.rsplit('/').next();
         self.type_url.rsplit('/').next() == name
     }
 }
 
-/// Which blocks a caller means.
+/// Request hints that select blocks and enable statistics.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SeriesRequestHints {
     #[prost(message, repeated, tag = "1")]
@@ -92,14 +91,14 @@ pub(crate) struct SeriesRequestHints {
     pub(crate) enable_query_stats: bool,
 }
 
-/// A block that was looked into.
+/// A block that was queried.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Block {
     #[prost(string, tag = "1")]
     pub(crate) id: String,
 }
 
-/// What a caller that gave hints learns at the end.
+/// Response hints, sent last if the request had hints.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SeriesResponseHints {
     #[prost(message, repeated, tag = "1")]
@@ -121,7 +120,7 @@ pub(crate) struct QueryStats {
     pub(crate) data_downloaded_size_sum: i64,
 }
 
-/// What to do when a source does not answer.
+/// The partial response strategy: what to do when a source fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub(crate) enum PartialResponse {
@@ -138,7 +137,7 @@ pub(crate) fn strategy(strategy: i32, disabled: bool) -> i32 {
     }
 }
 
-/// What the samples of a downsampled chunk stand for.
+/// An aggregate of a downsampled chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub(crate) enum Aggregate {
@@ -173,7 +172,7 @@ pub(crate) struct Range {
     pub(crate) millis: i64,
 }
 
-/// What the samples are for.
+/// How the samples will be used.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct QueryHints {
     #[prost(int64, tag = "1")]
@@ -186,7 +185,7 @@ pub(crate) struct QueryHints {
     pub(crate) range: Option<Range>,
 }
 
-/// Which share of the series is wanted.
+/// The requested shard of the series.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ShardInfo {
     #[prost(int64, tag = "1")]
@@ -199,7 +198,7 @@ pub(crate) struct ShardInfo {
     pub(crate) labels: Vec<String>,
 }
 
-/// Asks for series.
+/// The request of `Store.Series`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SeriesRequest {
     #[prost(int64, tag = "1")]
@@ -245,7 +244,7 @@ pub(crate) struct SeriesBatch {
     pub(crate) series: Vec<Bytes>,
 }
 
-/// What a frame of an answer holds.
+/// The content of a [`SeriesResponse`].
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum SeriesResult {
     #[prost(bytes = "bytes", tag = "1")]
@@ -258,14 +257,14 @@ pub(crate) enum SeriesResult {
     Batch(SeriesBatch),
 }
 
-/// A frame of an answer.
+/// One frame of the response of `Store.Series`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SeriesResponse {
     #[prost(oneof = "SeriesResult", tags = "1, 2, 3, 4")]
     pub(crate) result: Option<SeriesResult>,
 }
 
-/// Asks for label names.
+/// The request of `Store.LabelNames`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LabelNamesRequest {
     #[prost(bool, tag = "1")]
@@ -286,7 +285,7 @@ pub(crate) struct LabelNamesRequest {
     pub(crate) limit: i64,
 }
 
-/// Label names.
+/// The response of `Store.LabelNames`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LabelNamesResponse {
     #[prost(string, repeated, tag = "1")]
@@ -297,7 +296,7 @@ pub(crate) struct LabelNamesResponse {
     pub(crate) hints: Option<Any>,
 }
 
-/// Asks for values of a label.
+/// The request of `Store.LabelValues`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LabelValuesRequest {
     #[prost(string, tag = "1")]
@@ -320,7 +319,7 @@ pub(crate) struct LabelValuesRequest {
     pub(crate) limit: i64,
 }
 
-/// Values of a label.
+/// The response of `Store.LabelValues`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LabelValuesResponse {
     #[prost(string, repeated, tag = "1")]
@@ -340,11 +339,11 @@ pub(crate) struct RawLabelList {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Asks what an endpoint serves.
+/// The request of `Info.Info`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct InfoRequest {}
 
-/// What one label set of an endpoint covers.
+/// The time range of one external label set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TsdbInfo {
     #[prost(message, optional, tag = "1")]
@@ -355,7 +354,7 @@ pub(crate) struct TsdbInfo {
     pub(crate) max_time: i64,
 }
 
-/// What the store of an endpoint covers.
+/// The time range and capabilities of an endpoint's StoreAPI.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct StoreInfo {
     #[prost(int64, tag = "1")]
@@ -370,11 +369,11 @@ pub(crate) struct StoreInfo {
     pub(crate) tsdb_infos: Vec<TsdbInfo>,
 }
 
-/// Says that an API is served.
+/// An empty message whose presence means that an API is served.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Served {}
 
-/// The span of the exemplars that are served.
+/// The time range of the served exemplars.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ExemplarsInfo {
     #[prost(int64, tag = "1")]
@@ -383,15 +382,15 @@ pub(crate) struct ExemplarsInfo {
     pub(crate) max_time: i64,
 }
 
-/// What only Narthex says of itself. The number is far beyond those of Thanos, which passes over it.
+/// Narthex's extension of the Info response. Its field number is far above those of Thanos, which skips it.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct NarthexInfo {
-    /// Whether the endpoint shows a caller only what belongs to the tenant that its metadata names.
+    /// Whether the endpoint returns only the data of the tenant in the call's metadata.
     #[prost(bool, tag = "1")]
     pub(crate) isolates_tenants: bool,
 }
 
-/// What an endpoint serves.
+/// The response of `Info.Info`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct InfoResponse {
     #[prost(message, repeated, tag = "1")]
@@ -412,7 +411,7 @@ pub(crate) struct InfoResponse {
     pub(crate) narthex: Option<NarthexInfo>,
 }
 
-/// Asks for exemplars.
+/// The request of `Exemplars.Exemplars`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ExemplarsRequest {
     #[prost(string, tag = "1")]
@@ -445,7 +444,7 @@ pub(crate) struct ExemplarData {
     pub(crate) exemplars: Vec<Exemplar>,
 }
 
-/// What a frame of an answer about exemplars holds.
+/// The content of an [`ExemplarsResponse`].
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ExemplarsResult {
     #[prost(message, tag = "1")]
@@ -454,14 +453,14 @@ pub(crate) enum ExemplarsResult {
     Warning(String),
 }
 
-/// A frame of an answer about exemplars.
+/// One frame of the response of `Exemplars.Exemplars`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ExemplarsResponse {
     #[prost(oneof = "ExemplarsResult", tags = "1, 2")]
     pub(crate) result: Option<ExemplarsResult>,
 }
 
-/// Asks for metadata.
+/// The request of `Metadata.MetricMetadata`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct MetadataRequest {
     #[prost(string, tag = "1")]
@@ -483,7 +482,7 @@ pub(crate) struct Meta {
     pub(crate) unit: String,
 }
 
-/// What is known of one metric family.
+/// The metadata entries of one metric family.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct MetaEntry {
     #[prost(message, repeated, tag = "2")]
@@ -497,7 +496,7 @@ pub(crate) struct MetaMap {
     pub(crate) metadata: HashMap<String, MetaEntry>,
 }
 
-/// What a frame of an answer about metadata holds.
+/// The content of a [`MetadataResponse`].
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum MetadataResult {
     #[prost(message, tag = "1")]
@@ -506,7 +505,7 @@ pub(crate) enum MetadataResult {
     Warning(String),
 }
 
-/// A frame of an answer about metadata.
+/// One frame of the response of `Metadata.MetricMetadata`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct MetadataResponse {
     #[prost(oneof = "MetadataResult", tags = "1, 2")]

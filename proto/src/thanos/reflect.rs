@@ -1,13 +1,13 @@
-//! Server reflection: tools ask a process what it speaks (`grpcurl HOST:PORT list`) and need no interface files.
+//! gRPC server reflection, so that tools such as `grpcurl HOST:PORT list` need no `.proto` files.
 //!
-//! What is told is the compiled form of `interface/` beside this crate. What nodes of a ring say to each other is not told: it changes
-//! from version to version.
+//! It serves the compiled schemas in `interface/`. The internal services between ring members are omitted, because they
+//! change between versions.
 
 use crate::protobuf::SCHEMAS;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
-/// What every process speaks.
+/// The services of every process.
 const SERVICES: [&str; 7] = [
     "grpc.health.v1.Health",
     "thanos.Exemplars",
@@ -18,26 +18,27 @@ const SERVICES: [&str; 7] = [
     "thanos.info.Info",
 ];
 
-/// What a process speaks that takes samples.
-const TAKING: &str = "thanos.WriteableStore";
+/// The additional service of processes that accept writes.
+const WRITE_SERVICE: &str = "thanos.WriteableStore";
 
 /// Adds both versions of server reflection.
 ///
 /// # Errors
-/// The descriptions do not fit together, which a test of this module would have found.
+///
+/// Fails if the descriptors are inconsistent, which this module's tests rule out.
 pub fn add_reflection(routes: Routes, takes_writes: bool) -> Result<Routes, Error> {
-    let told = || {
-        let mut told = Builder::configure()
+    let builder = || {
+        let mut builder = Builder::configure()
             .register_encoded_file_descriptor_set(SCHEMAS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-        for service in SERVICES.into_iter().chain(takes_writes.then_some(TAKING)) {
-            told = told.with_service_name(service);
+        for service in SERVICES.into_iter().chain(takes_writes.then_some(WRITE_SERVICE)) {
+            builder = builder.with_service_name(service);
         }
-        told
+        builder
     };
     Ok(routes
-        .add_service(told().build_v1()?)
-        .add_service(told().build_v1alpha()?))
+        .add_service(builder().build_v1()?)
+        .add_service(builder().build_v1alpha()?))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! A series of a StoreAPI answer, between our nouns and bytes.
+//! The codec of a series in a StoreAPI response.
 //!
-//! Labels are written and read in place and chunks stay the bytes that they are, so that a series passes through a process
-//! without a chunk being decoded or a label being allocated on its own.
+//! Labels are encoded and decoded in place and chunks stay opaque, so forwarding a series decodes no chunk and
+//! allocates no individual label.
 
 use super::aggregate;
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, put_tag, put_varint, wire};
@@ -11,22 +11,22 @@ use model::{
     select::Chunk,
 };
 
-/// A series as it came over the wire: labels, and chunks that nobody has looked into.
+/// A received series, with its chunks still encoded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WireSeries {
-    /// Its labels.
+    /// The labels.
     pub labels: Labels,
-    /// Its chunks in the order in which they came.
+    /// The chunks, in wire order.
     pub chunks: Vec<Chunk>,
 }
 
 /// Why a series cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SeriesError {
-    /// The bytes are no such message.
+    /// The protobuf is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// The labels are no label set.
+    /// The label set is invalid.
     #[error("{0}")]
     Labels(String),
     /// A chunk holds neither raw samples nor the count aggregate of downsampled data.
@@ -34,17 +34,17 @@ pub enum SeriesError {
     Downsampled(i64),
 }
 
-/// Size of a varint.
+/// Returns the encoded length of a varint.
 fn varint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Size of a field that carries so many bytes.
+/// Returns the encoded length of a field with `len` bytes of content.
 fn field_len(len: usize) -> usize {
     1 + varint_len(len as u64) + len
 }
 
-/// Writes a series with these of its chunks.
+/// Encodes a series with the given chunks.
 pub(crate) fn encode(labels: &Labels, chunks: &[Chunk]) -> Bytes {
     let most: usize = chunks.iter().map(|chunk| chunk.data.len() + 48).sum();
     let mut out = Vec::with_capacity(labels.text_len() + 8 * labels.len() + most);
@@ -57,14 +57,14 @@ pub(crate) fn encode(labels: &Labels, chunks: &[Chunk]) -> Bytes {
     for chunk in chunks {
         match chunk.encoding {
             aggregate::ENCODING => aggregate::put(&mut out, chunk),
-            _ => put_aggregate(&mut out, chunk),
+            _ => put_raw_chunk(&mut out, chunk),
         }
     }
     Bytes::from(out)
 }
 
-/// Writes a chunk with its times. Its type is the block format's encoding byte less one.
-fn put_aggregate(out: &mut Vec<u8>, chunk: &Chunk) {
+/// Appends a raw chunk as an `AggrChunk`. Its type is the block format's encoding byte minus one.
+fn put_raw_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     let kind = u64::from(chunk.encoding.saturating_sub(1));
     let raw_len = 1 + varint_len(kind) + field_len(chunk.data.len());
     let (min_time, max_time) = (chunk.min_time as u64, chunk.max_time as u64);
@@ -102,7 +102,7 @@ pub(crate) fn decode_frame(
     Ok(all)
 }
 
-/// Reads a series; chunk data share the memory of `bytes`.
+/// Decodes a series. The chunk data shares the allocation of `bytes`.
 pub(crate) fn decode(bytes: &Bytes, builder: &mut LabelsBuilder) -> Result<WireSeries, SeriesError> {
     let mut reader = Reader::new(bytes);
     let mut chunks = Vec::new();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_has_the_bytes_of_the_published_interface() {
+    fn series_encoding_matches_the_protocol() {
         let labels = Labels::new([("a", "1")]).unwrap();
         let bytes = encode(&labels, &[chunk(1, 300, 2, b"xy")]);
         let expected = [
@@ -237,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn downsampled_chunks_are_not_taken_for_raw_ones() {
-        // Only the field of sums.
+    fn aggregate_chunk_without_a_count_is_an_error() {
+        // A chunk with only the sum aggregate.
         let bytes = Bytes::from_static(&[0x12, 8, 0x08, 7, 0x2a, 4, 0x12, 2, b'x', b'y']);
         assert_eq!(
             decode(&bytes, &mut LabelsBuilder::default()),
@@ -271,7 +271,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(
+        fn series_round_trip(
             labels in proptest::collection::btree_map("[a-z]{1,4}", "[ -ü]{1,200}", 0..5),
             times in proptest::collection::vec((any::<i64>(), any::<i64>(), 1u8..7), 0..4),
         ) {
@@ -282,7 +282,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&Bytes::from(bytes), &mut LabelsBuilder::default());
         }
     }

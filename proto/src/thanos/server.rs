@@ -1,7 +1,7 @@
-//! Serves a [`SelectTenants`] to whoever speaks StoreAPI.
+//! The StoreAPI server for a [`SelectTenants`].
 //!
-//! Answers are streamed: the next batch is taken from the source when the caller has room for it, and a caller that goes away
-//! takes its answer along. What one call may keep in memory is a batch of the source and a frame.
+//! Responses are streamed with backpressure: the next batch is read from the source only when the client can receive
+//! it, and a disconnect cancels the read. A call holds one batch and one frame in memory.
 
 mod caller;
 mod frames;
@@ -18,7 +18,7 @@ pub use portable::EncodeChunks;
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
 use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
-use frames::{Frames, Shard, counted, panicked, step, whole};
+use frames::{Frames, Shard, check_partial_response, counted, panicked, step};
 use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
 use model::{
     env::Env,
@@ -32,36 +32,36 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use places::Places;
+use places::SeriesGate;
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 use tonic_prost::ProstCodec;
 
-/// Answers with series that are given at the same time unless something else is set. Thanos's number.
+/// The default limit of concurrent Series calls, as in Thanos.
 const CONCURRENCY_DEFAULT: usize = 20;
 
-/// Reads the selectors out of an expression, for exemplars, of which the wire has only the expression.
+/// Extracts the selectors from a PromQL expression. Exemplar requests carry only the expression.
 pub type ParseSelectors = fn(&str) -> Result<Vec<Vec<Matcher>>, String>;
 
-/// What a process says of itself, so that a querier knows when to ask it.
+/// What a process announces through the Info API, so that queriers can decide whether to query it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Description {
-    /// What kind of component it is, in Thanos's words: `receive`, `store`, `query`.
+    /// The component type in Thanos's terms: `receive`, `store` or `query`.
     pub component: &'static str,
-    /// External labels of what it holds, set by set. Empty when anything may be there.
+    /// The external label sets of its data. Empty if it may hold any series.
     pub label_sets: Vec<Labels>,
-    /// The span of what it holds.
+    /// The time range of its data.
     pub range: TimeRange,
 }
 
-/// What is served.
+/// The data sources and settings of the StoreAPI server.
 #[derive(Clone)]
 pub struct StoreService {
     select: Arc<dyn SelectTenants>,
     describe: Arc<dyn Fn() -> Option<Description> + Send + Sync>,
     selectors: ParseSelectors,
-    places: Places,
+    gate: SeriesGate,
     encode: Option<EncodeChunks>,
     default_tenant: Tenant,
     /// Serves callers other than Narthex, if they get different labels.
@@ -76,7 +76,7 @@ pub struct StoreService {
 }
 
 impl StoreService {
-    /// Serves `select`. While `describe` gives `None` the process is starting, and is asked for nothing.
+    /// Serves `select`. While `describe` returns `None`, the Info API reports that the process is starting.
     pub fn new(
         select: Arc<dyn SelectTenants>,
         describe: impl Fn() -> Option<Description> + Send + Sync + 'static,
@@ -86,7 +86,7 @@ impl StoreService {
             select,
             describe: Arc::new(describe),
             selectors,
-            places: Places::new(CONCURRENCY_DEFAULT),
+            gate: SeriesGate::new(CONCURRENCY_DEFAULT),
             encode: None,
             default_tenant: Tenant::default(),
             thanos_view: None,
@@ -146,16 +146,16 @@ impl StoreService {
         Ok((caller, select))
     }
 
-    /// The same with another bound on the answers with series that are given at the same time.
+    /// Sets the limit of concurrent Series calls.
     pub fn with_concurrency(mut self, count: usize) -> Self {
-        self.places = Places::new(count);
+        self.gate = SeriesGate::new(count);
         self
     }
 }
 
 impl Description {
-    /// Marks the label sets of a process that shows Thanos a tenant label which they do not have. A querier that reads it
-    /// through a Thanos querier would otherwise take that label for a series label.
+    /// Marks the label sets of a process that shows Thanos a tenant label which they do not have. A querier that reads
+    /// it through a Thanos querier would otherwise take that label for a series label.
     pub fn mark_unannounced_tenants(&mut self) {
         for set in &mut self.label_sets {
             *set = set.with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
@@ -163,13 +163,13 @@ impl Description {
     }
 }
 
-type Answer<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+type ResponseStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// The gRPC methods of `service`, to be served by [`crate::grpc::serve`].
 pub fn routes(service: StoreService) -> Router {
     let router = unary(Router::new(), "/thanos.Store/LabelNames", &service, label_names);
     let router = unary(router, "/thanos.Store/LabelValues", &service, label_values);
-    let router = streaming(router, "/thanos.Store/Series", &service, answer_series);
+    let router = streaming(router, "/thanos.Store/Series", &service, serve_series);
     let router = session::route(router, &service);
     let router = streaming(router, "/thanos.Exemplars/Exemplars", &service, exemplars);
     let router = inventory::routes(router, &service);
@@ -184,7 +184,7 @@ pub fn routes(service: StoreService) -> Router {
     }))
 }
 
-/// Adds a method that answers once.
+/// Adds a unary method.
 fn unary<Q, A, F>(
     router: Router,
     path: &str,
@@ -201,9 +201,9 @@ where
         let service = service.clone();
         async move {
             let call = tower::service_fn(move |request: Request<Q>| {
-                let answer = method(service.clone(), request);
-                let answer = AssertUnwindSafe(answer).catch_unwind();
-                async move { answer.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
+                let response = method(service.clone(), request);
+                let response = AssertUnwindSafe(response).catch_unwind();
+                async move { response.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
             });
             let codec = ProstCodec::<A, Q>::default();
             tonic::server::Grpc::new(codec)
@@ -215,7 +215,7 @@ where
     router.route(path, post(serve))
 }
 
-/// Adds a method that answers with a stream.
+/// Adds a server-streaming method.
 fn streaming<Q, A, F>(
     router: Router,
     path: &str,
@@ -225,16 +225,16 @@ fn streaming<Q, A, F>(
 where
     Q: Message + Default + 'static,
     A: Message + Default + 'static,
-    F: Future<Output = Result<Answer<A>, Status>> + Send + 'static,
+    F: Future<Output = Result<ResponseStream<A>, Status>> + Send + 'static,
 {
     let service = service.clone();
     let serve = move |request: http::Request<Body>| {
         let service = service.clone();
         async move {
             let call = tower::service_fn(move |request: Request<Q>| {
-                let answer = method(service.clone(), request);
-                let answer = AssertUnwindSafe(answer).catch_unwind();
-                async move { answer.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
+                let response = method(service.clone(), request);
+                let response = AssertUnwindSafe(response).catch_unwind();
+                async move { response.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
             });
             let codec = ProstCodec::<A, Q>::default();
             tonic::server::Grpc::new(codec)
@@ -290,7 +290,7 @@ async fn label_names(
         .await
         .map_err(|error| convert::status_of(&error))?;
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
-    whole(strategy, &list.warnings)?;
+    check_partial_response(strategy, &list.warnings)?;
     list.items.retain(|name| !request.without_replica_labels.contains(name));
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
@@ -321,7 +321,7 @@ async fn label_values(
         .await
         .map_err(|error| convert::status_of(&error))?;
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
-    whole(strategy, &list.warnings)?;
+    check_partial_response(strategy, &list.warnings)?;
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
     }
@@ -332,7 +332,7 @@ async fn label_values(
     })
 }
 
-/// A limit from the wire; 0 and nonsense mean none.
+/// Converts a request's limit. Zero and negative values mean no limit.
 fn limit_of(limit: i64) -> usize {
     usize::try_from(limit).unwrap_or(0)
 }
@@ -340,7 +340,7 @@ fn limit_of(limit: i64) -> usize {
 async fn exemplars(
     service: StoreService,
     request: Request<wire::ExemplarsRequest>,
-) -> Result<Answer<wire::ExemplarsResponse>, Status> {
+) -> Result<ResponseStream<wire::ExemplarsResponse>, Status> {
     let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
@@ -357,7 +357,7 @@ async fn exemplars(
         .exemplars(selectors, TimeRange::new(request.start, request.end))
         .await
         .map_err(|error| convert::status_of(&error))?;
-    whole(request.partial_response_strategy, &found.warnings)?;
+    check_partial_response(request.partial_response_strategy, &found.warnings)?;
     let data = |series: ExemplarSeries| wire::ExemplarsResult::Data(convert::exemplars_to_wire(&series));
     let warnings = found.warnings.into_iter().map(wire::ExemplarsResult::Warning);
     let results = found.items.into_iter().map(data).chain(warnings);
@@ -368,7 +368,7 @@ async fn exemplars(
 async fn metadata(
     service: StoreService,
     request: Request<wire::MetadataRequest>,
-) -> Result<Answer<wire::MetadataResponse>, Status> {
+) -> Result<ResponseStream<wire::MetadataResponse>, Status> {
     let (_, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let family = Some(request.metric).filter(|metric| !metric.is_empty());
@@ -376,7 +376,7 @@ async fn metadata(
         .metadata(family)
         .await
         .map_err(|error| convert::status_of(&error))?;
-    whole(request.partial_response_strategy, &found.warnings)?;
+    check_partial_response(request.partial_response_strategy, &found.warnings)?;
     let map = convert::metadata_to_wire(found.items, limit_of(i64::from(request.limit)));
     let warnings = found.warnings.into_iter().map(wire::MetadataResult::Warning);
     let results = std::iter::once(wire::MetadataResult::Metadata(map)).chain(warnings);
@@ -384,10 +384,10 @@ async fn metadata(
     Ok(futures::stream::iter(frames).boxed())
 }
 
-async fn answer_series(
+async fn serve_series(
     service: StoreService,
     request: Request<wire::SeriesRequest>,
-) -> Result<Answer<wire::SeriesResponse>, Status> {
+) -> Result<ResponseStream<wire::SeriesResponse>, Status> {
     let preferred = Resolution::at_most(request.get_ref().max_resolution_window.max(0));
     let resolution = preferred.with_fallback(request.get_ref().fallback_resolution_window);
     let (caller, select) = service.resolve_at(&request, resolution)?;
@@ -400,7 +400,7 @@ async fn answer_series(
     }
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (blocks, wants_stats) = block_hints(request.hints.as_ref())?.unzip();
-    let place = QueueTimer::measure(timer.as_ref(), service.places.enter(&caller.tenant)).await?;
+    let permit = QueueTimer::measure(timer.as_ref(), service.gate.enter(&caller.tenant)).await?;
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
     let mut hints = hints(request.query_hints.as_ref());
@@ -408,7 +408,7 @@ async fn answer_series(
     if let Some(function) = super::aggregate::function_for(&request.aggregates).filter(|_| hints.function.is_empty()) {
         hints.function = function.to_owned();
     }
-    let asked = SelectRequest {
+    let select_request = SelectRequest {
         labels_only: request.skip_chunks,
         limit: if own_limit { limit_of(request.limit) } else { 0 },
         blocks: blocks.clone().unwrap_or_default(),
@@ -416,11 +416,15 @@ async fn answer_series(
         hints,
         ..SelectRequest::new(matchers, TimeRange::new(request.min_time, request.max_time))
     };
-    let is_divided = asked.origin().is_some();
+    let is_divided = select_request.origin().is_some();
     let usage = (wants_stats == Some(true)).then(Arc::default);
-    let set = counted(usage.clone(), open(select, asked, &request.without_replica_labels)).await;
+    let set = counted(
+        usage.clone(),
+        open(select, select_request, &request.without_replica_labels),
+    )
+    .await;
     let set = set.map_err(|error| convert::status_of(&error))?;
-    let frames = Frames::new(set, &request, shard, blocks.is_some(), place, service.encode);
+    let frames = Frames::new(set, &request, shard, blocks.is_some(), permit, service.encode);
     let frames = if is_divided { frames.with_blocks_first() } else { frames };
     Ok(futures::stream::try_unfold(frames.with_usage(usage), step).boxed())
 }
@@ -456,7 +460,8 @@ fn hints(hints: Option<&wire::QueryHints>) -> Hints {
     }
 }
 
-/// Begins to read. Without labels that series carry the order is another, so then all series are gathered first.
+/// Starts the read. Removing a label that series have changes their order, so in that case all series are buffered and
+/// sorted again.
 async fn open(
     select: Arc<dyn Select>,
     request: SelectRequest,
@@ -466,23 +471,23 @@ async fn open(
     let mut reorders = false;
     if !without.is_empty() {
         let names = select.label_names(request.matchers.clone(), request.range, 0).await?;
-        // A list that lacks something may lack one of them.
+        // An incomplete list of names might be missing one of the removed labels.
         reorders = !names.warnings.is_empty() || names.items.iter().any(|name| is_dropped(name));
     }
     let mut set = select.select(request.clone()).await?;
     if reorders {
         set = Regroup::without(without, true).apply(set, &request);
     }
-    Ok(Box::new(Holding { set, _select: select }))
+    Ok(Box::new(WithSource { set, _select: select }))
 }
 
-/// An answer that keeps its source alive, as it may read on from it.
-struct Holding {
+/// A series set that keeps its source alive while it is read.
+struct WithSource {
     set: Box<dyn SeriesSet>,
     _select: Arc<dyn Select>,
 }
 
-impl SeriesSet for Holding {
+impl SeriesSet for WithSource {
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
         self.set.next()
     }

@@ -1,4 +1,4 @@
-//! Push sessions over real sockets: what every taker promises, and peers that die, hang, restart or lie.
+//! Push sessions over real sockets: conformance, and peers that crash, hang, restart or misbehave.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time and on real sockets")]
 
 use futures::future::BoxFuture;
@@ -6,13 +6,13 @@ use model::env::testing::{TestClock, TestSpawn};
 use model::{
     env::{Env, Rng, memory::MemoryFs},
     label::Labels,
-    push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome, conformance, memory::MemoryTaker},
+    push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome, conformance, memory::MemorySink},
     sample::FloatSample,
     time::Timestamp,
 };
 use proto::grpc::{
     Routes,
-    push_client::{BY_LABELS, Lives, PushClient, PushClientSettings},
+    push_client::{BY_LABELS, PushClient, PushClientSettings, SessionEpochs},
     push_server::PushService,
     security::Security,
     serve,
@@ -49,16 +49,16 @@ fn env() -> Env {
     }
 }
 
-/// A node that takes pushes; it ends when dropped.
+/// A push server that stops when dropped.
 struct Node {
     address: SocketAddr,
-    /// With a runtime of its own, whose end breaks all connections.
+    /// The node's own runtime. Shutting it down breaks all connections.
     runtime: Option<tokio::runtime::Runtime>,
 }
 
 impl Node {
-    async fn start(taker: Arc<dyn Push>, address: &str) -> Self {
-        Self::serve(PushService::new(taker, 11), address).await
+    async fn start(sink: Arc<dyn Push>, address: &str) -> Self {
+        Self::serve(PushService::new(sink, 11), address).await
     }
 
     async fn serve(service: PushService, address: &str) -> Self {
@@ -91,7 +91,7 @@ impl Node {
         }
     }
 
-    /// Ends it as a crash does: connections break.
+    /// Stops the node abruptly, breaking its connections.
     fn kill(self) {}
 }
 
@@ -114,7 +114,12 @@ fn settings() -> PushClientSettings {
 }
 
 fn client(address: impl ToString) -> PushClient {
-    PushClient::new(address.to_string(), Arc::new(Lives::default()), &env(), settings())
+    PushClient::new(
+        address.to_string(),
+        Arc::new(SessionEpochs::default()),
+        &env(),
+        settings(),
+    )
 }
 
 fn labels(name: &str) -> Labels {
@@ -141,18 +146,18 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_far_taker_promises_what_a_near_one_does() {
-    let taker = Arc::new(MemoryTaker::new());
-    let node = Node::start(taker.clone(), "127.0.0.1:0").await;
+async fn push_client_passes_the_conformance_suite() {
+    let sink = Arc::new(MemorySink::new());
+    let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
     conformance::check(&client, NOW).await;
-    assert!(taker.sample_count() > 0);
+    assert!(sink.sample_count() > 0);
 }
 
 #[tokio::test]
-async fn a_node_of_another_ring_takes_nothing() {
-    let taker = Arc::new(MemoryTaker::new());
-    let service = PushService::new(taker.clone(), 11).for_rings(|ring| match ring {
+async fn client_of_another_ring_is_rejected() {
+    let sink = Arc::new(MemorySink::new());
+    let service = PushService::new(sink.clone(), 11).for_rings(|ring| match ring {
         Some(6) => Err("another ring".to_owned()),
         _ => Ok(()),
     });
@@ -164,20 +169,20 @@ async fn a_node_of_another_ring_takes_nothing() {
     };
     let refused = push(Some(6)).await.unwrap_err().to_string();
     assert!(refused.contains("another ring"), "{refused}");
-    assert_eq!(taker.sample_count(), 0);
+    assert_eq!(sink.sample_count(), 0);
     for ring in [Some(5), None] {
         assert!(push(ring).await.is_ok(), "{ring:?}");
     }
 }
 
 #[tokio::test]
-async fn numbers_of_a_session_before_are_unknown() {
-    let taker = Arc::new(MemoryTaker::new());
-    let node = Node::start(taker.clone(), "127.0.0.1:0").await;
+async fn refs_of_a_previous_session_are_unknown() {
+    let sink = Arc::new(MemorySink::new());
+    let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
     let outcome = client.push(&one(SeriesId::New(labels("a")), NOW), NOW).await.unwrap();
     let number = outcome.refs[0].1;
-    assert_eq!(PushClient::life_of(number), client.life());
+    assert_eq!(PushClient::epoch_of(number), client.epoch());
     let again = client.push(&one(SeriesId::Known(number), NOW + 1), NOW).await.unwrap();
     assert_eq!(again, WriteOutcome::default());
 
@@ -191,19 +196,19 @@ async fn numbers_of_a_session_before_are_unknown() {
         .unwrap_err();
     assert!(begun.elapsed() < Duration::from_millis(200), "{error}");
 
-    let _node = Node::start(taker.clone(), &address).await;
+    let _node = Node::start(sink.clone(), &address).await;
     until("the session is back", || client.is_open()).await;
     let outcome = client.push(&one(SeriesId::Known(number), NOW + 3), NOW).await.unwrap();
-    assert_eq!((outcome.unknown, taker.sample_count()), (vec![0], 2));
+    assert_eq!((outcome.unknown, sink.sample_count()), (vec![0], 2));
     assert_eq!(client.counts().sessions.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
-async fn a_taker_that_cannot_says_so_through_the_wire() {
-    let taker = Arc::new(MemoryTaker::new());
-    let node = Node::start(taker.clone(), "127.0.0.1:0").await;
+async fn sink_errors_reach_the_client_without_marking_the_peer_down() {
+    let sink = Arc::new(MemorySink::new());
+    let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
-    taker.fail(Some(PushError::Unavailable {
+    sink.fail(Some(PushError::Unavailable {
         reason: "disk full".into(),
         retry_after: Duration::from_secs(4),
     }));
@@ -216,7 +221,7 @@ async fn a_taker_that_cannot_says_so_through_the_wire() {
     assert!(client.is_up(), "a full disk is no dead node");
 }
 
-/// Samples of so many new series.
+/// Returns a batch with one sample for each of `series` new series.
 fn many(series: usize, at: Timestamp) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for number in 0..series {
@@ -231,9 +236,9 @@ fn many(series: usize, at: Timestamp) -> WriteBatch {
 }
 
 #[tokio::test]
-async fn a_part_of_a_batch_is_sent_at_once_or_not_at_all() {
-    let taker = Arc::new(MemoryTaker::new());
-    let node = Node::start(taker.clone(), "127.0.0.1:0").await;
+async fn push_part_sends_all_series_immediately_or_none() {
+    let sink = Arc::new(MemorySink::new());
+    let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
     let (batch, part) = (many(5, NOW), [1, 4]);
     assert!(
@@ -241,22 +246,22 @@ async fn a_part_of_a_batch_is_sent_at_once_or_not_at_all() {
         "no session is open"
     );
     until("a session is open", || client.is_open()).await;
-    let answer = client.push_part(&batch, &part, &[BY_LABELS; 2], NOW).unwrap();
-    // The answer needs nothing of it.
+    let response = client.push_part(&batch, &part, &[BY_LABELS; 2], NOW).unwrap();
+    // The response does not borrow the batch.
     drop(batch);
-    let outcome = answer.await.unwrap();
-    let places: Vec<u32> = outcome.refs.iter().map(|(place, _)| *place).collect();
-    assert_eq!((places, taker.sample_count()), (vec![0, 1], 2));
+    let outcome = response.await.unwrap();
+    let positions: Vec<u32> = outcome.refs.iter().map(|(position, _)| *position).collect();
+    assert_eq!((positions, sink.sample_count()), (vec![0, 1], 2));
     let [one, four] = [outcome.refs[0].1, outcome.refs[1].1];
 
-    // By number, in another order, beside one with labels; what is a duplicate is named by its place in the part.
+    // Mix refs in another order with a new series. Duplicates are reported by their position in the part.
     let batch = many(5, NOW + 1);
-    let answer = client
+    let response = client
         .push_part(&batch, &[4, 0, 1], &[four, BY_LABELS, one], NOW)
         .unwrap();
-    assert_eq!(answer.await.unwrap().refs.len(), 1);
+    assert_eq!(response.await.unwrap().refs.len(), 1);
     let stored = |name: &str| {
-        let series = taker.series(&batch.tenant, &labels(name)).unwrap();
+        let series = sink.series(&batch.tenant, &labels(name)).unwrap();
         series.samples.len()
     };
     assert_eq!(["m0", "m1", "m4"].map(stored), [1, 2, 2]);
@@ -265,17 +270,21 @@ async fn a_part_of_a_batch_is_sent_at_once_or_not_at_all() {
         .unwrap()
         .await
         .unwrap();
-    let places: Vec<_> = again.exceptions.iter().map(|told| (told.series, told.sample)).collect();
-    assert_eq!(places, [(0, 0), (1, 1)]);
+    let positions: Vec<_> = again
+        .exceptions
+        .iter()
+        .map(|exception| (exception.series, exception.sample))
+        .collect();
+    assert_eq!(positions, [(0, 0), (1, 1)]);
 
-    // A number of another session leaves a series out, so nothing is sent.
+    // A ref of another session would omit a series, so nothing is sent.
     let (sent, stale) = (
         client.counts().samples.load(Ordering::Relaxed),
         SeriesRef(one.0 + (1 << 32)),
     );
     assert!(client.push_part(&batch, &[4, 1], &[four, stale], NOW).is_none());
     assert_eq!(client.counts().samples.load(Ordering::Relaxed), sent);
-    // As it is when one message does not hold it.
+    // Nothing is sent either if the part does not fit in one message.
     let mut wide = WriteBatch::default();
     for number in 0..50 {
         let name = format!("m{number}");
@@ -289,8 +298,8 @@ async fn a_part_of_a_batch_is_sent_at_once_or_not_at_all() {
     assert_eq!(sent, 7);
 }
 
-/// Has a fault in its code that some batches meet.
-struct Faulty(MemoryTaker);
+/// A sink that panics on batches with fewer than two floats.
+struct Faulty(MemorySink);
 
 impl Push for Faulty {
     fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
@@ -302,8 +311,8 @@ impl Push for Faulty {
 }
 
 #[tokio::test]
-async fn a_fault_in_the_taker_costs_one_batch_its_answer_and_no_session() {
-    let node = Node::start(Arc::new(Faulty(MemoryTaker::new())), "127.0.0.1:0").await;
+async fn sink_panic_fails_one_batch_and_keeps_the_session() {
+    let node = Node::start(Arc::new(Faulty(MemorySink::new())), "127.0.0.1:0").await;
     let client = client(node.address);
     for round in 0..3 {
         let (good, bad) = (many(2, NOW + round), many(1, NOW + round));
@@ -315,22 +324,22 @@ async fn a_fault_in_the_taker_costs_one_batch_its_answer_and_no_session() {
     assert_eq!(client.counts().sessions.load(Ordering::Relaxed), 1);
 }
 
-/// More batches at once than a session takes at a time, and a taker that answers them in its own order.
+/// Many batches are in flight at once, and the sink may complete them in any order.
 #[tokio::test]
-async fn many_batches_at_once_are_all_answered() {
+async fn concurrent_batches_all_get_a_response() {
     let slow = Arc::new(Slow::default());
     slow.delay_ms.store(20, Ordering::Relaxed);
     let node = Node::start(slow.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
     let batches: Vec<WriteBatch> = (0..300).map(|round| many(3, NOW + round)).collect();
-    let answers = batches.iter().map(|batch| client.push(batch, NOW));
-    for answer in futures::future::join_all(answers).await {
-        assert_eq!(answer.unwrap().refs.len(), 3);
+    let responses = batches.iter().map(|batch| client.push(batch, NOW));
+    for response in futures::future::join_all(responses).await {
+        assert_eq!(response.unwrap().refs.len(), 3);
     }
-    assert_eq!(slow.taker.sample_count(), 900);
+    assert_eq!(slow.sink.sample_count(), 900);
 }
 
-/// Takes nothing and never answers.
+/// A sink that never responds.
 struct Hung;
 
 impl Push for Hung {
@@ -339,10 +348,10 @@ impl Push for Hung {
     }
 }
 
-/// Takes its time.
+/// A sink with a configurable delay.
 #[derive(Default)]
 struct Slow {
-    taker: MemoryTaker,
+    sink: MemorySink,
     delay_ms: AtomicU64,
 }
 
@@ -354,14 +363,14 @@ impl Push for Slow {
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(self.delay_ms.load(Ordering::Relaxed))).await;
-            self.taker.push(batch, received).await
+            self.sink.push(batch, received).await
         })
     }
 }
 
-/// How long a peer is waited for depends on what is usual for it: before another is asked, before it counts as late, before it is given up.
+/// The hedge delay, the slow threshold and the timeout all follow the peer's usual latency.
 #[tokio::test]
-async fn patience_is_learnt() {
+async fn timeouts_adapt_to_the_latency_of_the_peer() {
     let slow = Arc::new(Slow::default());
     let node = Node::start(slow.clone(), "127.0.0.1:0").await;
     let settings = PushClientSettings {
@@ -369,43 +378,48 @@ async fn patience_is_learnt() {
         ..settings()
     };
     let most = settings.patience.1;
-    let client = PushClient::new(node.address.to_string(), Arc::new(Lives::default()), &env(), settings);
-    assert_eq!(client.patience(), most, "nothing is known of it yet");
+    let client = PushClient::new(
+        node.address.to_string(),
+        Arc::new(SessionEpochs::default()),
+        &env(),
+        settings,
+    );
+    assert_eq!(client.hedge_delay(), most, "nothing is known of it yet");
     let push = async |step: i64| client.push(&one(SeriesId::New(labels("a")), NOW + step), NOW).await;
     for step in 0..30 {
         push(step).await.unwrap();
     }
-    let quick = client.patience();
+    let quick = client.hedge_delay();
     assert!(quick < Duration::from_millis(400), "{quick:?}");
-    // It hangs: late after a moment, although its session lives, and given up soon.
+    // The peer hangs. It soon counts as slow although its session stays open, and the push times out.
     slow.delay_ms.store(7_000, Ordering::Relaxed);
     let begun = Instant::now();
     let late = async {
-        until("it is late", || client.is_late()).await;
+        until("it is slow", || client.is_slow()).await;
         begun.elapsed()
     };
     let (given_up, late) = tokio::join!(push(40), late);
     let (given_up_after, error) = (begun.elapsed(), given_up.unwrap_err());
     assert!(late < Duration::from_millis(1200) && client.is_up(), "{late:?}");
     assert!(given_up_after < Duration::from_secs(5), "{given_up_after:?}: {error}");
-    until("it is late, with a push that nobody waits for", || client.is_late()).await;
-    until("the push is answered", || !client.is_late()).await;
-    // One that always takes its time is waited for.
+    until("it is slow, with a push that nobody waits for", || client.is_slow()).await;
+    until("the push is answered", || !client.is_slow()).await;
+    // A consistently slow peer gets a longer timeout.
     slow.delay_ms.store(200, Ordering::Relaxed);
     for step in 50..70 {
         push(step).await.unwrap();
     }
     assert!(
-        client.patience() > Duration::from_millis(350).max(quick),
+        client.hedge_delay() > Duration::from_millis(350).max(quick),
         "{:?}",
-        client.patience()
+        client.hedge_delay()
     );
     slow.delay_ms.store(900, Ordering::Relaxed);
     push(80).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_peer_that_answers_pings_and_no_pushes_is_given_up_in_time() {
+async fn push_times_out_if_the_peer_only_responds_to_pings() {
     let node = Node::start(Arc::new(Hung), "127.0.0.1:0").await;
     let client = client(node.address);
     let begun = Instant::now();
@@ -416,22 +430,22 @@ async fn a_peer_that_answers_pings_and_no_pushes_is_given_up_in_time() {
     assert!(begun.elapsed() < Duration::from_secs(8), "{error}");
 }
 
-/// Passes bytes between client and node until told to hold them back.
+/// Starts a TCP proxy that pauses while `hold` is true.
 async fn proxy(to: SocketAddr, hold: watch::Receiver<bool>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         loop {
-            let (mut near, _) = listener.accept().await.unwrap();
-            let mut far = TcpStream::connect(to).await.unwrap();
+            let (mut inbound, _) = listener.accept().await.unwrap();
+            let mut outbound = TcpStream::connect(to).await.unwrap();
             let mut hold = hold.clone();
             tokio::spawn(async move {
-                let (mut near_read, mut near_write) = near.split();
-                let (mut far_read, mut far_write) = far.split();
+                let (mut inbound_read, mut inbound_write) = inbound.split();
+                let (mut outbound_read, mut outbound_write) = outbound.split();
                 let passing = async {
                     tokio::join!(
-                        tokio::io::copy(&mut near_read, &mut far_write),
-                        tokio::io::copy(&mut far_read, &mut near_write)
+                        tokio::io::copy(&mut inbound_read, &mut outbound_write),
+                        tokio::io::copy(&mut outbound_read, &mut inbound_write)
                     )
                 };
                 tokio::pin!(passing);
@@ -449,9 +463,9 @@ async fn proxy(to: SocketAddr, hold: watch::Receiver<bool>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_stopped_peer_is_left_aside_and_comes_back_with_its_numbers() {
-    let taker = Arc::new(MemoryTaker::new());
-    let node = Node::start(taker.clone(), "127.0.0.1:0").await;
+async fn paused_peer_counts_as_down_and_resumes_with_its_refs() {
+    let sink = Arc::new(MemorySink::new());
+    let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let (hold, held) = watch::channel(false);
     let client = client(proxy(node.address, held).await);
     let outcome = client.push(&one(SeriesId::New(labels("a")), NOW), NOW).await.unwrap();
@@ -464,7 +478,7 @@ async fn a_stopped_peer_is_left_aside_and_comes_back_with_its_numbers() {
         .await
         .unwrap_err();
     assert!(begun.elapsed() < Duration::from_secs(3), "{error}");
-    until("it counts as away", || !client.is_up()).await;
+    until("it counts as down", || !client.is_up()).await;
     let begun = Instant::now();
     client
         .push(&one(SeriesId::Known(number), NOW + 2), NOW)
@@ -480,14 +494,19 @@ async fn a_stopped_peer_is_left_aside_and_comes_back_with_its_numbers() {
 }
 
 #[tokio::test]
-async fn what_is_under_way_is_bounded() {
+async fn bytes_in_flight_are_limited() {
     let node = Node::start(Arc::new(Hung), "127.0.0.1:0").await;
     let settings = PushClientSettings {
         queue_bytes_max: 1000,
         unanswered_max: Duration::from_secs(7),
         ..settings()
     };
-    let client = PushClient::new(node.address.to_string(), Arc::new(Lives::default()), &env(), settings);
+    let client = PushClient::new(
+        node.address.to_string(),
+        Arc::new(SessionEpochs::default()),
+        &env(),
+        settings,
+    );
     let long = labels(&"x".repeat(800));
     let batch = one(SeriesId::New(long), NOW);
     let (first, second) = tokio::join!(client.push(&batch, NOW), async {
@@ -496,10 +515,10 @@ async fn what_is_under_way_is_bounded() {
     });
     assert!(first.unwrap_err().to_string().contains("timed out"));
     assert!(second.unwrap_err().to_string().contains("bytes are queued"));
-    // Nobody waits for the first any more, but its message still takes room.
+    // The first push has timed out, but its message still counts against the limit.
     let third = client.push(&batch, NOW).await;
     assert!(third.unwrap_err().to_string().contains("bytes are queued"));
-    // In the end the session is given up, and with it the message.
+    // Eventually the session is closed, which releases the message.
     for _ in 0..100 {
         if client.counts().sessions.load(Ordering::Relaxed) == 2 {
             break;
@@ -511,9 +530,9 @@ async fn what_is_under_way_is_bounded() {
     assert!(again.unwrap_err().to_string().contains("timed out"));
 }
 
-/// An answer that comes too late to be waited for gives its room back, and one that is always slow gets the time that it needs.
+/// A response after the timeout frees its queue space, and a consistently slow peer gets a longer timeout.
 #[tokio::test]
-async fn a_peer_that_became_slow_is_given_time() {
+async fn timeout_grows_for_a_peer_that_became_slow() {
     let slow = Arc::new(Slow::default());
     let node = Node::start(slow.clone(), "127.0.0.1:0").await;
     let settings = PushClientSettings {
@@ -521,7 +540,12 @@ async fn a_peer_that_became_slow_is_given_time() {
         answer_time: (Duration::from_millis(600), Duration::from_secs(5)),
         ..settings()
     };
-    let client = PushClient::new(node.address.to_string(), Arc::new(Lives::default()), &env(), settings);
+    let client = PushClient::new(
+        node.address.to_string(),
+        Arc::new(SessionEpochs::default()),
+        &env(),
+        settings,
+    );
     let long = labels(&"x".repeat(800));
     let push = async |step: i64| client.push(&one(SeriesId::New(long.clone()), NOW + step), NOW).await;
     for step in 0..20 {
@@ -530,15 +554,15 @@ async fn a_peer_that_became_slow_is_given_time() {
     slow.delay_ms.store(2_000, Ordering::Relaxed);
     let error = push(30).await.unwrap_err();
     assert!(error.to_string().contains("timed out"), "{error}");
-    until("it is late", || client.is_late()).await;
-    until("the late answer has come", || !client.is_late()).await;
+    until("it is slow", || client.is_slow()).await;
+    until("the delayed response arrives", || !client.is_slow()).await;
     for step in 40..43 {
         push(step).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn what_speaks_no_grpc_is_an_error_in_words() {
+async fn non_grpc_peer_gives_an_error_with_its_address() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Asks a process over the wire what it speaks, as tools do.
+//! Queries gRPC server reflection over a socket, as tools do.
 #![expect(clippy::disallowed_methods, reason = "a test with a server of its own")]
 
 use futures::StreamExt as _;
@@ -10,32 +10,32 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
 };
 
-async fn ask(address: &str, question: MessageRequest) -> MessageResponse {
+async fn reflect(address: &str, query: MessageRequest) -> MessageResponse {
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = ServerReflectionClient::new(channel.connect().await.unwrap());
     let request = ServerReflectionRequest {
         host: String::new(),
-        message_request: Some(question),
+        message_request: Some(query),
     };
-    let answers = client.server_reflection_info(futures::stream::iter([request])).await;
-    let answer = answers.unwrap().into_inner().next().await.unwrap().unwrap();
-    answer.message_response.unwrap()
+    let responses = client.server_reflection_info(futures::stream::iter([request])).await;
+    let response = responses.unwrap().into_inner().next().await.unwrap().unwrap();
+    response.message_response.unwrap()
 }
 
 #[tokio::test]
-async fn a_process_tells_what_it_speaks() {
+async fn reflection_lists_services_and_serves_their_schemas() {
     for (takes_writes, services) in [(true, 8), (false, 7)] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (_ready, told) = tokio::sync::watch::channel(true);
+        let (_ready, readiness) = tokio::sync::watch::channel(true);
         let routes = add_reflection(Routes::default(), takes_writes).unwrap();
         tokio::spawn(async move {
             let security = proto::grpc::security::Security::default();
-            proto::grpc::serve(listener, told, routes, &security, std::future::pending()).await
+            proto::grpc::serve(listener, readiness, routes, &security, std::future::pending()).await
         });
 
         let MessageResponse::ListServicesResponse(list) =
-            ask(&address, MessageRequest::ListServices(String::new())).await
+            reflect(&address, MessageRequest::ListServices(String::new())).await
         else {
             panic!("no list");
         };
@@ -46,7 +46,7 @@ async fn a_process_tells_what_it_speaks() {
         assert_eq!(names.len(), services, "{names:?}");
 
         let symbol = MessageRequest::FileContainingSymbol("thanos.Store.Series".to_owned());
-        let MessageResponse::FileDescriptorResponse(files) = ask(&address, symbol).await else {
+        let MessageResponse::FileDescriptorResponse(files) = reflect(&address, symbol).await else {
             panic!("no description");
         };
         let text = String::from_utf8_lossy(&files.file_descriptor_proto[0]).into_owned();

@@ -1,4 +1,4 @@
-//! Remote write requests, encoded and walked: what goes in comes out, and no bytes do harm.
+//! Round-trip and robustness tests of the remote write encoders and decoders.
 
 use model::label::Labels;
 use model::metadata::{Metadata, MetricType};
@@ -10,7 +10,7 @@ use proto::remote_write::{v1, v2};
 
 type Pairs = Vec<(String, String)>;
 
-/// A series as it was sent and as it is found again: floats by their bits.
+/// A series in comparable form, with floats as their bits.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Sent {
     labels: Pairs,
@@ -222,48 +222,48 @@ fn walk_v2(body: &[u8]) -> Result<Vec<Sent>, WireError> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_as_1_0_is_walked_again(mut series in prop::collection::vec(sent(), 0..6)) {
+    fn v1_requests_round_trip(mut series in prop::collection::vec(sent(), 0..6)) {
         let walked = walk_v1(&encode_v1(&series)).unwrap();
-        // 1.0 knows no start timestamps.
+        // Remote write 1.0 has no start timestamps.
         series.iter_mut().flat_map(|sent| &mut sent.floats).for_each(|float| float.2 = 0);
         prop_assert_eq!(walked, series);
     }
 
     #[test]
-    fn what_is_encoded_as_2_0_is_walked_again(series in prop::collection::vec(sent(), 0..6)) {
+    fn v2_requests_round_trip(series in prop::collection::vec(sent(), 0..6)) {
         prop_assert_eq!(walk_v2(&encode_v2(&series)).unwrap(), series);
     }
 
     #[test]
-    fn concatenated_messages_are_one(one in prop::collection::vec(sent(), 0..4), two in prop::collection::vec(sent(), 0..4)) {
+    fn concatenated_messages_decode_as_one(one in prop::collection::vec(sent(), 0..4), two in prop::collection::vec(sent(), 0..4)) {
         let mut both = encode_v1(&one);
         both.extend(encode_v1(&two));
         let expected: Vec<Sent> = walk_v1(&encode_v1(&one)).unwrap().into_iter().chain(walk_v1(&encode_v1(&two)).unwrap()).collect();
-        // Metadata that stands first belongs to no series of its message.
+        // The result equals that of decoding each message separately.
         prop_assert_eq!(walk_v1(&both).unwrap(), expected);
     }
 
     #[test]
-    fn cut_and_damaged_messages_are_walked_or_refused(
+    fn truncated_and_corrupt_messages_never_panic(
         series in prop::collection::vec(sent(), 1..4),
-        place in any::<prop::sample::Index>(),
+        position in any::<prop::sample::Index>(),
         byte: u8,
     ) {
         for mut body in [encode_v1(&series), encode_v2(&series)] {
-            let place = place.index(body.len());
-            let _ = (walk_v1(&body[..place]), walk_v2(&body[..place]));
-            body[place] = byte;
+            let position = position.index(body.len());
+            let _ = (walk_v1(&body[..position]), walk_v2(&body[..position]));
+            body[position] = byte;
             let _ = (walk_v1(&body), walk_v2(&body));
         }
     }
 
     #[test]
-    fn any_bytes_are_walked_or_refused(body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = (walk_v1(&body), walk_v2(&body));
         let _ = proto::histogram::decode(&body);
     }
 
-    /// Label fields in two places give the same bytes to compare as in one.
+    /// Label fields that are split by a sample give the same bytes as contiguous ones.
     #[test]
     fn scattered_labels_are_gathered(sent in sent(), cut in any::<prop::sample::Index>()) {
         let fields: Vec<Vec<u8>> = sent.labels().map(|(name, value)| {
@@ -285,9 +285,9 @@ proptest! {
         prop_assert_eq!(labels, sent.labels);
     }
 
-    /// Who knows where the labels end divides the series as the walk does; no label is left behind.
+    /// `Series::divided` agrees with `Series::new`, and rejects an offset that another label follows.
     #[test]
-    fn labels_end_where_they_are_known_to_end(sent in sent()) {
+    fn splitting_at_a_known_label_end_matches_a_full_scan(sent in sent()) {
         let body = encode_v1(std::slice::from_ref(&sent));
         let mut entries = v1::entries(&body);
         let Some(v1::Entry::Series(bytes)) = entries.next_with(Ok).unwrap() else { panic!("a series was encoded") };
@@ -344,7 +344,7 @@ fn symbols_are_written_once_and_the_first_is_empty() {
 }
 
 #[test]
-fn no_cut_of_a_message_passes_for_the_whole() {
+fn truncated_message_never_decodes_like_the_whole() {
     let series = [Sent {
         labels: vec![("__name__".into(), "up".into()), ("job".into(), "a".into())],
         floats: vec![(1_700_000_000_000, 1.5f64.to_bits(), 7), (-1, 0, 0)],

@@ -1,4 +1,5 @@
-//! Seeded random messages of a schema, and the many valid encodings of one message. Uses prost only, none of our codecs.
+//! Seeded random messages of a schema, and the many valid encodings of one message. Uses prost only, none of our
+//! codecs.
 #![allow(dead_code, reason = "shared by the tests of proto and receiver")]
 
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};

@@ -1,5 +1,5 @@
-//! Converts delta temporality to running totals in memory, for programs that use [`Document::new`](super::Document::new).
-//! The receiver keeps its totals in the ring instead.
+//! Converts delta temporality to running totals in memory, for programs that use
+//! [`Document::new`](super::Document::new). The receiver keeps its totals in the ring instead.
 //!
 //! A delta is added once: a point with the timestamp of the one before it is a retry, and yields the same total.
 
@@ -46,8 +46,8 @@ impl Accumulator {
         }
     }
 
-    /// Accounts for the totals changing from `before` to `after` bytes, of which the tenant will hold `own`. It may hold
-    /// seven times what stays free.
+    /// Accounts for the totals changing from `before` to `after` bytes, of which the tenant will hold `own`. It may
+    /// hold seven times what stays free.
     fn resize(&self, before: usize, after: usize, own: usize) -> Result<(), String> {
         let budget = self.charge.as_ref().map(Charge::budget);
         let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);

@@ -26,7 +26,8 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// `target_info` gets a sample at least this often over the time of its resource's points, and twice per lookback delta.
+/// `target_info` gets a sample at least this often over the time of its resource's points, and twice per lookback
+/// delta.
 const TARGET_INFO_STEP_MS: Timestamp = 150_000;
 
 /// It gets none between two points that are further apart than this.

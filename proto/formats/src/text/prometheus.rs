@@ -59,8 +59,8 @@ struct Line<'a> {
 }
 
 impl<'a> Document<'a> {
-    /// Prepares a body. It is OpenMetrics if it ends with `# EOF`, as it must if `content_type` says so. `query` is the query
-    /// string of the URL, and `now` the time of samples without a timestamp.
+    /// Prepares a body. It is OpenMetrics if it ends with `# EOF`, as it must if `content_type` says so. `query` is the
+    /// query string of the URL, and `now` the time of samples without a timestamp.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
         let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();

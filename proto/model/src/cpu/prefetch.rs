@@ -1,26 +1,26 @@
 //! Cache prefetch hints, for loops over data that is scattered in memory.
 
-/// Has the cache line in which `place` begins fetched, and does not wait for it. Changes nothing but time.
+/// Starts loading the first cache line of `value` without waiting for it. Affects only performance.
 #[inline(always)]
-pub fn prefetch<T: ?Sized>(place: &T) {
+pub fn prefetch<T: ?Sized>(value: &T) {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         #[expect(unsafe_code, reason = "there is no safe way to give this hint")]
-        // SAFETY: a hint neither reads nor writes, and never faults.
+        // SAFETY: a prefetch has no observable memory access and never faults.
         unsafe {
-            _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(place).cast())
+            _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(value).cast())
         }
     }
-    // Others have no such hint in stable Rust, and go without.
+    // Stable Rust has no prefetch intrinsic for other architectures.
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = place;
+    let _ = value;
 }
 
-/// Bytes of a cache line.
+/// Size of a cache line in bytes.
 const LINE_BYTES: usize = 64;
 
-/// The same for all lines of a short list.
+/// Prefetches all cache lines of a short slice.
 #[inline]
 pub fn prefetch_all<T>(items: &[T]) {
     items

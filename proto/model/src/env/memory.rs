@@ -1,9 +1,9 @@
-//! Files in memory, with the bad luck that real disks have.
+//! An in-memory file system with fault injection.
 //!
-//! Tests and simulations hand [`MemoryFs`] to what normally works on a disk. It keeps apart what a process sees and what would survive:
-//! bytes are safe after a sync of the file, names after a sync of their folder. [`MemoryFs::power_loss`] drops the rest, or some of
-//! it, as a seed says. It can also run out of space, fail to write, and fail to sync; a failed sync loses the pages that it was for, as
-//! on Linux, so that asking again reports a success that is none.
+//! Tests and simulations use [`MemoryFs`] in place of a disk. It tracks visible and durable state separately: contents
+//! become durable when the file is synced, and names when their directory is synced. [`MemoryFs::power_loss`] drops
+//! some or all of the unsynced state, depending on a seed. It can also run out of space and fail writes and syncs. As
+//! on Linux, a failed sync drops the dirty pages, so a retry succeeds without making them durable.
 
 mod surviving;
 
@@ -16,22 +16,22 @@ use std::{
     path::{Component, Path, PathBuf},
     sync::Arc,
 };
-use surviving::{Content, Folder, Luck, NameChange};
+use surviving::{Content, Directory, NameChange, SplitMix};
 
-/// A file system in memory. Clones are the same one, seen by the same process.
+/// An in-memory file system. Clones share the state and belong to the same simulated process.
 #[derive(Clone)]
 pub struct MemoryFs {
     state: Arc<Mutex<State>>,
-    /// Which process sees it: after a power loss only a handle from then on works.
-    life: u64,
+    /// The simulated process that owns this handle. Handles from before a restart return errors.
+    epoch: u64,
 }
 
 struct State {
     nodes: Vec<Node>,
     locks: HashSet<PathBuf>,
-    life: u64,
+    epoch: u64,
     faults: Faults,
-    /// Steps that changed something.
+    /// Number of mutating operations so far.
     steps: u64,
     used: u64,
 }
@@ -39,18 +39,18 @@ struct State {
 #[derive(Default)]
 struct Faults {
     capacity: Option<u64>,
-    /// Syncs of files that will fail.
+    /// Number of upcoming file syncs that will fail.
     failing_syncs: u32,
-    /// Appends that will fail.
+    /// Number of upcoming appends that will fail.
     failing_writes: u32,
-    /// The step at which the power goes.
+    /// The step at which the power fails.
     last_step: Option<u64>,
-    /// Whether everything cannot be synced in one go.
-    only_single_syncs: bool,
+    /// Whether `sync_all` is unsupported.
+    sync_all_unsupported: bool,
 }
 
 enum Node {
-    Folder(Folder),
+    Directory(Directory),
     File(Content),
 }
 
@@ -64,120 +64,126 @@ impl MemoryFs {
     /// An empty file system.
     pub fn new() -> Self {
         let state = State {
-            nodes: vec![Node::Folder(Folder::default())],
+            nodes: vec![Node::Directory(Directory::default())],
             locks: HashSet::new(),
-            life: 0,
+            epoch: 0,
             faults: Faults::default(),
             steps: 0,
             used: 0,
         };
         Self {
             state: Arc::new(Mutex::new(state)),
-            life: 0,
+            epoch: 0,
         }
     }
 
-    /// The power goes and comes back: what was not synced is lost, except for what `seed` lets survive. Processes from before get only
-    /// errors; the handle that comes back is that of a new one. Faults are over, only the capacity stays.
+    /// Simulates a power loss and returns the handle of the restarted process. `seed` determines which unsynced changes
+    /// survive. Earlier handles only return errors. All injected faults are cleared except the capacity.
     pub fn power_loss(&self, seed: u64) -> Self {
         let mut state = self.state.lock();
-        let mut luck = Luck(seed);
+        let mut rng = SplitMix(seed);
         for node in &mut state.nodes {
             match node {
-                Node::Folder(folder) => folder.lose(&mut luck),
-                Node::File(content) => content.lose(&mut luck),
+                Node::Directory(directory) => directory.power_loss(&mut rng),
+                Node::File(content) => content.power_loss(&mut rng),
             }
         }
         state.restart();
-        let life = state.life;
+        let epoch = state.epoch;
         drop(state);
         Self {
             state: Arc::clone(&self.state),
-            life,
+            epoch,
         }
     }
 
-    /// The process is killed and started again: everything written is still seen, synced or not. Returns the handle of the new process.
+    /// Simulates a process kill and returns the handle of the restarted process. All writes stay visible, synced or
+    /// not.
     pub fn kill(&self) -> Self {
         let mut state = self.state.lock();
         state.restart();
-        let life = state.life;
+        let epoch = state.epoch;
         drop(state);
         Self {
             state: Arc::clone(&self.state),
-            life,
+            epoch,
         }
     }
 
-    /// Lets all files together hold at most `bytes`; what does not fit is refused after a part of it was written.
+    /// Limits the total size of all files to `bytes`. A write that exceeds the limit is applied partially and then
+    /// fails.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().faults.capacity = bytes;
     }
 
-    /// Bytes in all files.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> u64 {
         self.state.lock().used
     }
 
-    /// Lets the next `count` syncs of files fail.
+    /// Makes the next `count` file syncs fail.
     pub fn fail_syncs(&self, count: u32) {
         self.state.lock().faults.failing_syncs = count;
     }
 
-    /// Lets the next `count` appends fail.
+    /// Makes the next `count` appends fail.
     pub fn fail_writes(&self, count: u32) {
         self.state.lock().faults.failing_writes = count;
     }
 
-    /// Makes it a system that knows no [`Fs::sync_all`], as some are.
+    /// Makes [`Fs::sync_all`] return `Unsupported`, as it does on some systems.
     pub fn refuse_sync_all(&self) {
-        self.state.lock().faults.only_single_syncs = true;
+        self.state.lock().faults.sync_all_unsupported = true;
     }
 
-    /// Steps that changed something so far.
+    /// Returns the number of mutating operations so far.
     pub fn steps(&self) -> u64 {
         self.state.lock().steps
     }
 
-    /// Lets the power go at the step with this number: it and all later ones fail. [`Self::power_loss`] comes next.
+    /// Makes mutating operation number `step` and all later ones fail. Call [`Self::power_loss`] afterwards.
     pub fn stop_at(&self, step: u64) {
         self.state.lock().faults.last_step = Some(step);
     }
 
-    /// Changes a file behind everybody's back: what is seen and what is safe.
+    /// Modifies a file directly, in both its visible and its durable state.
     pub fn tamper(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         let mut state = self.state.lock();
         let id = state.find(path)?;
         let content = state.content(id)?;
-        let before = content.seen.len();
-        change(&mut content.seen);
-        content.safe = content.seen.clone();
-        content.common = content.seen.len();
-        let after = content.seen.len();
+        let before = content.visible.len();
+        change(&mut content.visible);
+        content.durable = content.visible.clone();
+        content.common = content.visible.len();
+        let after = content.visible.len();
         state.used = state.used + after as u64 - before as u64;
         Ok(())
     }
 
-    /// Lets the disk lose some bytes of a file, which can only be salvaged then.
+    /// Makes a byte range of a file unreadable, so that the file can only be read with [`Fs::salvage`].
     pub fn lose(&self, path: &Path, bytes: Range<usize>) -> io::Result<()> {
         let mut state = self.state.lock();
         let id = state.find(path)?;
-        state.content(id)?.gone = Some(bytes);
+        state.content(id)?.unreadable = Some(bytes);
         Ok(())
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.state.lock();
-        state.check_life(self.life)?;
+        state.check_epoch(self.epoch)?;
         work(&mut state)
     }
 
     fn file(&self, id: usize) -> Box<dyn File> {
         let fs = self.clone();
-        Box::new(MemoryFile { fs, id, ahead: 0 })
+        Box::new(MemoryFile {
+            fs,
+            id,
+            preallocated: 0,
+        })
     }
 
-    /// Like [`Self::with`] for what changes something.
+    /// Like [`Self::with`], but counts a mutating operation.
     fn change<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         self.with(|state| {
             state.step()?;
@@ -188,21 +194,21 @@ impl MemoryFs {
 
 impl State {
     fn restart(&mut self) {
-        self.life += 1;
+        self.epoch += 1;
         self.locks.clear();
         self.faults = Faults {
             capacity: self.faults.capacity,
             ..Faults::default()
         };
         let used = |node: &Node| match node {
-            Node::File(content) => content.seen.len() as u64,
-            Node::Folder(_) => 0,
+            Node::File(content) => content.visible.len() as u64,
+            Node::Directory(_) => 0,
         };
         self.used = self.nodes.iter().map(used).sum();
     }
 
-    fn check_life(&self, life: u64) -> io::Result<()> {
-        if life == self.life {
+    fn check_epoch(&self, epoch: u64) -> io::Result<()> {
+        if epoch == self.epoch {
             Ok(())
         } else {
             Err(io::Error::other("the power is off"))
@@ -217,9 +223,9 @@ impl State {
         }
     }
 
-    fn folder(&mut self, id: usize) -> io::Result<&mut Folder> {
+    fn directory(&mut self, id: usize) -> io::Result<&mut Directory> {
         match &mut self.nodes[id] {
-            Node::Folder(folder) => Ok(folder),
+            Node::Directory(directory) => Ok(directory),
             Node::File(_) => Err(ErrorKind::NotADirectory.into()),
         }
     }
@@ -227,61 +233,61 @@ impl State {
     fn content(&mut self, id: usize) -> io::Result<&mut Content> {
         match &mut self.nodes[id] {
             Node::File(content) => Ok(content),
-            Node::Folder(_) => Err(ErrorKind::IsADirectory.into()),
+            Node::Directory(_) => Err(ErrorKind::IsADirectory.into()),
         }
     }
 
     fn find(&mut self, path: &Path) -> io::Result<usize> {
         let mut id = 0;
         for name in names(path) {
-            let folder = self.folder(id)?;
-            id = *folder.names.get(name).ok_or_else(|| missing(path))?;
+            let directory = self.directory(id)?;
+            id = *directory.names.get(name).ok_or_else(|| missing(path))?;
         }
         Ok(id)
     }
 
-    /// The folder that `path` lies in, and its name there.
+    /// Returns the id of the parent directory of `path`, and the file name.
     fn parent<'p>(&mut self, path: &'p Path) -> io::Result<(usize, &'p str)> {
         let name = names(path).last().ok_or(ErrorKind::InvalidInput)?;
         let parent = self.find(path.parent().unwrap_or(Path::new("")))?;
-        self.folder(parent)?;
+        self.directory(parent)?;
         Ok((parent, name))
     }
 
     fn add(&mut self, parent: usize, name: &str, node: Node) -> io::Result<usize> {
         let id = self.nodes.len();
         self.nodes.push(node);
-        let folder = self.folder(parent)?;
-        folder.names.insert(name.to_owned(), id);
-        folder.pending.push(NameChange::Add(name.to_owned(), id));
+        let directory = self.directory(parent)?;
+        directory.names.insert(name.to_owned(), id);
+        directory.pending.push(NameChange::Add(name.to_owned(), id));
         Ok(id)
     }
 
     fn remove(&mut self, path: &Path) -> io::Result<usize> {
         let (parent, name) = self.parent(path)?;
-        let folder = self.folder(parent)?;
-        let id = folder.names.remove(name).ok_or_else(|| missing(path))?;
-        folder.pending.push(NameChange::Remove(name.to_owned()));
+        let directory = self.directory(parent)?;
+        let id = directory.names.remove(name).ok_or_else(|| missing(path))?;
+        directory.pending.push(NameChange::Remove(name.to_owned()));
         Ok(id)
     }
 
-    /// How many of `len` bytes can be written now.
-    fn room(&mut self, len: usize) -> io::Result<usize> {
+    /// Returns how many of `len` bytes fit, or an injected write error.
+    fn available(&mut self, len: usize) -> io::Result<usize> {
         if self.faults.failing_writes > 0 {
             self.faults.failing_writes -= 1;
             return Err(io::Error::other("the disk refuses to write"));
         }
         let capacity = self.faults.capacity.unwrap_or(u64::MAX);
-        let room = capacity.saturating_sub(self.used);
-        Ok(len.min(usize::try_from(room).unwrap_or(usize::MAX)))
+        let available = capacity.saturating_sub(self.used);
+        Ok(len.min(usize::try_from(available).unwrap_or(usize::MAX)))
     }
 
-    /// Counts the bytes of a node that has no name any more as free.
+    /// Frees the space of an unlinked node, recursively.
     fn release(&mut self, id: usize) {
         match &mut self.nodes[id] {
-            Node::File(content) => self.used -= content.seen.len() as u64,
-            Node::Folder(folder) => {
-                let children: Vec<usize> = folder.names.values().copied().collect();
+            Node::File(content) => self.used -= content.visible.len() as u64,
+            Node::Directory(directory) => {
+                let children: Vec<usize> = directory.names.values().copied().collect();
                 children.into_iter().for_each(|child| self.release(child));
             }
         }
@@ -303,20 +309,20 @@ fn missing(path: &Path) -> io::Error {
 struct MemoryFile {
     fs: MemoryFs,
     id: usize,
-    /// Zeros at the end, over which appends go.
-    ahead: usize,
+    /// Number of preallocated zero bytes at the end, which appends overwrite.
+    preallocated: usize,
 }
 
 impl File for MemoryFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (id, ahead) = (self.id, &mut self.ahead);
+        let (id, preallocated) = (self.id, &mut self.preallocated);
         self.fs.change(|state| {
-            let over = bytes.len().min(*ahead);
-            let written = over + state.room(bytes.len() - over)?;
+            let over = bytes.len().min(*preallocated);
+            let written = over + state.available(bytes.len() - over)?;
             state.used += (written - over) as u64;
             let content = state.content(id)?;
-            content.write(*ahead, &bytes[..written]);
-            *ahead -= over;
+            content.write(*preallocated, &bytes[..written]);
+            *preallocated -= over;
             if written < bytes.len() {
                 Err(ErrorKind::StorageFull.into())
             } else {
@@ -326,14 +332,14 @@ impl File for MemoryFile {
     }
 
     fn fill_ahead(&mut self, len: u64) -> io::Result<()> {
-        let (id, ahead) = (self.id, &mut self.ahead);
+        let (id, preallocated) = (self.id, &mut self.preallocated);
         self.fs.change(|state| {
-            let wanted = usize::try_from(len).unwrap_or(usize::MAX).saturating_sub(*ahead);
-            let written = state.room(wanted)?;
+            let wanted = usize::try_from(len).unwrap_or(usize::MAX).saturating_sub(*preallocated);
+            let written = state.available(wanted)?;
             state.used += written as u64;
             let content = state.content(id)?;
-            content.seen.resize(content.seen.len() + written, 0);
-            *ahead += written;
+            content.visible.resize(content.visible.len() + written, 0);
+            *preallocated += written;
             if written < wanted {
                 Err(ErrorKind::StorageFull.into())
             } else {
@@ -349,7 +355,7 @@ impl File for MemoryFile {
             state.faults.failing_syncs = state.faults.failing_syncs.saturating_sub(1);
             let content = state.content(id)?;
             if fails {
-                content.lost.push((content.common, content.seen.len()));
+                content.lost.push((content.common, content.visible.len()));
                 return Err(io::Error::other("the disk refuses to sync"));
             }
             content.sync();
@@ -358,20 +364,20 @@ impl File for MemoryFile {
     }
 
     fn truncate(&mut self, len: u64) -> io::Result<()> {
-        let (id, ahead) = (self.id, &mut self.ahead);
+        let (id, preallocated) = (self.id, &mut self.preallocated);
         self.fs.change(|state| {
-            *ahead = 0;
+            *preallocated = 0;
             let content = state.content(id)?;
-            let before = content.seen.len();
+            let before = content.visible.len();
             content.truncate(usize::try_from(len).unwrap_or(usize::MAX));
-            let freed = before - content.seen.len();
+            let freed = before - content.visible.len();
             state.used -= freed as u64;
             Ok(())
         })
     }
 }
 
-/// Frees a lock when dropped.
+/// Releases a file lock when dropped.
 struct MemoryLock {
     fs: MemoryFs,
     path: PathBuf,
@@ -380,7 +386,7 @@ struct MemoryLock {
 impl Drop for MemoryLock {
     fn drop(&mut self) {
         let mut state = self.fs.state.lock();
-        if state.life == self.fs.life {
+        if state.epoch == self.fs.epoch {
             state.locks.remove(&self.path);
         }
     }
@@ -390,7 +396,7 @@ impl Fs for MemoryFs {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let id = self.change(|state| {
             let (parent, name) = state.parent(path)?;
-            if state.folder(parent)?.names.contains_key(name) {
+            if state.directory(parent)?.names.contains_key(name) {
                 return Err(ErrorKind::AlreadyExists.into());
             }
             state.add(parent, name, Node::File(Content::default()))
@@ -428,13 +434,13 @@ impl Fs for MemoryFs {
         self.with(|state| {
             let id = state.find(dir)?;
             let children: Vec<_> = state
-                .folder(id)?
+                .directory(id)?
                 .names
                 .iter()
                 .map(|(name, id)| (name.clone(), *id))
                 .collect();
             let entry = |(name, id): (String, usize)| match &state.nodes[id] {
-                Node::Folder(_) => Entry {
+                Node::Directory(_) => Entry {
                     name,
                     is_dir: true,
                     size: 0,
@@ -442,7 +448,7 @@ impl Fs for MemoryFs {
                 Node::File(content) => Entry {
                     name,
                     is_dir: false,
-                    size: content.seen.len() as u64,
+                    size: content.visible.len() as u64,
                 },
             };
             Ok(children.into_iter().map(entry).collect())
@@ -452,7 +458,7 @@ impl Fs for MemoryFs {
     fn size(&self, path: &Path) -> io::Result<u64> {
         self.with(|state| {
             let id = state.find(path)?;
-            Ok(state.content(id)?.seen.len() as u64)
+            Ok(state.content(id)?.visible.len() as u64)
         })
     }
 
@@ -460,33 +466,33 @@ impl Fs for MemoryFs {
         self.change(|state| {
             let ((from_dir, from_name), (to_dir, to_name)) = (state.parent(from)?, state.parent(to)?);
             let id = *state
-                .folder(from_dir)?
+                .directory(from_dir)?
                 .names
                 .get(from_name)
                 .ok_or_else(|| missing(from))?;
-            if let Some(&replaced) = state.folder(to_dir)?.names.get(to_name)
+            if let Some(&replaced) = state.directory(to_dir)?.names.get(to_name)
                 && replaced != id
             {
-                if matches!(&state.nodes[replaced], Node::Folder(folder) if !folder.names.is_empty()) {
+                if matches!(&state.nodes[replaced], Node::Directory(directory) if !directory.names.is_empty()) {
                     return Err(ErrorKind::DirectoryNotEmpty.into());
                 }
                 state.release(replaced);
             }
             let (from_name, to_name) = (from_name.to_owned(), to_name.to_owned());
             if from_dir == to_dir {
-                let folder = state.folder(from_dir)?;
+                let directory = state.directory(from_dir)?;
                 let change = NameChange::Rename(from_name, to_name, id);
-                Folder::apply(&mut folder.names, &change);
-                folder.pending.push(change);
+                Directory::apply(&mut directory.names, &change);
+                directory.pending.push(change);
                 return Ok(());
             }
             for (dir, change) in [
                 (to_dir, NameChange::Add(to_name, id)),
                 (from_dir, NameChange::Remove(from_name)),
             ] {
-                let folder = state.folder(dir)?;
-                Folder::apply(&mut folder.names, &change);
-                folder.pending.push(change);
+                let directory = state.directory(dir)?;
+                Directory::apply(&mut directory.names, &change);
+                directory.pending.push(change);
             }
             Ok(())
         })
@@ -495,15 +501,15 @@ impl Fs for MemoryFs {
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.change(|state| {
             let id = state.find(from)?;
-            // Counted once for each name, since it is freed with each.
-            let size = state.content(id)?.seen.len() as u64;
+            // The size is counted once per link, because removing each link subtracts it.
+            let size = state.content(id)?.visible.len() as u64;
             let (parent, name) = state.parent(to)?;
-            let folder = state.folder(parent)?;
-            if folder.names.contains_key(name) {
+            let directory = state.directory(parent)?;
+            if directory.names.contains_key(name) {
                 return Err(ErrorKind::AlreadyExists.into());
             }
-            folder.names.insert(name.to_owned(), id);
-            folder.pending.push(NameChange::Add(name.to_owned(), id));
+            directory.names.insert(name.to_owned(), id);
+            directory.pending.push(NameChange::Add(name.to_owned(), id));
             state.used += size;
             Ok(())
         })
@@ -522,7 +528,7 @@ impl Fs for MemoryFs {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         self.change(|state| {
             let id = state.find(path)?;
-            state.folder(id)?;
+            state.directory(id)?;
             state.remove(path)?;
             state.release(id);
             Ok(())
@@ -533,11 +539,11 @@ impl Fs for MemoryFs {
         self.change(|state| {
             let mut id = 0;
             for name in names(path) {
-                id = match state.folder(id)?.names.get(name) {
+                id = match state.directory(id)?.names.get(name) {
                     Some(&child) => child,
-                    None => state.add(id, name, Node::Folder(Folder::default()))?,
+                    None => state.add(id, name, Node::Directory(Directory::default()))?,
                 };
-                state.folder(id)?;
+                state.directory(id)?;
             }
             Ok(())
         })
@@ -546,7 +552,7 @@ impl Fs for MemoryFs {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.change(|state| {
             let id = state.find(path)?;
-            state.folder(id)?.sync();
+            state.directory(id)?.sync();
             Ok(())
         })
     }
@@ -554,18 +560,18 @@ impl Fs for MemoryFs {
     fn sync_all(&self, path: &Path) -> io::Result<()> {
         self.change(|state| {
             state.find(path)?;
-            if state.faults.only_single_syncs {
+            if state.faults.sync_all_unsupported {
                 return Err(ErrorKind::Unsupported.into());
             }
             if state.faults.failing_syncs > 0 {
                 state.faults.failing_syncs -= 1;
-                // Whoever syncs a file of their own next is told as well, so nothing counts as lost yet.
+                // A later sync of a single file would report the error too, so no pages are marked as lost yet.
                 return Err(io::Error::other("the disk refuses to sync"));
             }
             for node in &mut state.nodes {
                 match node {
                     Node::File(content) => content.sync(),
-                    Node::Folder(folder) => folder.sync(),
+                    Node::Directory(directory) => directory.sync(),
                 }
             }
             Ok(())

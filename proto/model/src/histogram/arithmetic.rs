@@ -1,7 +1,7 @@
-//! Adding, subtracting and scaling native histograms.
+//! Addition, subtraction and scaling of native histograms.
 //!
-//! Resolutions, zero buckets and custom bounds are brought together first, always to the coarser of two. Results may hold empty
-//! buckets until [`Histogram::compact`] is called.
+//! Differing schemas, zero buckets and custom bounds are first reduced to the coarser of the two. Results may contain
+//! empty buckets until [`Histogram::compact`] is called.
 
 use super::{
     Histogram, ResetHint, Span,
@@ -14,12 +14,12 @@ use super::{
 #[error("exponential and custom buckets cannot be combined")]
 pub struct IncompatibleSchemas;
 
-/// What had to be settled to combine two histograms.
+/// The conflicts that were resolved while combining two histograms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Combined {
-    /// One of the two was known to be reset, the other known not to be.
+    /// One operand had the hint `Reset` and the other `NotReset`.
     pub reset_collision: bool,
-    /// Custom bounds differed, and only those that both have were kept.
+    /// The custom bounds differed, and only the common ones were kept.
     pub bounds_reconciled: bool,
 }
 
@@ -29,7 +29,7 @@ impl Histogram {
         self.combine(other, |a, b| a + b)
     }
 
-    /// Takes the observations of `other` away. Whether the result is a gauge is for the caller to say.
+    /// Subtracts the observations of `other`. The caller decides whether to mark the result as a gauge.
     pub fn subtract(&mut self, other: &Histogram) -> Result<Combined, IncompatibleSchemas> {
         self.combine(other, |a, b| a - b)
     }
@@ -56,12 +56,12 @@ impl Histogram {
         }
     }
 
-    /// Whether any number of the histogram is infinite.
+    /// Returns whether any count or the sum is infinite.
     pub fn has_overflow(&self) -> bool {
         self.numbers().any(f64::is_infinite)
     }
 
-    /// Whether all numbers are so small that as many of them as there may be buckets do not add up to infinity.
+    /// Returns whether all values are small enough that summing any number of buckets cannot overflow.
     pub(super) fn is_small(&self) -> bool {
         self.numbers().all(|number| number.abs() < 1e290)
     }
@@ -71,7 +71,7 @@ impl Histogram {
         [self.count, self.sum, self.zero_count].into_iter().chain(counts)
     }
 
-    /// Whether both hold the same numbers in the same layout, bit for bit; hints do not count.
+    /// Returns whether both histograms have the same buckets and bit-identical values. Reset hints are ignored.
     pub fn same_as(&self, other: &Histogram) -> bool {
         let bits_equal = |a: f64, b: f64| a.to_bits() == b.to_bits();
         let counts_equal =
@@ -167,7 +167,7 @@ impl Histogram {
         })
     }
 
-    /// Whether counts of the two can be combined one by one.
+    /// Returns whether both have the same layout, so that their counts can be combined element by element.
     pub(super) fn same_layout(&self, other: &Histogram) -> bool {
         self.schema == other.schema
             && self.zero_threshold == other.zero_threshold
@@ -178,7 +178,7 @@ impl Histogram {
             && self.custom_values == other.custom_values
     }
 
-    /// Settles what is known about resets of the combination; says whether the two contradict each other.
+    /// Merges `other` into the reset hint. Returns whether the two hints contradict each other.
     pub(super) fn merge_hint(&mut self, other: ResetHint) -> bool {
         use ResetHint::{Gauge, NotReset, Reset, Unknown};
         match (self.reset_hint, other) {
@@ -194,7 +194,7 @@ impl Histogram {
     }
 }
 
-/// The operation on buckets of which one may be lacking.
+/// Adapts `operation` to treat a missing bucket as zero.
 fn or_zero(operation: impl Fn(f64, f64) -> f64) -> impl Fn(Option<f64>, Option<f64>) -> f64 {
     move |a, b| operation(a.unwrap_or(0.0), b.unwrap_or(0.0))
 }
@@ -205,7 +205,7 @@ fn pairwise(into: &mut [f64], from: &[f64], operation: impl Fn(f64, f64) -> f64)
     }
 }
 
-/// Whether the buckets of `counts` have the same indexes in both lists of spans.
+/// Returns whether both span lists assign the same bucket indexes to `counts`.
 fn same_indexes(left: &[Span], right: &[Span], counts: &[f64]) -> bool {
     left == right
         || Indexed::new(left, counts)
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_take_the_coarser_resolution() {
+    fn sum_uses_the_coarser_schema() {
         let mut sum = exponential(1, &[1.0, 2.0, 4.0]);
         assert_eq!(sum.add(&exponential(0, &[10.0, 20.0])), Ok(Combined::default()));
         assert_eq!((sum.schema, sum.count, sum.sum), (0, 37.0, 2.0));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_that_one_side_lacks_count_as_empty() {
+    fn missing_buckets_count_as_empty() {
         let mut difference = exponential(0, &[1.0]);
         let mut other = exponential(0, &[2.0, 3.0]);
         other.positive_spans[0].offset = 4;
@@ -274,7 +274,7 @@ mod tests {
         (wide.zero_threshold, wide.zero_count) = (1.5, 8.0);
         let mut sum = narrow.clone();
         sum.add(&wide).unwrap();
-        // 1.5 cuts the bucket (1,2], so the zero bucket reaches to 2.
+        // 1.5 lies inside the bucket (1,2], so the zero bucket is widened to 2.
         assert_eq!((sum.zero_threshold, sum.zero_count), (2.0, 12.0));
         assert_eq!(sum.positive_buckets, [4.0]);
         let mut sum = wide;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn differing_custom_bounds_are_reconciled_and_said_so() {
+    fn differing_custom_bounds_are_reconciled_and_reported() {
         let mut sum = custom(&[2.0, 4.0, 6.0], &[1.0, 2.0, 5.0, 7.0]);
         let combined = sum
             .add(&custom(&[2.0, 3.0, 4.0, 6.0], &[1.0, 0.0, 1.0, 5.0, 8.0]))
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_of_a_sum_are_settled() {
+    fn reset_hints_are_merged_and_collisions_reported() {
         use ResetHint::{Gauge, NotReset, Reset, Unknown};
         let check = |left, right, expected, collides| {
             let mut histogram = Histogram {
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_by_negative_or_zero() {
+    fn negative_factor_makes_a_gauge_and_zero_divisor_drops_buckets() {
         let mut histogram = exponential(0, &[1.0, 2.0]);
         histogram.multiply(-2.0);
         assert_eq!((histogram.count, histogram.reset_hint), (-6.0, ResetHint::Gauge));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn equality_looks_at_buckets_not_at_how_spans_are_cut() {
+    fn equality_ignores_how_spans_are_split() {
         let one = exponential(0, &[1.0, 2.0]);
         let mut other = one.clone();
         other.positive_spans = vec![Span { offset: 0, length: 1 }, Span { offset: 0, length: 1 }];

@@ -1,7 +1,7 @@
-//! The buckets of a native histogram with their bounds, in order.
+//! Iterators over the buckets of a native histogram, with their bounds.
 //!
-//! Quantiles, the HTTP API and the printed form walk these iterators. They never panic: a span that promises more
-//! buckets than there are counts ends with the counts.
+//! Quantiles, the HTTP API and text formatting use them. They never panic: if the spans describe more buckets than
+//! there are counts, iteration stops after the last count.
 
 use super::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span};
 use std::sync::OnceLock;
@@ -19,54 +19,54 @@ pub struct Bucket {
     pub lower: f64,
     /// Upper bound.
     pub upper: f64,
-    /// Whether observations of exactly `lower` belong to it.
+    /// Whether `lower` is inclusive.
     pub lower_inclusive: bool,
-    /// Whether observations of exactly `upper` belong to it.
+    /// Whether `upper` is inclusive.
     pub upper_inclusive: bool,
-    /// Observations in it.
+    /// Number of observations in the bucket.
     pub count: f64,
-    /// Its index in the schema; 0 for the zero bucket.
+    /// The bucket index in the schema; 0 for the zero bucket.
     pub index: i64,
 }
 
-/// Indexes and counts of one side of a histogram, from both ends.
+/// A double-ended iterator over the bucket indexes and counts of one side of a histogram.
 #[derive(Debug, Clone)]
 pub struct Indexed<'a> {
     spans: &'a [Span],
     counts: &'a [f64],
-    /// Index of the next bucket from the front, and how many of the front span are still to come.
+    /// Index of the next bucket from the front, and the number of buckets left in its span.
     front: (i64, u32),
-    /// Index of the next bucket from the back, and how many of the back span are still to come.
+    /// Index of the next bucket from the back, and the number of buckets left in its span.
     back: (i64, u32),
 }
 
 impl<'a> Indexed<'a> {
-    /// Walks `counts` laid out by `spans`.
+    /// Iterates over `counts` as laid out by `spans`.
     pub fn new(spans: &'a [Span], counts: &'a [f64]) -> Self {
-        let promised: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
-        let counts = &counts[..counts.len().min(usize::try_from(promised).unwrap_or(usize::MAX))];
-        let mut walk = Self {
+        let span_total: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
+        let counts = &counts[..counts.len().min(usize::try_from(span_total).unwrap_or(usize::MAX))];
+        let mut iter = Self {
             spans,
             counts,
             front: (0, 0),
             back: (0, 0),
         };
-        walk.spans = trimmed(spans, counts.len());
-        if let Some(first) = walk.spans.first() {
-            walk.front = (i64::from(first.offset), first.length);
-            let before: usize = walk.spans[..walk.spans.len() - 1]
+        iter.spans = trimmed(spans, counts.len());
+        if let Some(first) = iter.spans.first() {
+            iter.front = (i64::from(first.offset), first.length);
+            let before: usize = iter.spans[..iter.spans.len() - 1]
                 .iter()
                 .map(|span| span.length as usize)
                 .sum();
             let taken = (counts.len() - before) as u32;
-            let start: i64 = walk.spans.iter().map(|span| i64::from(span.offset)).sum::<i64>() + before as i64;
-            walk.back = (start + i64::from(taken) - 1, taken);
+            let start: i64 = iter.spans.iter().map(|span| i64::from(span.offset)).sum::<i64>() + before as i64;
+            iter.back = (start + i64::from(taken) - 1, taken);
         }
-        walk
+        iter
     }
 }
 
-/// The spans that `count` buckets reach into, without empty ones at the end.
+/// Returns the prefix of `spans` that covers `count` buckets, without trailing empty spans.
 fn trimmed(spans: &[Span], count: usize) -> &[Span] {
     let mut left = count;
     let mut used = 0;
@@ -144,7 +144,7 @@ impl Histogram {
         })
     }
 
-    /// The negative buckets in the order of their indexes: away from zero.
+    /// Returns the negative buckets in index order, moving away from zero.
     pub fn negative(&self) -> impl ExactSizeIterator<Item = Bucket> + DoubleEndedIterator {
         Indexed::new(&self.negative_spans, &self.negative_buckets).map(|(index, count)| {
             let (lower, upper) = (-self.bound(index), -self.bound(index - 1));
@@ -159,7 +159,7 @@ impl Histogram {
         })
     }
 
-    /// The zero bucket, `None` when nothing is in it.
+    /// Returns the zero bucket, or `None` if it is empty.
     pub fn zero(&self) -> Option<Bucket> {
         (self.zero_count > 0.0).then(|| self.zero_bucket())
     }
@@ -176,7 +176,8 @@ impl Histogram {
         }
     }
 
-    /// All buckets, ascending: negative, zero, positive. A bucket that the zero bucket reaches into begins where that ends.
+    /// Returns all buckets in ascending order: negative, zero, positive. A bucket that overlaps the zero bucket is
+    /// clipped at the zero threshold.
     pub fn buckets(&self) -> impl DoubleEndedIterator<Item = Bucket> {
         let threshold = self.zero_threshold;
         let outside_zero = move |mut bucket: Bucket| {
@@ -204,7 +205,7 @@ impl Histogram {
     }
 }
 
-/// Upper bound of bucket `index` between custom bounds; infinite beyond them.
+/// Returns the upper bound of custom bucket `index`, which is infinite outside `bounds`.
 fn custom_bound(index: i64, bounds: &[f64]) -> f64 {
     match usize::try_from(index) {
         Err(_) => f64::NEG_INFINITY,
@@ -212,9 +213,9 @@ fn custom_bound(index: i64, bounds: &[f64]) -> f64 {
     }
 }
 
-/// Upper bound of the positive bucket `index` of an exponential schema: 2^(index / 2^schema).
+/// Returns the upper bound of the positive bucket `index` of an exponential schema: 2^(index / 2^schema).
 ///
-/// The last bucket below infinity ends at the greatest float, so that the bucket behind it holds infinite observations.
+/// The last finite bucket ends at `f64::MAX`, so that the next bucket holds only infinite observations.
 pub fn bound(index: i64, schema: i32) -> f64 {
     if schema <= 0 {
         let exponent = index.saturating_mul(1 << (-schema).min(16));
@@ -237,14 +238,16 @@ pub fn bound(index: i64, schema: i32) -> f64 {
 
 /// `value * 2^exponent` for a value in [0.5, 1].
 fn scaled(value: f64, exponent: i64) -> f64 {
-    // In two factors, so that the greatest results do not pass through infinity; below 2^-1022 the second one rounds once.
+    // Two factors keep the largest results from overflowing midway. Below 2^-1022, only the second multiplication
+    // rounds.
     let exponent = exponent.clamp(-1200, 1200) as i32;
     let first = exponent.clamp(-1000, 1000);
     value * 2f64.powi(first) * 2f64.powi(exponent - first)
 }
 
-/// How many units in the last place the bounds of Prometheus's client libraries lie below (`+`: above) the nearest float of
-/// 2^(i/256 - 1). Senders count by those bounds and the API prints them, so ours are the same to the last bit.
+/// For each i, the number of ULPs by which the bound in Prometheus's client libraries lies below the float nearest to
+/// 2^(i/256 - 1); `+` means one ULP above. Clients bucket by those bounds and the API prints them, so ours must match
+/// bit for bit.
 const FRACTION_ERRORS: &[u8; 256] = b"0000001000100000001200111111111100100010011100110011\
 0+11001100110000001111221021001000100001000000010+0010220011011100101022111110101122112110111111112121222122001100101122\
 102211221011212211211132112122322232222222333344324311211222213311222132112222432233";
@@ -272,36 +275,36 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_walked_from_both_ends() {
+    fn spans_iterate_from_both_ends() {
         let check = |pairs: &[(i32, u32)], counts: &[f64], expected: &[i64]| {
             let spans = spans(pairs);
-            let walk = Indexed::new(&spans, counts);
-            let forth: Vec<i64> = walk.clone().map(|(index, _)| index).collect();
-            let mut back: Vec<i64> = walk.clone().rev().map(|(index, _)| index).collect();
+            let iter = Indexed::new(&spans, counts);
+            let forward: Vec<i64> = iter.clone().map(|(index, _)| index).collect();
+            let mut back: Vec<i64> = iter.clone().rev().map(|(index, _)| index).collect();
             back.reverse();
-            assert_eq!(forth, expected, "{pairs:?}");
+            assert_eq!(forward, expected, "{pairs:?}");
             assert_eq!(back, expected, "{pairs:?} from the back");
-            let mut both = walk;
-            let mut met = Vec::new();
+            let mut both = iter;
+            let mut visited = Vec::new();
             while let Some((index, _)) = both.next() {
-                met.push(index);
-                met.extend(both.next_back().map(|(index, _)| index));
+                visited.push(index);
+                visited.extend(both.next_back().map(|(index, _)| index));
             }
-            met.sort_unstable();
-            assert_eq!(met, expected, "{pairs:?} from both ends");
+            visited.sort_unstable();
+            assert_eq!(visited, expected, "{pairs:?} from both ends");
         };
         check(&[], &[], &[]);
         check(&[(0, 3)], &[1.0, 2.0, 3.0], &[0, 1, 2]);
         check(&[(-2, 2), (3, 1)], &[1.0, 2.0, 3.0], &[-2, -1, 3]);
         check(&[(1, 0), (1, 0), (0, 1), (1, 0), (2, 2), (5, 0)], &[1.0; 3], &[2, 6, 7]);
-        // Fewer counts than promised, and more.
+        // Fewer counts than the spans describe, then more.
         check(&[(0, 2), (1, 4)], &[1.0; 3], &[0, 1, 3]);
         check(&[(0, 1)], &[1.0; 3], &[0]);
         check(&[(0, u32::MAX), (7, u32::MAX)], &[1.0; 2], &[0, 1]);
     }
 
     #[test]
-    fn bounds_are_those_of_the_specification() {
+    fn bounds_match_the_specification() {
         assert_eq!(bound(0, 0), 1.0);
         assert_eq!(bound(3, 0), 8.0);
         assert_eq!(bound(-1, -2), 0.0625);

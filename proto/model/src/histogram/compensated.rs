@@ -1,7 +1,7 @@
-//! Adding many histograms without losing what is small beside what is large.
+//! Compensated summation of floats and histograms.
 //!
-//! Kahan's summation as Neumaier improved it, number by number: `sum`, `avg` and their `_over_time` forms use it. For floats see
-//! [`kahan_add`].
+//! `sum`, `avg` and their `_over_time` forms use Kahan-Neumaier summation to preserve small terms next to large ones.
+//! [`kahan_add`] adds floats, and [`HistogramSum`] applies it to every field of a histogram.
 
 use super::{
     Histogram, Span,
@@ -10,24 +10,23 @@ use super::{
     layout::{Sparse, between, coarser, merged, packed, regrouped, shared_bounds, shared_zero},
 };
 
-/// Adds `value` to `sum`; `error` collects what the sum is too small to hold. The result is `sum + error`.
+/// Adds `value` to `sum` and accumulates the rounding error in `error`. The compensated result is `sum + error`.
 #[inline(always)]
 pub fn kahan_add(value: f64, sum: &mut f64, error: &mut f64) {
     let total = *sum + value;
-    // What each of the two lost (Knuth's TwoSum), which is the same as to look for the greater and see what the other lost, and takes
-    // fewer steps.
+    // Knuth's TwoSum gives the same rounding error as Neumaier's comparison of magnitudes, in fewer steps.
     let taken = total - *sum;
     let lost = *error + ((*sum - (total - taken)) + (value - taken));
     *error = if total.is_infinite() { 0.0 } else { lost };
     *sum = total;
 }
 
-/// A sum of histograms with the errors of its numbers.
+/// A running sum of histograms with a compensation term for each field.
 #[derive(Debug, Clone)]
 pub struct HistogramSum {
-    /// The sum as far as floats hold it.
+    /// The uncompensated sum.
     value: Histogram,
-    /// What each number of `value` lacks, in the same layout; `None` while nothing is known to lack.
+    /// The rounding error of each field of `value`, in the same layout; `None` before the first addition.
     errors: Option<Box<Errors>>,
 }
 
@@ -40,11 +39,11 @@ struct Errors {
     negative: Vec<f64>,
 }
 
-/// A count with its error.
+/// A count and its rounding error.
 type Pair = (f64, f64);
 
 impl HistogramSum {
-    /// A sum of one histogram.
+    /// Starts a sum with `first`.
     pub fn new(first: Histogram) -> Self {
         Self {
             value: Histogram {
@@ -55,7 +54,7 @@ impl HistogramSum {
         }
     }
 
-    /// Adds another one.
+    /// Adds a histogram to the sum.
     pub fn add(&mut self, other: &Histogram) -> Result<Combined, IncompatibleSchemas> {
         let value = &mut self.value;
         if value.uses_custom_buckets() != other.uses_custom_buckets() {
@@ -103,23 +102,23 @@ impl HistogramSum {
         self.for_each_error(|error| *error *= factor);
     }
 
-    /// Divides the sum by something that is not zero.
+    /// Divides the sum by a non-zero `divisor`.
     pub fn divide(&mut self, divisor: f64) {
         self.value.divide(divisor);
         self.for_each_error(|error| *error /= divisor);
     }
 
-    /// Whether `other` can surely be added without any number becoming infinite. `false` means that it must be tried.
+    /// Returns true if adding `other` cannot overflow. After `false`, the caller must try the addition to find out.
     pub fn has_room_for(&self, other: &Histogram) -> bool {
         self.value.is_small() && other.is_small()
     }
 
-    /// Whether any number has become infinite.
+    /// Returns whether any field has overflowed to infinity.
     pub fn has_overflow(&self) -> bool {
         self.value.has_overflow()
     }
 
-    /// The sum with its errors settled, compact.
+    /// Applies the compensation and returns the compacted sum.
     pub fn finish(mut self) -> Histogram {
         if let Some(errors) = &self.errors {
             self.value.zero_count += errors.zero_count;
@@ -166,12 +165,12 @@ fn add_custom(value: &mut Histogram, errors: &mut Errors, other: &Histogram) {
 fn add_exponential(value: &mut Histogram, errors: &mut Errors, other: &Histogram) {
     let zero = shared_zero(value, other);
     let (from, schema) = (value.schema, value.schema.min(other.schema));
-    let mut swallowed = errors.zero_count;
+    let mut zero_error = errors.zero_count;
     let mut mine = |spans: &[Span], counts: &[f64], errors: &[f64]| {
         let entries = with_errors(spans, counts, errors).filter(|&(index, (_, error))| {
             let outside = bound(index, from) > zero.threshold;
             if !outside {
-                swallowed += error;
+                zero_error += error;
             }
             outside
         });
@@ -188,7 +187,7 @@ fn add_exponential(value: &mut Histogram, errors: &mut Errors, other: &Histogram
     (value.negative_spans, value.negative_buckets, errors.negative) =
         added(&negative, &theirs(&other.negative_spans, &other.negative_buckets));
     (value.schema, value.zero_threshold, value.zero_count) = (schema, zero.threshold, zero.left);
-    errors.zero_count = swallowed;
+    errors.zero_count = zero_error;
     kahan_add(zero.right, &mut value.zero_count, &mut errors.zero_count);
 }
 
@@ -202,7 +201,7 @@ fn with_errors<'a>(
         .map(|((index, count), &error)| (index, (count, error)))
 }
 
-/// Two neighbouring buckets as one.
+/// Merges two adjacent buckets and their rounding errors.
 fn join(left: Pair, right: Pair) -> Pair {
     let (mut sum, mut error) = left;
     kahan_add(right.0, &mut sum, &mut error);
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_float_cannot_hold_is_kept() {
+    fn kahan_add_preserves_small_terms() {
         let check = |values: &[f64], expected: f64| {
             let (mut sum, mut error) = (0.0, 0.0);
             values.iter().for_each(|&value| kahan_add(value, &mut sum, &mut error));
@@ -258,7 +257,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn what_is_lost_is_what_the_lesser_of_both_lost(sum: f64, value: f64) {
+        fn rounding_error_matches_neumaier_formula(sum: f64, value: f64) {
             let (mut total, mut error) = (sum, 0.0);
             kahan_add(value, &mut total, &mut error);
             let [less, greater] = if sum.abs() < value.abs() { [sum, value] } else { [value, sum] };
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_of_a_histogram_is_compensated() {
+    fn every_histogram_field_is_compensated() {
         let mut sum = HistogramSum::new(sample(0, 1.0, &[1.0, 1e100]));
         sum.add(&sample(0, 1e100, &[1e100, 3.0])).unwrap();
         sum.add(&sample(1, 1.0, &[1.0, 0.0, -1e100])).unwrap();

@@ -1,16 +1,18 @@
-//! Where buckets lie: changing layouts so that two histograms can be combined, and removing what is empty.
+//! Bucket layout conversions that make two histograms combinable, and removal of empty buckets.
 //!
-//! A layout is a list of spans with one count per bucket. [`super::arithmetic`] and [`super::compensated`] build on it.
+//! A layout is a list of spans with one count per bucket. [`super::arithmetic`] and [`super::compensated`] build on
+//! this module.
 
 use super::{
     Histogram, Span,
     buckets::{Indexed, SCHEMA_MIN},
 };
 
-/// Something by bucket index: ascending, each index once.
+/// Values keyed by bucket index, sorted and without duplicate indexes.
 pub(super) type Sparse<T> = Vec<(i64, T)>;
 
-/// What lies at `entries`, after every index has become `target(index)`, which must not fall; what then meets is joined by `add`.
+/// Maps each index through the non-decreasing function `target`, and merges entries with the same new index using
+/// `add`.
 pub(super) fn regrouped<T: Copy>(
     entries: impl Iterator<Item = (i64, T)>,
     mut target: impl FnMut(i64) -> i64,
@@ -27,14 +29,14 @@ pub(super) fn regrouped<T: Copy>(
     sparse
 }
 
-/// The index in schema `to` of the bucket that bucket `index` of the finer schema `from` lies in.
+/// Returns a mapping from bucket indexes of schema `from` to those of the coarser schema `to`.
 pub(super) fn coarser(from: i32, to: i32) -> impl Fn(i64) -> i64 {
     let shift = (from - to).clamp(0, 63) as u32;
     move |index| ((index - 1) >> shift) + 1
 }
 
-/// The index between the bounds `to` of the bucket that bucket `index` between `from` lies in. `to` is a subset of `from`, and
-/// indexes must be asked for in ascending order.
+/// Returns a mapping from bucket indexes for the custom bounds `from` to those for `to`, a subset of `from`. The
+/// mapping must be called with ascending indexes.
 pub(super) fn between(from: &[f64], to: &[f64]) -> impl FnMut(i64) -> i64 {
     let mut target = 0;
     move |index| {
@@ -50,7 +52,7 @@ pub(super) fn between(from: &[f64], to: &[f64]) -> impl FnMut(i64) -> i64 {
     }
 }
 
-/// Bounds that both lists hold; both are strictly increasing.
+/// Returns the intersection of two strictly increasing lists of bounds.
 pub(super) fn shared_bounds(left: &[f64], right: &[f64]) -> Vec<f64> {
     let mut right = right.iter().peekable();
     let mut shared = Vec::new();
@@ -63,7 +65,7 @@ pub(super) fn shared_bounds(left: &[f64], right: &[f64]) -> Vec<f64> {
     shared
 }
 
-/// Spans and counts of buckets given by index.
+/// Converts (index, count) pairs to spans and counts.
 pub(super) fn packed(sparse: impl IntoIterator<Item = (i64, f64)>) -> (Vec<Span>, Vec<f64>) {
     let mut spans: Vec<Span> = Vec::new();
     let mut counts = Vec::new();
@@ -82,12 +84,12 @@ pub(super) fn packed(sparse: impl IntoIterator<Item = (i64, f64)>) -> (Vec<Span>
     (spans, counts)
 }
 
-/// An offset as a span holds it. Only spans that are invalid to begin with reach beyond.
+/// Clamps a span offset to `i32`. Only spans that were already invalid exceed that range.
 fn clamped(offset: i64) -> i32 {
     offset.clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32
 }
 
-/// Both lists merged by index.
+/// Merges two lists by index, calling `combine` once per index.
 pub(super) fn merged<A: Copy, B: Copy, C>(
     left: &[(i64, A)],
     right: &[(i64, B)],
@@ -109,22 +111,22 @@ pub(super) fn merged<A: Copy, B: Copy, C>(
     }
 }
 
-/// A zero bucket that suits two histograms.
+/// A zero bucket common to two histograms.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct SharedZero {
-    /// How far it reaches. It cuts no populated bucket of either.
+    /// The zero threshold. It splits no populated bucket of either histogram.
     pub(super) threshold: f64,
-    /// What it holds of the left one.
+    /// The left histogram's zero count at this threshold.
     pub(super) left: f64,
-    /// What it holds of the right one.
+    /// The right histogram's zero count at this threshold.
     pub(super) right: f64,
 }
 
-/// The narrowest zero bucket that suits both.
+/// Returns the narrowest zero bucket common to both histograms.
 pub(super) fn shared_zero(left: &Histogram, right: &Histogram) -> SharedZero {
     let mut mine = (left.zero_count, left.zero_threshold);
     let mut theirs = (right.zero_count, right.zero_threshold);
-    // Each round passes a bucket of one of the two. Thresholds that are NaN never meet and end the loop.
+    // Each iteration absorbs a bucket of one histogram, so the loop ends. A NaN threshold ends it at once.
     while mine.1 > theirs.1 || theirs.1 > mine.1 {
         if mine.1 > theirs.1 {
             theirs = right.zero_count_within(mine.1);
@@ -143,8 +145,8 @@ pub(super) fn shared_zero(left: &Histogram, right: &Histogram) -> SharedZero {
 /// Removes empty buckets and joins spans.
 fn compact_side(spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
     let tight = spans.iter().skip(1).all(|span| span.offset > 0) && spans.iter().all(|span| span.length > 0);
-    let promised: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
-    if tight && promised == counts.len() as u64 && counts.iter().all(|&count| count != 0.0) {
+    let span_total: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
+    if tight && span_total == counts.len() as u64 && counts.iter().all(|&count| count != 0.0) {
         return;
     }
     let (new_spans, new_counts) = packed(Indexed::new(spans, counts).filter(|&(_, count)| count != 0.0));
@@ -152,13 +154,13 @@ fn compact_side(spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
 }
 
 impl Histogram {
-    /// Removes empty buckets and joins adjacent spans. Two histograms of the same observations are then equal.
+    /// Removes empty buckets and joins adjacent spans, so that histograms with the same observations compare equal.
     pub fn compact(&mut self) {
         compact_side(&mut self.positive_spans, &mut self.positive_buckets);
         compact_side(&mut self.negative_spans, &mut self.negative_buckets);
     }
 
-    /// The same observations in the coarser exponential schema `schema`; unchanged if it is not coarser.
+    /// Reduces the resolution to the exponential schema `schema`. Does nothing unless that schema is coarser.
     pub fn reduce(&mut self, schema: i32) {
         if self.uses_custom_buckets() || schema >= self.schema || schema < SCHEMA_MIN {
             return;
@@ -175,15 +177,16 @@ impl Histogram {
         self.schema = schema;
     }
 
-    /// What the zero bucket would hold if it reached up to `threshold`, which must not be below the present one, and how far it
-    /// then really reaches: to the far end of a populated bucket that `threshold` would cut.
+    /// Returns the zero count and the effective threshold after widening the zero bucket to `threshold`, which must not
+    /// be below the current one. If `threshold` would split a populated bucket, it is raised to that bucket's outer
+    /// bound.
     pub(super) fn zero_count_within(&self, threshold: f64) -> (f64, f64) {
         if threshold == self.zero_threshold {
-            // It may lie inside a populated bucket, which the counts of both take into account.
+            // An unchanged threshold may lie inside a populated bucket; both counts already account for that.
             return (self.zero_count, threshold);
         }
         let mut threshold = threshold;
-        // Each round that starts anew has passed a populated negative bucket, so rounds are bounded by buckets.
+        // Each restart absorbs a populated negative bucket, so the loop ends.
         'wider: loop {
             let mut count = self.zero_count;
             for bucket in self.positive() {
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_leaves_populated_buckets_only() {
+    fn compact_keeps_only_populated_buckets() {
         let mut histogram = sample(0, -1, &[0.0, 1.0, 0.0, 0.0, 2.0, 3.0, 0.0]);
         histogram.compact();
         assert_eq!(
@@ -250,7 +253,7 @@ mod tests {
 
     #[test]
     fn halving_the_resolution_merges_pairs() {
-        // (0.5,1] stays with (0.25,0.5]; (1,2] and (2,4] become (1,4].
+        // (0.5,1] falls into (0.25,1]; (1,2] and (2,4] merge into (1,4].
         let mut histogram = sample(0, 0, &[1.0, 2.0, 4.0, 8.0]);
         histogram.reduce(-1);
         assert_eq!((histogram.schema, histogram.positive_spans[0].offset), (-1, 0));
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_bounds_are_reconciled_to_those_shared() {
+    fn custom_bounds_are_reduced_to_the_common_ones() {
         assert_eq!(shared_bounds(&[1.0, 2.0, 5.0], &[2.0, 3.0, 5.0, 8.0]), [2.0, 5.0]);
         assert_eq!(shared_bounds(&[1.0], &[2.0]), [0.0; 0]);
         let entries = [(0, 1.0), (1, 2.0), (2, 4.0), (3, 8.0)].into_iter();
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_zero_bucket_swallows_whole_buckets() {
+    fn widened_zero_bucket_absorbs_whole_buckets() {
         let mut histogram = sample(0, 0, &[1.0, 2.0, 4.0]);
         histogram.zero_count = 10.0;
         histogram.zero_threshold = 0.25;

@@ -1,23 +1,22 @@
-//! Quantiles, fractions and moments of native histograms, estimated from the buckets.
+//! Quantiles, fractions and variance of native histograms, estimated from the buckets.
 //!
-//! Inside an exponential bucket observations are assumed to spread evenly over the logarithm; inside the zero bucket and
-//! between custom bounds, evenly over the value.
+//! Interpolation is logarithmic within exponential buckets, and linear within the zero bucket and custom buckets.
 
 use super::{Histogram, buckets::Bucket, compensated::kahan_add};
 
-/// What NaN observations, which are counted but lie in no bucket, did to an estimate.
+/// The effect on an estimate of NaN observations, which are counted but belong to no bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NanEffect {
-    /// There were none.
+    /// There were no NaN observations.
     None,
-    /// They made the estimate higher than it would be without them.
+    /// NaN observations skewed the estimate upwards.
     Skewed,
-    /// They made the estimate NaN.
+    /// NaN observations made the estimate NaN.
     Result,
 }
 
 impl Histogram {
-    /// The `phi`-quantile. Outside 0 to 1 it is infinite.
+    /// Estimates the `phi`-quantile. The result is infinite if `phi` is outside 0 to 1.
     pub fn quantile(&self, phi: f64) -> (f64, NanEffect) {
         if phi < 0.0 {
             return (f64::NEG_INFINITY, NanEffect::None);
@@ -28,7 +27,8 @@ impl Histogram {
         if self.count == 0.0 || phi.is_nan() {
             return (f64::NAN, NanEffect::None);
         }
-        // Counting from the nearer end keeps rounding small. With NaN observations only the lower end is sure.
+        // Counting from the nearer end reduces rounding errors. With NaN observations, only counting from below is
+        // valid.
         let from_below = self.sum.is_nan() || phi < 0.5;
         let rank = if from_below {
             phi * self.count
@@ -46,7 +46,8 @@ impl Histogram {
         };
         let reached = reached.min(self.count);
         if reached < rank {
-            // Observations in no bucket are NaNs, and then the sum is none; else the histogram contradicts itself.
+            // The buckets hold fewer observations than the count. If the sum is NaN, the rest are NaN observations;
+            // otherwise the histogram is inconsistent.
             return if self.sum.is_nan() {
                 (f64::NAN, NanEffect::Result)
             } else {
@@ -66,13 +67,14 @@ impl Histogram {
         (self.value_inside(&bucket, within / bucket.count), effect)
     }
 
-    /// Whether there are NaN observations, which are counted but lie in no bucket. The sum alone does not tell: infinite observations of
-    /// both signs make it NaN as well.
+    /// Returns whether there are NaN observations, which are counted but belong to no bucket. A NaN sum is not
+    /// sufficient, because infinite observations of both signs produce one too.
     fn has_nan(&self) -> bool {
         self.sum.is_nan() && self.buckets().map(|bucket| bucket.count).sum::<f64>() < self.count
     }
 
-    /// The bucket as quantiles see it: one without an end is given one, or else its other end is the answer (`Err`).
+    /// Adjusts the bounds of `bucket` for interpolation. If the bucket stays unbounded, returns its finite bound as
+    /// `Err`; that bound is the quantile.
     fn clipped_for_quantile(&self, mut bucket: Bucket) -> Result<Bucket, f64> {
         if !self.uses_custom_buckets() {
             if bucket.lower < 0.0 && bucket.upper > 0.0 {
@@ -98,7 +100,7 @@ impl Histogram {
         }
     }
 
-    /// The value below which `fraction` of the observations in `bucket` lie.
+    /// Returns the value below which `fraction` of the observations in `bucket` lie.
     fn value_inside(&self, bucket: &Bucket, fraction: f64) -> f64 {
         if self.uses_custom_buckets() || (bucket.lower <= 0.0 && bucket.upper >= 0.0) {
             return bucket.lower + (bucket.upper - bucket.lower) * fraction;
@@ -111,7 +113,8 @@ impl Histogram {
         }
     }
 
-    /// The share of observations between `lower` and `upper`, and whether there are NaN observations, which are in no share.
+    /// Estimates the fraction of observations between `lower` and `upper`. Also returns whether there are NaN
+    /// observations, which lie in no range.
     pub fn fraction(&self, lower: f64, upper: f64) -> (f64, bool) {
         if self.count == 0.0 || lower.is_nan() || upper.is_nan() {
             return (f64::NAN, false);
@@ -159,7 +162,7 @@ impl Histogram {
         )
     }
 
-    /// The variance of the observations, taking each for the middle of its bucket.
+    /// Estimates the variance by placing each observation at the midpoint of its bucket.
     pub fn variance(&self) -> f64 {
         let mean = self.sum / self.count;
         let (mut variance, mut error) = (0.0, 0.0);
@@ -178,7 +181,7 @@ impl Histogram {
     }
 }
 
-/// The bucket in which the count of those walked so far reaches `rank`, else the last one; and that count.
+/// Returns the bucket in which the cumulative count reaches `rank`, or else the last bucket, and that cumulative count.
 fn bucket_at(buckets: impl Iterator<Item = Bucket>, rank: f64) -> (Bucket, f64) {
     let mut reached = 0.0;
     let mut last = Bucket {
@@ -202,8 +205,8 @@ fn bucket_at(buckets: impl Iterator<Item = Bucket>, rank: f64) -> (Bucket, f64) 
     (last, reached)
 }
 
-/// The share of a bucket's observations below `value`, which lies inside. Nothing can be said about a bucket that reaches to
-/// infinity: what is asked for then gets none of it.
+/// Returns the fraction of a bucket's observations below `value`, which lies inside the bucket. An unbounded bucket
+/// cannot be interpolated, so its observations are treated as lying at its infinite end.
 fn share_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
     if linear {
         if bucket.lower == f64::NEG_INFINITY {
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles() {
+    fn quantiles_are_interpolated_within_buckets() {
         let check = |histogram: &Histogram, table: &[(f64, f64)]| {
             for &(phi, expected) in table {
                 let (value, effect) = histogram.quantile(phi);
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn observations_of_nan_are_ranked_highest() {
+    fn nan_observations_rank_highest() {
         let histogram = Histogram {
             count: 15.0,
             sum: f64::NAN,
@@ -339,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn infinite_observations_of_both_signs_are_none_of_nan() {
+    fn infinities_of_both_signs_are_not_nan_observations() {
         let histogram = Histogram {
             sum: f64::NAN,
             ..exponential(0.0, &[1.0], &[1.0])
@@ -349,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_zero_bucket_covers_of_another_is_not_its_own() {
+    fn bucket_overlapping_the_zero_bucket_is_clipped() {
         let histogram = Histogram {
             zero_threshold: 0.75,
             ..exponential(1.0, &[], &[4.0, 5.0])
@@ -361,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn fractions() {
+    fn fractions_are_interpolated_within_buckets() {
         let check = |histogram: &Histogram, lower: f64, upper: f64, expected: f64| {
             let (value, has_nan) = histogram.fraction(lower, upper);
             assert!(
@@ -391,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn variances() {
+    fn variance_uses_bucket_midpoints() {
         let histogram = Histogram {
             schema: 0,
             sum: -100.0,

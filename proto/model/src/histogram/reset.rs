@@ -1,4 +1,4 @@
-//! Whether a counter was reset between two native histograms.
+//! Counter reset detection for native histograms.
 
 use super::{
     Histogram, ResetHint, Span,
@@ -7,10 +7,10 @@ use super::{
 };
 
 impl Histogram {
-    /// Whether a counter that was at `previous` and is now here must have started anew in between.
+    /// Returns whether the counter was reset between `previous` and this histogram.
     ///
-    /// The hint decides if it is one way or the other. Else any count that fell, and any change of layout that a growing
-    /// counter cannot cause, is a reset.
+    /// A `Reset` or `NotReset` hint is trusted. Otherwise, a decrease of any count is a reset, as is any layout change
+    /// that a growing counter cannot cause.
     pub fn is_reset_since(&self, previous: &Histogram) -> bool {
         match self.reset_hint {
             ResetHint::Reset => return true,
@@ -21,13 +21,13 @@ impl Histogram {
             return true;
         }
         if self.uses_custom_buckets() {
-            return custom_buckets_fell(previous, self);
+            return custom_buckets_decreased(previous, self);
         }
         if self.schema > previous.schema || self.zero_threshold < previous.zero_threshold {
             return true;
         }
         let (zero_count, threshold) = previous.zero_count_within(self.zero_threshold);
-        // A zero bucket that now ends inside a populated bucket of the previous one cannot have grown out of it.
+        // A new zero threshold that splits a populated bucket of the previous histogram implies a reset.
         if threshold != self.zero_threshold || self.zero_count < zero_count {
             return true;
         }
@@ -38,27 +38,27 @@ impl Histogram {
                 .filter(|&(index, _)| bound(index, self.schema) > self.zero_threshold)
                 .collect::<Vec<_>>()
         };
-        fell(
+        any_bucket_decreased(
             &side(&previous.positive_spans, &previous.positive_buckets, previous.schema),
             &side(&self.positive_spans, &self.positive_buckets, self.schema),
-        ) || fell(
+        ) || any_bucket_decreased(
             &side(&previous.negative_spans, &previous.negative_buckets, previous.schema),
             &side(&self.negative_spans, &self.negative_buckets, self.schema),
         )
     }
 }
 
-fn custom_buckets_fell(before: &Histogram, after: &Histogram) -> bool {
+fn custom_buckets_decreased(before: &Histogram, after: &Histogram) -> bool {
     let bounds = shared_bounds(&before.custom_values, &after.custom_values);
     let side = |histogram: &Histogram| -> Sparse<f64> {
         let entries = Indexed::new(&histogram.positive_spans, &histogram.positive_buckets);
         regrouped(entries, between(&histogram.custom_values, &bounds), |a, b| a + b)
     };
-    fell(&side(before), &side(after))
+    any_bucket_decreased(&side(before), &side(after))
 }
 
-/// Whether any bucket of `before` holds less in `after`.
-fn fell(before: &[(i64, f64)], after: &[(i64, f64)]) -> bool {
+/// Returns whether any bucket has a lower count in `after` than in `before`.
+fn any_bucket_decreased(before: &[(i64, f64)], after: &[(i64, f64)]) -> bool {
     let mut after = after.iter().peekable();
     before.iter().any(|&(index, count)| {
         while after.next_if(|entry| entry.0 < index).is_some() {}
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_shows_in_any_bucket() {
+    fn decrease_in_any_bucket_is_a_reset() {
         let check = |before: &Histogram, after: &Histogram, expected| {
             assert_eq!(after.is_reset_since(before), expected, "{before:?} then {after:?}");
         };
@@ -105,7 +105,7 @@ mod tests {
         check(&before, &sample(1, 5.0, 0, &[1.0, 1.0, 3.0]), true);
         check(&before, &sample(1, 5.0, 1, &[2.0, 3.0]), true);
         check(&before, &sample(1, 5.0, -1, &[0.0, 1.0, 2.0, 1.0, 1.0]), false);
-        // A coarser resolution is no reset as long as merged buckets have not shrunk; a finer one is.
+        // A coarser schema is not a reset unless a merged bucket decreased; a finer schema always is.
         check(&before, &sample(0, 5.0, 0, &[1.0, 3.0]), false);
         check(&before, &sample(0, 5.0, 0, &[1.0, 2.0]), true);
         check(&before, &sample(2, 5.0, 0, &[9.0; 9]), true);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_outrank_counts() {
+    fn reset_hints_take_precedence_over_counts() {
         let low = sample(0, 1.0, 0, &[1.0]);
         let high = sample(0, 9.0, 0, &[9.0]);
         assert!(
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_bounds_are_compared_where_they_agree() {
+    fn custom_buckets_are_compared_at_their_common_bounds() {
         let before = custom(&[2.0, 4.0, 6.0], 15.0, &[1.0, 2.0, 5.0, 7.0]);
         let after = custom(&[2.0, 3.0, 4.0, 6.0], 15.0, &[1.0, 0.0, 1.0, 5.0, 8.0]);
         assert!(after.is_reset_since(&before), "3 observations in (2,4] became 1");

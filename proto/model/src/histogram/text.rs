@@ -1,4 +1,4 @@
-//! A native histogram as text, as `count_values` and error messages show it.
+//! Text formatting of native histograms, for `count_values` and error messages.
 
 use super::{Histogram, buckets::Bucket};
 use std::fmt;
@@ -7,7 +7,7 @@ use std::fmt;
 impl fmt::Display for Histogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{count:{}, sum:{}", Shortest(self.count), Shortest(self.sum))?;
-        // Custom buckets have no zero bucket, whatever arithmetic with NaN left in its place.
+        // Histograms with custom buckets have no zero bucket, even if arithmetic left a NaN zero count.
         let zero = (!self.uses_custom_buckets()).then(|| self.zero_bucket());
         for bucket in self.negative().rev().chain(zero).chain(self.positive()) {
             if bucket.count != 0.0 {
@@ -33,8 +33,8 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// A float with the fewest digits that tell it from its neighbours, and with an exponent below 1e-4 and from 1e6 on: as Prometheus
-/// prints floats in messages.
+/// Formats a float as Prometheus does in messages: with the fewest digits that round-trip, and with an exponent below
+/// 1e-4 and from 1e6 upwards.
 #[derive(Debug, Clone, Copy)]
 pub struct Shortest(pub f64);
 
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_are_printed_as_in_messages() {
+    fn floats_are_formatted_like_prometheus_messages() {
         let check = |value: f64, expected: &str| assert_eq!(Shortest(value).to_string(), expected);
         check(0.0, "0");
         check(-0.0, "-0");

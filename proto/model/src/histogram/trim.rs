@@ -1,42 +1,42 @@
-//! Cutting observations above or below a value out of a native histogram: the operators `</` and `>/`.
+//! Removes the observations above or below a value from a native histogram: the `</` and `>/` operators.
 //!
-//! The bucket that the value lies in is divided as quantiles would divide it. As soon as anything is cut, count and sum are
-//! estimated anew from what is left.
+//! The bucket that contains the value is split by the same interpolation as for quantiles. If anything is removed, the
+//! count and sum are re-estimated from the remaining buckets.
 
 use super::{Histogram, buckets::Bucket};
 
-/// Which observations stay.
+/// Which observations to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// Those below the cut.
+    /// Observations below the cut.
     Below,
-    /// Those above the cut.
+    /// Observations above the cut.
     Above,
 }
 
-/// How observations spread inside a bucket.
+/// How observations are assumed to be distributed within a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Spread {
+enum Distribution {
     Linear,
     Positive,
     Negative,
 }
 
-/// What stays of a bucket: observations, and the value that stands for them.
-type Rest = (f64, f64);
+/// The remainder of a bucket: its count and a representative value.
+type Remainder = (f64, f64);
 
 impl Histogram {
-    /// The histogram without the observations on the other side of `cut`.
+    /// Returns a copy with only the observations on the `keep` side of `cut`.
     pub fn trimmed(&self, cut: f64, keep: Keep) -> Histogram {
         let mut result = self.clone();
         let positive = if self.uses_custom_buckets() {
-            Spread::Linear
+            Distribution::Linear
         } else {
-            Spread::Positive
+            Distribution::Positive
         };
         let (mut count, mut sum) = (0.0, 0.0);
         let mut changed = false;
-        let mut settle = |kept: &mut f64, (rest, middle): Rest| {
+        let mut accumulate = |kept: &mut f64, (rest, middle): Remainder| {
             count += rest;
             sum += middle * rest;
             changed |= *kept != rest;
@@ -44,12 +44,12 @@ impl Histogram {
         };
         for (kept, bucket) in result.positive_buckets.iter_mut().zip(self.positive()) {
             if bucket.count != 0.0 {
-                settle(kept, rest_of(&bucket, cut, keep, positive));
+                accumulate(kept, trim_bucket(&bucket, cut, keep, positive));
             }
         }
         for (kept, bucket) in result.negative_buckets.iter_mut().zip(self.negative()) {
             if bucket.count != 0.0 {
-                settle(kept, rest_of(&bucket, cut, keep, Spread::Negative));
+                accumulate(kept, trim_bucket(&bucket, cut, keep, Distribution::Negative));
             }
         }
         if let Some(mut bucket) = self.zero() {
@@ -58,7 +58,10 @@ impl Histogram {
                 (false, true) => bucket.upper = 0.0,
                 (true, true) | (false, false) => {}
             }
-            settle(&mut result.zero_count, rest_of(&bucket, cut, keep, Spread::Linear));
+            accumulate(
+                &mut result.zero_count,
+                trim_bucket(&bucket, cut, keep, Distribution::Linear),
+            );
         }
         if !changed {
             return result;
@@ -69,36 +72,37 @@ impl Histogram {
     }
 }
 
-fn rest_of(bucket: &Bucket, cut: f64, keep: Keep, spread: Spread) -> Rest {
+fn trim_bucket(bucket: &Bucket, cut: f64, keep: Keep, distribution: Distribution) -> Remainder {
     let (whole, none) = match keep {
         Keep::Below => (bucket.upper <= cut, bucket.lower >= cut || cut.is_nan()),
         Keep::Above => (bucket.lower >= cut, bucket.upper <= cut || cut.is_nan()),
     };
     if whole {
-        return (bucket.count, middle(bucket.lower, bucket.upper, spread));
+        return (bucket.count, middle(bucket.lower, bucket.upper, distribution));
     }
     if none {
         return (0.0, 0.0);
     }
     if bucket.lower == f64::NEG_INFINITY {
-        return rest_of_lowest(bucket, cut, keep);
+        return trim_lowest_bucket(bucket, cut, keep);
     }
     if bucket.upper == f64::INFINITY {
-        // How far up observations reach is unknown: none can be said to lie below the cut, all may lie above.
+        // The bucket has no upper bound, so all its observations are treated as lying above the cut.
         return match keep {
             Keep::Below => (0.0, 0.0),
             Keep::Above => (bucket.count, cut),
         };
     }
-    let below = bucket.count * share_below(bucket, cut, spread);
+    let below = bucket.count * share_below(bucket, cut, distribution);
     match keep {
-        Keep::Below => (below, middle(bucket.lower, cut, spread)),
-        Keep::Above => (bucket.count - below, middle(cut, bucket.upper, spread)),
+        Keep::Below => (below, middle(bucket.lower, cut, distribution)),
+        Keep::Above => (bucket.count - below, middle(cut, bucket.upper, distribution)),
     }
 }
 
-/// The lowest custom bucket has no lower bound; it is taken to begin at zero when its upper bound is positive.
-fn rest_of_lowest(bucket: &Bucket, cut: f64, keep: Keep) -> Rest {
+/// Trims the lowest custom bucket. It has no lower bound, so it is assumed to start at zero if its upper bound is
+/// positive.
+fn trim_lowest_bucket(bucket: &Bucket, cut: f64, keep: Keep) -> Remainder {
     let begins_at_zero = bucket.upper > 0.0 && bucket.upper.is_finite();
     match keep {
         Keep::Below if begins_at_zero && cut > 0.0 => (bucket.count * cut / bucket.upper, cut / 2.0),
@@ -110,33 +114,33 @@ fn rest_of_lowest(bucket: &Bucket, cut: f64, keep: Keep) -> Rest {
     }
 }
 
-/// The share of observations below `cut`, which lies inside the finite bucket.
-fn share_below(bucket: &Bucket, cut: f64, spread: Spread) -> f64 {
+/// Returns the fraction of observations below `cut`, which lies inside the finite bucket.
+fn share_below(bucket: &Bucket, cut: f64, distribution: Distribution) -> f64 {
     let logs = || (bucket.lower.abs().log2(), bucket.upper.abs().log2(), cut.abs().log2());
-    match spread {
-        Spread::Linear => (cut - bucket.lower) / (bucket.upper - bucket.lower),
-        Spread::Positive => {
+    match distribution {
+        Distribution::Linear => (cut - bucket.lower) / (bucket.upper - bucket.lower),
+        Distribution::Positive => {
             let (lower, upper, cut) = logs();
             (cut - lower) / (upper - lower)
         }
-        Spread::Negative => {
+        Distribution::Negative => {
             let (lower, upper, cut) = logs();
             1.0 - (cut - upper) / (lower - upper)
         }
     }
 }
 
-/// The value that stands for the observations between two bounds.
-fn middle(lower: f64, upper: f64, spread: Spread) -> f64 {
+/// Returns the representative value of the observations between two bounds.
+fn middle(lower: f64, upper: f64, distribution: Distribution) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,
         (true, false) if upper > 0.0 => upper / 2.0,
         (true, false) => upper,
         (false, true) => lower,
-        (false, false) => match spread {
-            Spread::Linear => (lower + upper) / 2.0,
-            Spread::Positive => (lower * upper).abs().sqrt(),
-            Spread::Negative => -(lower * upper).abs().sqrt(),
+        (false, false) => match distribution {
+            Distribution::Linear => (lower + upper) / 2.0,
+            Distribution::Positive => (lower * upper).abs().sqrt(),
+            Distribution::Negative => -(lower * upper).abs().sqrt(),
         },
     }
 }
@@ -175,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_buckets_are_divided_linearly() {
+    fn custom_buckets_are_split_linearly() {
         use Keep::{Above, Below};
         let histogram = custom(&[5.0, 10.0, 15.0, 20.0], &[1.0, 6.0, 4.0, 3.0, 1.0], 172.5);
         check(&histogram, Below, 15.0, 11.0, 97.5);
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_buckets_are_kept_or_dropped_whole() {
+    fn unbounded_buckets_are_kept_or_dropped_whole() {
         use Keep::{Above, Below};
         let at_zero = custom(&[0.0], &[1.0, 100.0], 33.0);
         check(&at_zero, Below, 10.0, 1.0, 0.0);
@@ -211,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn exponential_buckets_are_divided_by_the_logarithm() {
+    fn exponential_buckets_are_split_logarithmically() {
         use Keep::{Above, Below};
         let histogram = Histogram {
             sum: -6.75,

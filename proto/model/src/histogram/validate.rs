@@ -1,7 +1,7 @@
-//! Whether a native histogram agrees with itself: the rules that Prometheus holds incoming histograms to.
+//! Validation of native histograms, by the rules that Prometheus applies on ingestion.
 //!
-//! Called for each histogram that comes from outside, before it is handed to a taker. Integer and float histograms differ in one
-//! rule: only integer bucket counts must add up to the count, since floats lose digits when they are scaled.
+//! Every incoming histogram is validated before it is pushed. Bucket counts must add up to the total only in integer
+//! histograms, because float counts lose precision when they are scaled.
 
 use super::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span};
 use crate::stale::is_stale;
@@ -9,32 +9,32 @@ use crate::stale::is_stale;
 /// Lowest and highest exponential schema.
 const EXPONENTIAL_SCHEMAS: std::ops::RangeInclusive<i32> = -4..=8;
 
-/// Up to here every whole number is a float; larger counts may differ in their last digits.
+/// Integers up to this value are exact as floats; larger counts may be rounded.
 const EXACT_COUNT_MAX: f64 = (1u64 << 53) as f64;
 
-/// How far the buckets of a count beyond [`EXACT_COUNT_MAX`] may miss it, relative to it.
+/// Relative tolerance between the bucket total and a count above [`EXACT_COUNT_MAX`].
 const LARGE_COUNT_TOLERANCE: f64 = 1e-9;
 
-/// What contradicts what in a histogram.
+/// The reason a histogram is invalid.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HistogramFault {
-    /// The schema is neither exponential nor that of custom buckets.
+    /// The schema is neither exponential nor the custom buckets schema.
     #[error("schema {0} is neither between -4 and 8 nor -53")]
     Schema(i32),
-    /// A span after the first lies before the one before it.
+    /// A span other than the first has a negative offset.
     #[error("{side} span {index} has the negative offset {offset}")]
     NegativeOffset {
         /// `positive` or `negative`.
         side: &'static str,
-        /// Which span.
+        /// Index of the span.
         index: usize,
-        /// Its offset.
+        /// The span's offset.
         offset: i32,
     },
-    /// The spans reach beyond what a bucket index can say.
+    /// The spans exceed the range of bucket indexes.
     #[error("{0} spans reach beyond the range of bucket indices")]
     SpanRange(&'static str),
-    /// The spans speak of another number of buckets than there is.
+    /// The span lengths do not add up to the number of buckets.
     #[error("{side} spans have {spans} buckets, but {buckets} are given")]
     BucketNumber {
         /// `positive` or `negative`.
@@ -44,15 +44,15 @@ pub enum HistogramFault {
         /// Number of bucket counts.
         buckets: usize,
     },
-    /// A count is negative or no number.
+    /// A count is negative or NaN.
     #[error("{what} has the count {count}, which is negative or NaN")]
     NegativeCount {
-        /// Which count.
+        /// The name of the invalid count.
         what: &'static str,
-        /// Its value.
+        /// The invalid count.
         count: f64,
     },
-    /// The buckets do not add up.
+    /// The bucket counts do not add up to the total count.
     #[error("the buckets hold {buckets} observations, the count is {count}")]
     CountMismatch {
         /// Sum of all buckets.
@@ -63,18 +63,18 @@ pub enum HistogramFault {
     /// Custom bounds with an exponential schema.
     #[error("custom bounds are not allowed with exponential schema {0}")]
     UnexpectedBounds(i32),
-    /// A bound is infinite or no number.
+    /// A custom bound is infinite or NaN.
     #[error("custom bound {0} is not finite")]
     BoundNotFinite(f64),
-    /// A bound is not above the one before it.
+    /// The custom bounds are not strictly increasing.
     #[error("custom bound {next} follows {previous}; bounds must increase")]
     BoundOrder {
-        /// The bound before.
+        /// The preceding bound.
         previous: f64,
-        /// The bound that is not above it.
+        /// The bound that does not exceed `previous`.
         next: f64,
     },
-    /// Custom buckets beyond the last bound's.
+    /// The spans describe buckets outside the custom bounds.
     #[error("spans reach custom bucket {last}, but {bounds} bounds make {} buckets", bounds + 1)]
     BeyondBounds {
         /// Highest index of a bucket.
@@ -88,12 +88,12 @@ pub enum HistogramFault {
 }
 
 impl Histogram {
-    /// Whether this is the marker for the end of a series; its other fields mean nothing.
+    /// Returns whether this is a stale marker, in which case the other fields are meaningless.
     pub fn is_stale(&self) -> bool {
         is_stale(self.sum)
     }
 
-    /// Checks that the histogram agrees with itself. A stale one always does.
+    /// Checks that the histogram is consistent. A stale marker is always valid.
     pub fn validate(&self) -> Result<(), HistogramFault> {
         if self.is_stale() {
             return Ok(());
@@ -135,7 +135,7 @@ impl Histogram {
     }
 
     fn check_counts(&self) -> Result<(), HistogramFault> {
-        // Floats are what rules compute, and zero by zero is NaN.
+        // Float histograms may contain NaN counts, because rules can divide zero by zero.
         let check = |what, count: f64| match count < 0.0 || (self.integer && count.is_nan()) {
             true => Err(HistogramFault::NegativeCount { what, count }),
             false => Ok(count),
@@ -148,7 +148,7 @@ impl Histogram {
         for count in &self.negative_buckets {
             sum += check("a negative bucket", *count)?;
         }
-        // Observations that were NaN count, but lie in no bucket; the sum is NaN then.
+        // NaN observations are counted but belong to no bucket, and they make the sum NaN.
         let too_few_allowed = self.sum.is_nan();
         if self.integer && (sum > self.count || (sum < self.count && !too_few_allowed)) {
             let tolerated =
@@ -164,7 +164,7 @@ impl Histogram {
     }
 }
 
-/// Checks spans against the number of buckets of their side; answers with the highest bucket index that they reach.
+/// Checks the spans of one side against its number of buckets, and returns the highest bucket index.
 pub fn check_spans(side: &'static str, spans: &[Span], buckets: usize) -> Result<Option<i64>, HistogramFault> {
     let mut next = 0i64;
     let mut total = 0u64;
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_that_agree_with_themselves_pass() {
+    fn consistent_histograms_are_valid() {
         check(good(), |_| {}, "");
         check(custom(), |_| {}, "");
         check(Histogram::default(), |_| {}, "");
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_must_fit_their_buckets() {
+    fn span_lengths_must_match_the_bucket_count() {
         check(
             good(),
             |h| h.positive_spans[1].offset = -1,
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn float_counts_must_only_not_be_negative() {
+    fn float_counts_need_not_add_up_but_must_not_be_negative() {
         check(good(), |h| (h.integer, h.count) = (false, 99.5), "");
         check(
             good(),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn schemas_outside_the_defined_ones_fail() {
+    fn undefined_schemas_are_rejected() {
         for schema in [-54, -52, -9, -5, 9, 53, i32::MIN, i32::MAX] {
             check(good(), |h| h.schema = schema, "is neither between -4 and 8 nor -53");
         }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_bounds_must_increase_and_hold_the_buckets() {
+    fn custom_bounds_must_increase_and_cover_the_buckets() {
         check(custom(), |h| h.custom_values = vec![2.0, 2.0], "2 follows 2");
         check(custom(), |h| h.custom_values = vec![3.0, 2.0], "2 follows 3");
         check(custom(), |h| h.custom_values = vec![1.0, f64::INFINITY], "not finite");
@@ -348,12 +348,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_marker_is_not_looked_into() {
+    fn stale_marker_skips_validation() {
         check(good(), |h| (h.sum, h.count, h.schema) = (STALE_NAN, -7.0, 99), "");
     }
 
     #[test]
-    fn counts_beyond_the_exact_range_may_miss_by_rounding() {
+    fn counts_above_2_pow_53_tolerate_rounding() {
         let large = 2f64.powi(60);
         check(good(), |h| (h.count, h.positive_buckets[0]) = (large, large), "");
         check(

@@ -1,7 +1,8 @@
-//! A regular expression of a matcher, ready to be asked.
+//! The compiled regular expression of a matcher.
 //!
-//! Many name values and nothing else: `web-1|web-2|…`, which a dashboard writes for "all" of a list, may have thousands. Those are kept
-//! as a sorted list. It takes a fraction of an automaton's memory and time, and an index can look its values up.
+//! Many expressions are only lists of literals, such as the `web-1|web-2|…` that a dashboard generates for "all",
+//! sometimes with thousands of entries. These are stored as a sorted list, which needs far less memory and time than an
+//! automaton and allows index lookups.
 
 use super::{
     REGEX_BYTES_MAX, RegexError,
@@ -19,46 +20,47 @@ use std::{
     },
 };
 
-/// Ways to combine parts, as in `(a|b)-(1|2)`, up to which an expression counts as a list.
+/// Maximum number of combinations, as in `(a|b)-(1|2)`, for which an expression is expanded to a list.
 const COMBINATIONS_MAX: usize = 256;
 
-/// Bytes of texts that may be made while even a short expression is taken apart.
-const ROOM_MIN: usize = 64 << 10;
+/// Base allocation budget in bytes for expanding an expression to literals.
+const EXPANSION_BYTES_MIN: usize = 64 << 10;
 
-/// Compiled sizes in bytes that are tried, each twice the one before, so that what an automaton takes is roughly known.
+/// The smallest size limit in bytes tried when compiling. The limit doubles until the automaton fits, which yields its
+/// approximate size.
 pub(super) const SIZE_MIN: usize = 8 << 10;
 
-/// Compiled size of a character in a list of host names whose dots stand for any character.
+/// Estimated compiled bytes per pattern character, for a list of host names with unescaped dots.
 const BYTES_PER_CHARACTER: usize = 128;
 
-/// What does not fit into that is refused: a bomb such as `(a{1000}){1000}`, or very many alternatives that are no texts.
+/// Maximum compiled size in bytes. It rejects patterns such as `(a{1000}){1000}` and huge non-literal alternations.
 const SIZE_MAX: usize = 32 << 20;
 
-/// Bytes that the automata of all matchers in the process may take together: a request may have very many.
-const SIZES_TOGETHER_MAX: usize = 512 << 20;
+/// Maximum total size in bytes of all automata in the process, since one request can contain many matchers.
+const TOTAL_SIZE_MAX: usize = 512 << 20;
 
 /// The most work of one match, in bytes of automaton times bytes of text. A match cannot be interrupted.
 const MATCH_COST_MAX: u64 = 1 << 35;
 
-/// What they take.
-static TAKEN: AtomicUsize = AtomicUsize::new(0);
+/// Total size in bytes of all live automata.
+static TOTAL_SIZE: AtomicUsize = AtomicUsize::new(0);
 
-/// Patterns that are longer than this take tens of megabytes while they are read, up to 150.
+/// Parsing a pattern longer than this needs tens of megabytes, up to 150.
 const LONG_BYTES_MIN: usize = 32 << 10;
 
-/// So few of them are read at a time; more wait for their turn, a second or two.
-static LONG_TURNS: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
+/// Limits how many long patterns are parsed concurrently. Others wait, typically a second or two.
+static LONG_PARSE_LOCKS: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
 
 /// Memory for each byte of a pattern while it is parsed.
 const PARSING_BYTES_PER_BYTE: usize = 512;
 
-/// Counts turns, to spread them.
-static NEXT_TURN: AtomicUsize = AtomicUsize::new(0);
+/// Round-robin index into `LONG_PARSE_LOCKS`.
+static NEXT_LOCK: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug, Clone)]
 pub(super) enum Expression {
-    /// Matches these values alone; sorted and distinct.
-    Texts(Arc<[Arc<str>]>),
+    /// Matches exactly these values, which are sorted and distinct.
+    Literals(Arc<[Arc<str>]>),
     Wildcards(Arc<Wildcards>),
     Automaton(Arc<Automaton>),
 }
@@ -119,9 +121,9 @@ impl Capturing {
 }
 
 impl Expression {
-    /// Reads an expression as Prometheus does: in Go's syntax, anchored at both ends, the dot matches newlines.
+    /// Compiles `pattern` as Prometheus does: Go syntax, anchored at both ends, and `.` matches newlines.
     pub(super) fn new(pattern: &str) -> Result<Self, RegexError> {
-        if let Some(texts) = listed(pattern) {
+        if let Some(texts) = parse_literal_list(pattern) {
             return Ok(Self::texts(texts));
         }
         let translated = re2::translate(pattern, re2::Anchoring::AfterParsing)?;
@@ -129,12 +131,12 @@ impl Expression {
             wildcards.charge().map_err(refused)?;
             return Ok(Self::Wildcards(Arc::new(wildcards)));
         }
-        let turn = || LONG_TURNS[NEXT_TURN.fetch_add(1, Relaxed) % LONG_TURNS.len()].lock();
-        let _turn = (pattern.len() > LONG_BYTES_MIN).then(turn);
+        let lock_next = || LONG_PARSE_LOCKS[NEXT_LOCK.fetch_add(1, Relaxed) % LONG_PARSE_LOCKS.len()].lock();
+        let _guard = (pattern.len() > LONG_BYTES_MIN).then(lock_next);
         let _parsing = hold_for_parsing(pattern)?;
         let mut match_bytes_max = None;
         if let Ok(hir) = regex_syntax::parse(&translated) {
-            if let Some(texts) = whole_texts(&hir, translated.len()) {
+            if let Some(texts) = expand_to_literals(&hir, translated.len()) {
                 return Ok(Self::texts(texts));
             }
             match_bytes_max = hir.properties().maximum_len();
@@ -147,12 +149,12 @@ impl Expression {
     fn texts(mut texts: Vec<Arc<str>>) -> Self {
         texts.sort_unstable();
         texts.dedup();
-        Self::Texts(texts.into())
+        Self::Literals(texts.into())
     }
 
     pub(super) fn is_match(&self, value: &str) -> bool {
         match self {
-            Self::Texts(texts) => texts.binary_search_by(|text| (**text).cmp(value)).is_ok(),
+            Self::Literals(texts) => texts.binary_search_by(|text| (**text).cmp(value)).is_ok(),
             Self::Wildcards(wildcards) => wildcards.is_match(value),
             Self::Automaton(automaton) => automaton.regex.is_match(value),
         }
@@ -161,12 +163,12 @@ impl Expression {
 
 impl Automaton {
     fn new(translated: &str, size_max: usize) -> Result<Self, RegexError> {
-        // A long pattern needs about so much, and each try takes its time.
+        // Each attempt is expensive, so start at the size that the pattern's length suggests.
         let likely = translated.len().saturating_mul(BYTES_PER_CHARACTER).next_power_of_two();
         let mut size = likely.clamp(SIZE_MIN, size_max);
         let mut hold = Hold::current();
         loop {
-            check_awaited()?;
+            check_not_cancelled()?;
             // The forward and the reverse automaton, and their caches, which are seldom full.
             hold.set(2 * size + cache_bytes(size) / 2).map_err(refused)?;
             let mut builder = regex::RegexBuilder::new(translated);
@@ -179,8 +181,8 @@ impl Automaton {
     }
 
     fn charged(regex: regex::Regex, size: usize, hold: Hold) -> Result<Self, RegexError> {
-        let with_this = |taken: usize| taken.checked_add(size).filter(|sizes| *sizes <= SIZES_TOGETHER_MAX);
-        match TAKEN.fetch_update(Relaxed, Relaxed, with_this) {
+        let with_this = |taken: usize| taken.checked_add(size).filter(|sizes| *sizes <= TOTAL_SIZE_MAX);
+        match TOTAL_SIZE.fetch_update(Relaxed, Relaxed, with_this) {
             Ok(_) => Ok(Self {
                 regex,
                 size,
@@ -188,7 +190,7 @@ impl Automaton {
                 match_bytes_max: usize::MAX,
                 _hold: hold,
             }),
-            Err(_) => Err(RegexError::Exhausted(SIZES_TOGETHER_MAX)),
+            Err(_) => Err(RegexError::Exhausted(TOTAL_SIZE_MAX)),
         }
     }
 
@@ -212,7 +214,7 @@ impl Automaton {
 
 impl Drop for Automaton {
     fn drop(&mut self) {
-        TAKEN.fetch_sub(self.size, Relaxed);
+        TOTAL_SIZE.fetch_sub(self.size, Relaxed);
     }
 }
 
@@ -229,12 +231,12 @@ fn cache_bytes(size: usize) -> usize {
 
 /// Charges the current read for the trees that parsing `pattern` builds.
 pub(super) fn hold_for_parsing(pattern: &str) -> Result<Hold, RegexError> {
-    check_awaited()?;
+    check_not_cancelled()?;
     let classes = pattern.matches("\\p").count() + pattern.matches("\\P").count();
     Hold::of(pattern.len() * PARSING_BYTES_PER_BYTE + classes * (8 << 10)).map_err(refused)
 }
 
-fn check_awaited() -> Result<(), RegexError> {
+fn check_not_cancelled() -> Result<(), RegexError> {
     match quota::is_abandoned() {
         true => Err(RegexError::Invalid("the request was canceled".to_owned())),
         false => Ok(()),
@@ -248,13 +250,14 @@ fn refused(refusal: Refusal) -> RegexError {
     }
 }
 
-/// Compiles a translated expression within so many bytes.
+/// Compiles a translated expression with a size limit in bytes.
 pub(super) fn compile(translated: &str, size: usize) -> Result<regex::Regex, regex::Error> {
     regex::RegexBuilder::new(translated).size_limit(size).build()
 }
 
-/// The texts of a pattern that is nothing but a list of them, `a|b\.c` or `(a|b)`. Found without the parser, whose trees are large.
-fn listed(pattern: &str) -> Option<Vec<Arc<str>>> {
+/// Returns the literals of a plain list such as `a|b\.c` or `(a|b)`. This avoids the parser, whose syntax trees are
+/// large.
+fn parse_literal_list(pattern: &str) -> Option<Vec<Arc<str>>> {
     if pattern.len() > LIST_BYTES_MAX {
         return None;
     }
@@ -278,13 +281,13 @@ fn listed(pattern: &str) -> Option<Vec<Arc<str>>> {
         return None;
     }
     texts.push(&list[start..]);
-    // Before each takes memory of its own: a million empty ones are one.
+    // Deduplicate before allocating, so that a million empty alternatives cost one allocation.
     texts.sort_unstable();
     texts.dedup();
     Some(texts.into_iter().map(unescaped).collect())
 }
 
-/// The text without the backslashes that escape something.
+/// Removes the escaping backslashes from `text`.
 fn unescaped(text: &str) -> Arc<str> {
     if !text.contains('\\') {
         return text.into();
@@ -297,8 +300,8 @@ fn unescaped(text: &str) -> Arc<str> {
     text.chars().filter(stays).collect::<String>().into()
 }
 
-/// The texts that an expression with its anchors matches, if it can match nothing else.
-fn whole_texts(anchored: &Hir, len: usize) -> Option<Vec<Arc<str>>> {
+/// Returns all strings that an anchored expression matches, if it can be expanded to a list.
+fn expand_to_literals(anchored: &Hir, len: usize) -> Option<Vec<Arc<str>>> {
     let HirKind::Concat(parts) = anchored.kind() else {
         return None;
     };
@@ -309,15 +312,16 @@ fn whole_texts(anchored: &Hir, len: usize) -> Option<Vec<Arc<str>>> {
     if anchors != [true, true] {
         return None;
     }
-    let texts = Room(ROOM_MIN + 8 * len).combined(parts)?.into_iter();
+    let texts = Expander(EXPANSION_BYTES_MIN + 8 * len).combined(parts)?.into_iter();
     texts.map(|text| String::from_utf8(text).ok().map(Arc::from)).collect()
 }
 
-/// How many bytes of texts may still be made. Parts of texts are copied into longer ones again and again.
-struct Room(usize);
+/// Expands an expression to literals within a budget of bytes. The budget is needed because concatenation copies
+/// prefixes repeatedly.
+struct Expander(usize);
 
-impl Room {
-    /// The texts that an expression can match, if there are few forms of them.
+impl Expander {
+    /// Returns all strings that `hir` matches, or `None` if there are too many.
     fn texts(&mut self, hir: &Hir) -> Option<Vec<Vec<u8>>> {
         match hir.kind() {
             HirKind::Empty => Some(vec![Vec::new()]),
@@ -350,7 +354,7 @@ impl Room {
         }
     }
 
-    /// Every text of the first part with every one of the next, and so on.
+    /// Returns the cross product of the strings that `parts` match, concatenated.
     fn combined(&mut self, parts: &[Hir]) -> Option<Vec<Vec<u8>>> {
         let mut all = vec![Vec::new()];
         for part in parts {
@@ -381,7 +385,7 @@ mod tests {
     use std::{sync::mpsc, thread, time::Duration};
 
     #[test]
-    fn lists_are_told_from_other_expressions() {
+    fn literal_lists_are_distinguished_from_other_expressions() {
         let many = |form: fn(u32) -> String, count| (0..count).map(form).collect::<Vec<_>>().join("|");
         let escaped = many(|index| format!("web-{index}\\.example\\.org"), 20_000);
         for (pattern, expected) in [
@@ -405,7 +409,7 @@ mod tests {
             ("(?i)a-much-longer-text", None),
         ] {
             let texts = match Expression::new(pattern).unwrap() {
-                Expression::Texts(texts) => Some(texts.len()),
+                Expression::Literals(texts) => Some(texts.len()),
                 Expression::Automaton(_) | Expression::Wildcards(_) => None,
             };
             assert_eq!(texts, expected, "{:.40}", pattern);
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dashboards_and_scripts_write_is_not_too_large() {
+    fn large_generated_alternations_compile() {
         let join = |form: &dyn Fn(u32) -> String, count| (0..count).map(form).collect::<Vec<_>>().join("|");
         for (pattern, value) in [
             (
@@ -430,11 +434,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pattern_is_refused_before_it_is_parsed() {
+    fn oversized_pattern_is_rejected_before_parsing() {
         let refused = |pattern: String| {
             let error = Expression::new(&pattern).expect_err("it is long").to_string();
-            let told = format!("expression has {} bytes, at most 262144 are allowed", pattern.len());
-            assert!(error.contains(&told), "{error}");
+            let expected = format!("expression has {} bytes, at most 262144 are allowed", pattern.len());
+            assert!(error.contains(&expected), "{error}");
         };
         refused("(a|b.)".repeat(50_000));
         refused("a|".repeat(600_000));
@@ -450,22 +454,22 @@ mod tests {
     }
 
     #[test]
-    fn few_long_patterns_are_read_at_a_time() {
-        let turns = LONG_TURNS.each_ref().map(Mutex::lock);
+    fn concurrent_parsing_of_long_patterns_is_limited() {
+        let guards = LONG_PARSE_LOCKS.each_ref().map(Mutex::lock);
         let (sender, receiver) = mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(move || sender.send(Expression::new(&format!("a+{}", "b".repeat(LONG_BYTES_MIN)))));
             assert!(receiver.recv_timeout(Duration::from_millis(300)).is_err(), "it waits");
-            drop(turns);
+            drop(guards);
             assert!(receiver.recv().unwrap().is_ok());
         });
     }
 
     #[test]
-    fn what_others_take_is_a_temporary_shortage() {
+    fn exceeding_the_total_size_limit_is_a_temporary_error() {
         let regex = || regex::Regex::new("a").unwrap();
-        let error = Automaton::charged(regex(), SIZES_TOGETHER_MAX + 1, Hold::default()).unwrap_err();
-        assert_eq!(error, RegexError::Exhausted(SIZES_TOGETHER_MAX));
+        let error = Automaton::charged(regex(), TOTAL_SIZE_MAX + 1, Hold::default()).unwrap_err();
+        assert_eq!(error, RegexError::Exhausted(TOTAL_SIZE_MAX));
         assert!(
             Automaton::charged(regex(), 1, Hold::default()).is_ok(),
             "what was refused takes nothing"
@@ -473,8 +477,8 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_not_made_longer_and_longer() {
-        // Each group would copy all texts once more.
+    fn literal_expansion_stops_at_its_budget() {
+        // Each group would copy all literals again.
         let many = (0..3000).map(|index| format!("a{index}")).collect::<Vec<_>>().join("|");
         let pattern = format!("({many}){}", "(x)".repeat(3000));
         assert!(matches!(Expression::new(&pattern), Ok(Expression::Automaton(_))));

@@ -4,10 +4,10 @@ use super::{Matcher, TooCostly};
 use futures::FutureExt as _;
 
 /// Work between two yields, in bytes of automaton times bytes of text. At worst that takes tens of milliseconds.
-const TURN: usize = 1 << 29;
+const WORK_PER_YIELD: usize = 1 << 29;
 
 /// The work of visiting a value, apart from its regular expression.
-const VISIT: usize = TURN / 8192;
+const VISIT: usize = WORK_PER_YIELD / 8192;
 
 /// The largest automaton that may be tried on values without a look at their length.
 const BRIEF_BYTES_MAX: usize = 128 << 10;
@@ -22,8 +22,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The pace of a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan is valid
-    /// only if [`Self::check`] succeeds afterwards.
+    /// The pace of a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan is
+    /// valid only if [`Self::check`] succeeds afterwards.
     pub fn bounded() -> Self {
         Self {
             is_bounded: true,
@@ -60,14 +60,14 @@ impl Pace {
     /// Whether `matcher` can be tried on `count` values of usual length without yielding.
     pub fn is_brief(matcher: &Matcher, count: usize) -> bool {
         let size = matcher.automaton_bytes();
-        size <= BRIEF_BYTES_MAX && size.saturating_mul(count) <= TURN / 8
+        size <= BRIEF_BYTES_MAX && size.saturating_mul(count) <= WORK_PER_YIELD / 8
     }
 
     /// Counts a visit to `count` values or series. Returns whether [`Self::pause`] is due.
     #[inline]
     pub fn visit(&mut self, count: usize) -> bool {
         self.spent = self.spent.saturating_add(VISIT.saturating_mul(count));
-        self.spent >= TURN
+        self.spent >= WORK_PER_YIELD
     }
 
     /// Counts trying `matcher` on `value`. Returns whether [`Self::pause`] is due.
@@ -111,13 +111,13 @@ mod tests {
 
     #[test]
     fn a_larger_automaton_pauses_sooner() {
-        let values_per_turn = |pattern: &str| {
+        let values_per_yield = |pattern: &str| {
             let (matcher, mut pace) = (Matcher::new(MatchOp::Regex, "a", pattern).unwrap(), Pace::default());
             (1..).find(|_| pace.spend(&matcher, &"x".repeat(40))).unwrap()
         };
-        assert_eq!(values_per_turn("a|b"), 8192);
-        assert!(values_per_turn(".*a.*") > 1000);
-        assert!(values_per_turn(".*a.{1000}") < 20);
+        assert_eq!(values_per_yield("a|b"), 8192);
+        assert!(values_per_yield(".*a.*") > 1000);
+        assert!(values_per_yield(".*a.{1000}") < 20);
     }
 
     #[test]

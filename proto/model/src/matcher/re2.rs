@@ -1,30 +1,31 @@
-//! Regular expressions as Go's `regexp` package reads them, written so that the `regex` crate reads them the same.
+//! Translates regular expressions from the syntax of Go's `regexp` to that of the `regex` crate.
 //!
-//! Both descend from RE2 and mostly agree. They differ where a query would silently mean something else or be refused: braces
-//! that are no repetition (`/api/{id}`) are literal in Go, `\d`, `\w`, `\s` and `\b` know ASCII only, `\Q…\E` and octal escapes
-//! exist, classes have no set operations, and a repetition cannot be repeated. Matchers reach every store through here, so that
-//! one expression means one thing everywhere. Errors read as Go's do.
+//! Both derive from RE2 and mostly agree, but some differences would change or reject a query. In Go, braces that are
+//! not a repetition (`/api/{id}`) are literal; `\d`, `\w`, `\s` and `\b` are ASCII-only; `\Q…\E` and octal escapes
+//! exist; classes have no set operations; and a repetition cannot be repeated. All matchers use this translation, so an
+//! expression means the same in every store. Error messages match Go's.
 
 use super::RegexError;
 
 /// Size limit of a plain list of alternatives, which bypasses the parser: that of a query.
 pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
-/// Greatest count of a repetition.
+/// Maximum repetition count.
 const REPEAT_MAX: u32 = 1000;
 
-/// Longest pattern in bytes. Its tree takes five hundred times as much while it is read, long before the size of what is compiled can be
-/// looked at. Ten thousand alternatives such as `web-1-.*` are half as long.
+/// Maximum pattern length in bytes. The syntax tree is about 500 times larger, and is built before the compiled size
+/// can be checked. Ten thousand alternatives such as `web-1-.*` use half of this limit.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
 
-/// Most Unicode classes such as `\pL` in a pattern. Each is a table of six kilobytes while it is read.
+/// Maximum number of Unicode classes such as `\pL` in a pattern. Each needs a 6 KB table during parsing.
 const UNICODE_CLASSES_MAX: usize = 1000;
 
-/// What stands around every pattern: anchors, and a dot that matches newlines. Error texts of Go quote it.
+/// The wrapper around every pattern: anchors, and the flag that makes `.` match newlines. Go's error messages quote it.
 const BEFORE: &str = "^(?s:";
 const AFTER: &str = ")$";
 
-/// Whether a pattern is nothing but words, dots and bars, as most are: it means the same in both.
+/// Returns whether `pattern` contains only alphanumerics and `_-./: |`. Such patterns are common and need no
+/// translation.
 pub(super) fn is_plain(pattern: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./: |".contains(&byte);
     pattern.bytes().all(is_plain)
@@ -39,7 +40,7 @@ pub(super) enum Anchoring {
     AfterParsing,
 }
 
-/// The pattern, anchored at both ends, for the `regex` crate.
+/// Translates `pattern` for the `regex` crate and anchors it at both ends.
 pub(super) fn translate(pattern: &str, anchoring: Anchoring) -> Result<String, RegexError> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(RegexError::Invalid(format!(
@@ -71,26 +72,26 @@ pub(super) fn translate(pattern: &str, anchoring: Anchoring) -> Result<String, R
     Ok(translation.out)
 }
 
-/// What a repetition would repeat.
+/// The operand that a following repetition operator would apply to.
 #[derive(Clone, Copy)]
 enum Operand {
-    /// Nothing: the start of the pattern, of a group or of an alternative.
+    /// None: this is the start of the pattern, a group or an alternative.
     Missing,
-    /// Something.
+    /// An item that can be repeated.
     Present,
-    /// A repetition that begins at this byte and cannot be repeated.
+    /// A repetition whose operator starts at this offset. It cannot be repeated again.
     Repetition(usize),
 }
 
 struct Translation<'a> {
     pattern: &'a str,
     anchoring: Anchoring,
-    /// Next byte to read.
+    /// Offset of the next byte to read.
     position: usize,
     out: String,
-    /// Open groups.
+    /// Number of open groups.
     groups: i64,
-    /// Names of groups so far.
+    /// The group names seen so far.
     names: Vec<String>,
     operand: Operand,
 }
@@ -137,7 +138,7 @@ impl Translation<'_> {
         }
     }
 
-    /// The pattern as Go sees it once it was read without anchors: what is quoted up to its end takes in what stands around it.
+    /// Returns the pattern with its anchors, as Go quotes it when an unterminated `\Q` swallows the closing anchor.
     fn whole(&self) -> String {
         format!("{BEFORE}{}{AFTER}", self.pattern)
     }
@@ -166,7 +167,7 @@ impl Translation<'_> {
         self.operand = Operand::Present;
     }
 
-    /// Behind a backslash, outside of classes.
+    /// Translates an escape outside a class. The backslash has been consumed.
     fn escape(&mut self) -> Step {
         let start = self.position - 1;
         let Some(c) = self.peek() else {
@@ -209,7 +210,7 @@ impl Translation<'_> {
         }
     }
 
-    /// `\d`, `\pN` and their like at the position behind the backslash, as a class that may also stand inside another one.
+    /// Translates a class escape such as `\d` or `\pN` to a class that can be nested. The backslash has been consumed.
     fn perl_or_unicode_class(&mut self, start: usize) -> Step<Option<String>> {
         let class = match self.peek() {
             Some('d') => "[0-9]",
@@ -225,7 +226,7 @@ impl Translation<'_> {
         Ok(Some(class.to_owned()))
     }
 
-    /// `\pN`, `\p{Greek}`, `\p{^Greek}`
+    /// Translates `\pN`, `\p{Greek}` or `\p{^Greek}`.
     fn unicode_class(&mut self, start: usize, mut negative: bool) -> Step<String> {
         self.position += 1;
         let name = match self.advance() {
@@ -252,7 +253,7 @@ impl Translation<'_> {
         Ok(class)
     }
 
-    /// The character that an escape stands for, from behind its backslash.
+    /// Parses an escaped character. The backslash has been consumed.
     fn escaped_char(&mut self, start: usize) -> Step<char> {
         let invalid = |end: usize| {
             error(
@@ -275,7 +276,7 @@ impl Translation<'_> {
             'v' => (11, after),
             '0'..='7' => {
                 let length = digits(self.rest(), 8, 3);
-                // One digit alone would refer back to a group.
+                // A single non-zero digit would be a backreference, which is unsupported.
                 if c != '0' && length < 2 {
                     return invalid(after);
                 }
@@ -316,7 +317,7 @@ impl Translation<'_> {
         }
     }
 
-    /// Behind an opening bracket.
+    /// Translates a character class. The `[` has been consumed.
     fn class(&mut self) -> Step {
         let start = self.position - 1;
         self.out.push('[');
@@ -351,7 +352,7 @@ impl Translation<'_> {
         }
     }
 
-    /// `[:alpha:]`; whether there was one.
+    /// Translates a POSIX class such as `[:alpha:]`, and returns whether there was one.
     fn posix_class(&mut self) -> Step<bool> {
         const NAMES: [&str; 14] = [
             "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space", "upper",
@@ -370,7 +371,7 @@ impl Translation<'_> {
         Ok(true)
     }
 
-    /// One character of a class, or a range of them.
+    /// Translates one character or range of the class that starts at offset `class`.
     fn class_range(&mut self, class: usize) -> Step {
         let start = self.position;
         let low = self.class_char(class)?;
@@ -397,7 +398,7 @@ impl Translation<'_> {
         }
     }
 
-    /// Behind an opening parenthesis.
+    /// Translates the opening of a group. The `(` has been consumed.
     fn group(&mut self) -> Step {
         let start = self.position - 1;
         self.groups += 1;
@@ -464,7 +465,7 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// A repetition whose operator begins at `start` and has been read; a `?` behind it makes it lazy.
+    /// Translates the repetition operator that starts at `start` and has been consumed. A following `?` makes it lazy.
     fn repetition(&mut self, start: usize) -> Step {
         let lazy = self.rest().starts_with('?');
         self.position += usize::from(lazy);
@@ -484,7 +485,8 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// How long the `{n,m}` is whose brace was read, the brace included, and whether its numbers are; nothing when it is literal.
+    /// Inspects the `{n,m}` whose `{` has been consumed. Returns its length including both braces and whether the
+    /// counts are valid, or `None` if the brace is a literal.
     fn count(&self) -> Option<(usize, bool)> {
         let rest = self.rest();
         let inner = &rest[..rest.find('}')?];
@@ -511,12 +513,12 @@ impl Translation<'_> {
     }
 }
 
-/// A word boundary that takes only ASCII letters, digits and `_` for words.
+/// An ASCII-only word boundary.
 const ASCII_BOUNDARY: &str = "(?-u:\\b)";
-/// Its opposite.
+/// The negation of [`ASCII_BOUNDARY`].
 const ASCII_NO_BOUNDARY: &str = "(?-u:\\B)";
 
-/// A character that stands for itself, inside and outside of classes.
+/// Appends `c` as a literal, escaped so that it is valid inside and outside classes.
 fn push_literal(out: &mut String, c: char) {
     if regex_syntax::is_meta_character(c) {
         out.push('\\');
@@ -524,7 +526,7 @@ fn push_literal(out: &mut String, c: char) {
     out.push(c);
 }
 
-/// What the `regex` crate says against a pattern that this translation found no fault with, in one line.
+/// Converts an error of the `regex` crate to a one-line message.
 pub(super) fn reason(error: &regex::Error) -> RegexError {
     let text = error.to_string();
     let last = text.rsplit("error: ").next().unwrap_or(&text);

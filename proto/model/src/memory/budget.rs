@@ -194,7 +194,8 @@ impl Budget {
         self.limit
     }
 
-    /// The default bound for a consumer, in bytes. The consumer enforces it, so that an explicit setting can replace it.
+    /// The default bound for a consumer, in bytes. The consumer enforces it, so that an explicit setting can replace
+    /// it.
     pub fn share(&self, consumer: Consumer) -> usize {
         self.limit / 100 * consumer.share_percent()
     }

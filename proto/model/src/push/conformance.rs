@@ -1,4 +1,4 @@
-//! What every [`Push`] must do, whoever implements it. Each implementation's tests call [`check`].
+//! The conformance suite for [`Push`]. The tests of each implementation call [`check`].
 
 use super::{Exception, Push, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome};
 use crate::{
@@ -12,18 +12,18 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Runs every check against a taker that holds nothing yet, at the time `now`. Panics with the broken promise.
+/// Runs all checks against an empty sink, with `now` as the current time. Panics on the first violation.
 pub async fn check(push: &dyn Push, now: Timestamp) {
-    a_new_series_gets_a_number_that_works(push, now).await;
-    an_unknown_number_is_told_and_nothing_of_it_stored(push, now).await;
+    new_series_gets_a_usable_ref(push, now).await;
+    unknown_ref_is_reported_and_nothing_is_stored(push, now).await;
     the_same_sample_again_is_a_duplicate(push, now).await;
     another_value_for_a_timestamp_is_rejected(push, now).await;
-    a_bad_sample_costs_no_good_one(push, now).await;
-    tenants_do_not_share_numbers_or_samples(push, now).await;
-    a_series_may_stand_twice_in_a_batch(push, now).await;
-    histograms_are_judged_one_by_one(push, now).await;
+    rejected_sample_does_not_affect_valid_ones(push, now).await;
+    tenants_do_not_share_refs_or_samples(push, now).await;
+    series_may_occur_twice_in_a_batch(push, now).await;
+    each_histogram_gets_its_own_verdict(push, now).await;
     nan_values_are_compared_by_their_bits(push, now).await;
-    metadata_alone_is_fine(push, now).await;
+    metadata_only_batch_is_accepted(push, now).await;
 }
 
 fn labels(test: &str) -> Labels {
@@ -52,7 +52,7 @@ fn new(test: &str) -> SeriesId {
 }
 
 async fn take(push: &dyn Push, batch: &WriteBatch, now: Timestamp) -> WriteOutcome {
-    push.push(batch, now).await.expect("the taker is available")
+    push.push(batch, now).await.expect("the sink is available")
 }
 
 fn float(series: u32, sample: u32, verdict: Verdict) -> Exception {
@@ -69,7 +69,7 @@ fn sorted(mut exceptions: Vec<Exception>) -> Vec<Exception> {
     exceptions
 }
 
-async fn a_new_series_gets_a_number_that_works(push: &dyn Push, now: Timestamp) {
+async fn new_series_gets_a_usable_ref(push: &dyn Push, now: Timestamp) {
     let first = batch("c", [(new("n1"), vec![(now, 1.0)]), (new("n2"), vec![(now, 2.0)])]);
     let outcome = take(push, &first, now).await;
     assert!(
@@ -81,17 +81,17 @@ async fn a_new_series_gets_a_number_that_works(push: &dyn Push, now: Timestamp) 
     assert_eq!(
         refs.iter().map(|(index, _)| *index).collect::<Vec<_>>(),
         [0, 1],
-        "one number for each new series"
+        "one ref for each new series"
     );
-    assert_ne!(refs[0].1, refs[1].1, "two series have two numbers");
+    assert_ne!(refs[0].1, refs[1].1, "two series have two refs");
     let known = refs
         .iter()
         .map(|(_, reference)| (SeriesId::Known(*reference), vec![(now + 1, 3.0)]));
     let outcome = take(push, &batch("c", known), now).await;
-    assert_eq!(outcome, WriteOutcome::default(), "known numbers are simply written");
+    assert_eq!(outcome, WriteOutcome::default(), "samples of known refs are written");
 }
 
-async fn an_unknown_number_is_told_and_nothing_of_it_stored(push: &dyn Push, now: Timestamp) {
+async fn unknown_ref_is_reported_and_nothing_is_stored(push: &dyn Push, now: Timestamp) {
     let number = SeriesId::Known(SeriesRef(u64::MAX - 7));
     let mixed = batch("c", [(number, vec![(now, 1.0)]), (new("u"), vec![(now, 2.0)])]);
     let outcome = take(push, &mixed, now).await;
@@ -129,13 +129,13 @@ async fn another_value_for_a_timestamp_is_rejected(push: &dyn Push, now: Timesta
     );
 }
 
-async fn a_bad_sample_costs_no_good_one(push: &dyn Push, now: Timestamp) {
-    let far = now + 365 * 24 * 3_600_000;
+async fn rejected_sample_does_not_affect_valid_ones(push: &dyn Push, now: Timestamp) {
+    let future = now + 365 * 24 * 3_600_000;
     let mixed = batch(
         "c",
         [
             (new("g1"), vec![(now, 1.0)]),
-            (new("g2"), vec![(now, 1.0), (far, 2.0), (now + 1, 3.0)]),
+            (new("g2"), vec![(now, 1.0), (future, 2.0), (now + 1, 3.0)]),
             (new("g3"), vec![(now, 1.0)]),
         ],
     );
@@ -157,15 +157,11 @@ async fn a_bad_sample_costs_no_good_one(push: &dyn Push, now: Timestamp) {
     );
 }
 
-async fn tenants_do_not_share_numbers_or_samples(push: &dyn Push, now: Timestamp) {
+async fn tenants_do_not_share_refs_or_samples(push: &dyn Push, now: Timestamp) {
     let outcome = take(push, &batch("one", [(new("t"), vec![(now, 1.0)])]), now).await;
     let number = SeriesId::Known(outcome.refs[0].1);
     let outcome = take(push, &batch("two", [(number, vec![(now, 9.0)])]), now).await;
-    assert_eq!(
-        outcome.unknown,
-        [0],
-        "the number of one tenant means nothing to another"
-    );
+    assert_eq!(outcome.unknown, [0], "a ref is unknown to other tenants");
     let outcome = take(push, &batch("two", [(new("t"), vec![(now, 2.0)])]), now).await;
     assert!(
         outcome.exceptions.is_empty(),
@@ -173,7 +169,7 @@ async fn tenants_do_not_share_numbers_or_samples(push: &dyn Push, now: Timestamp
     );
 }
 
-async fn a_series_may_stand_twice_in_a_batch(push: &dyn Push, now: Timestamp) {
+async fn series_may_occur_twice_in_a_batch(push: &dyn Push, now: Timestamp) {
     let double = batch(
         "c",
         [
@@ -192,7 +188,7 @@ async fn a_series_may_stand_twice_in_a_batch(push: &dyn Push, now: Timestamp) {
     );
 }
 
-async fn histograms_are_judged_one_by_one(push: &dyn Push, now: Timestamp) {
+async fn each_histogram_gets_its_own_verdict(push: &dyn Push, now: Timestamp) {
     let histogram = |count: f64| {
         Arc::new(Histogram {
             integer: true,
@@ -246,7 +242,7 @@ async fn nan_values_are_compared_by_their_bits(push: &dyn Push, now: Timestamp) 
     assert_eq!(sorted(outcome.exceptions), expected);
 }
 
-async fn metadata_alone_is_fine(push: &dyn Push, now: Timestamp) {
+async fn metadata_only_batch_is_accepted(push: &dyn Push, now: Timestamp) {
     let mut batch = batch("c", []);
     batch.metadata.push(Metadata {
         family: "conformance".into(),

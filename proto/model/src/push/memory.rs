@@ -1,6 +1,6 @@
-//! A taker that keeps everything in plain maps: the reference for what [`Push`] promises, and the other end in tests.
+//! An in-memory sink: the reference implementation of [`Push`], and a test double.
 //!
-//! It is slow and unbounded on purpose: each rule of the contract is one line that can be proofread.
+//! It is deliberately simple, slow and unbounded, so that each rule of the contract is easy to verify.
 
 use super::{BatchSeries, Exception, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome};
 use crate::{
@@ -16,26 +16,26 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-/// How far ahead of the time of arrival a sample may be.
+/// How far a timestamp may be ahead of the arrival time, in milliseconds.
 const FUTURE_MS_MAX: i64 = 10 * 60 * 1000;
 
-/// A value at a timestamp, as compared for duplicates: floats by their bits.
+/// A stored sample value, in the form used to detect duplicates.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Stored {
     /// Bits of a float.
     Float(u64),
-    /// A histogram. Stale ones are equal.
+    /// A histogram. All stale histograms count as equal.
     Histogram(Arc<Histogram>),
 }
 
-/// What is kept of one series.
+/// The stored data of one series.
 #[derive(Debug, Clone, Default)]
 pub struct StoredSeries {
     /// Samples by timestamp.
     pub samples: BTreeMap<Timestamp, Stored>,
     /// Start timestamps that came with samples.
     pub starts: BTreeMap<Timestamp, Timestamp>,
-    /// Exemplars in the order in which they came.
+    /// Exemplars in arrival order.
     pub exemplars: Vec<Exemplar>,
 }
 
@@ -43,24 +43,24 @@ pub struct StoredSeries {
 struct State {
     series: BTreeMap<(Tenant, Labels), StoredSeries>,
     metadata: BTreeMap<(Tenant, String), Metadata>,
-    /// Series by their number of this life.
+    /// The series for each ref issued since the last restart.
     refs: BTreeMap<SeriesRef, (Tenant, Labels)>,
-    numbers: BTreeMap<(Tenant, Labels), SeriesRef>,
-    /// Goes on over restarts, so that a number never means another series.
+    refs_by_series: BTreeMap<(Tenant, Labels), SeriesRef>,
+    /// Survives restarts, so that a ref is never reused for another series.
     next_ref: u64,
-    /// What the next pushes answer instead of taking anything.
+    /// If set, pushes return this error and store nothing.
     failure: Option<PushError>,
-    /// How much older than the newest of its series a sample may be; `None` for any age.
+    /// The out-of-order window, relative to the newest sample of a series; `None` accepts any age.
     out_of_order_ms: Option<i64>,
     batches: u64,
 }
 
-/// Takes samples into memory.
+/// A sink that stores samples in memory.
 #[derive(Default)]
-pub struct MemoryTaker(Mutex<State>);
+pub struct MemorySink(Mutex<State>);
 
-impl MemoryTaker {
-    /// An empty taker that accepts samples of any age.
+impl MemorySink {
+    /// Creates an empty sink that accepts samples of any age.
     pub fn new() -> Self {
         Self::default()
     }
@@ -71,19 +71,19 @@ impl MemoryTaker {
         self
     }
 
-    /// Forgets all numbers and keeps all samples.
+    /// Simulates a restart: invalidates all refs and keeps all samples.
     pub fn restart(&self) {
         let mut state = self.0.lock();
         state.refs.clear();
-        state.numbers.clear();
+        state.refs_by_series.clear();
     }
 
-    /// Fails each push with `error` until told otherwise.
+    /// Makes every push fail with `error`. `None` restores normal operation.
     pub fn fail(&self, error: Option<PushError>) {
         self.0.lock().failure = error;
     }
 
-    /// What is stored of a series.
+    /// Returns a copy of the stored data of a series.
     pub fn series(&self, tenant: &Tenant, labels: &Labels) -> Option<StoredSeries> {
         self.0.lock().series.get(&(tenant.clone(), labels.clone())).cloned()
     }
@@ -108,18 +108,18 @@ impl MemoryTaker {
             .cloned()
     }
 
-    /// Samples of all series of all tenants.
+    /// Returns the number of samples of all tenants.
     pub fn sample_count(&self) -> usize {
         self.0.lock().series.values().map(|series| series.samples.len()).sum()
     }
 
-    /// Batches taken so far.
+    /// Returns the number of batches accepted so far.
     pub fn batches(&self) -> u64 {
         self.0.lock().batches
     }
 }
 
-impl Push for MemoryTaker {
+impl Push for MemorySink {
     fn push<'a>(
         &'a self,
         batch: &'a WriteBatch,
@@ -160,14 +160,14 @@ impl State {
     fn resolve(&mut self, tenant: &Tenant, id: &SeriesId) -> Option<(SeriesRef, (Tenant, Labels))> {
         match id {
             SeriesId::Known(reference) => {
-                // A number of another tenant is as unknown as none.
+                // Another tenant's ref is treated as unknown.
                 let key = self.refs.get(reference).filter(|(owner, _)| owner == tenant)?;
                 Some((*reference, key.clone()))
             }
             SeriesId::New(labels) => {
                 let key = (tenant.clone(), Labels::clone(labels));
                 let next_ref = &mut self.next_ref;
-                let reference = *self.numbers.entry(key.clone()).or_insert_with(|| {
+                let reference = *self.refs_by_series.entry(key.clone()).or_insert_with(|| {
                     *next_ref += 1;
                     SeriesRef(*next_ref)
                 });
@@ -261,7 +261,7 @@ impl StoredSeries {
     }
 }
 
-/// Equality of samples: bits of floats, and stale histograms by being stale.
+/// Compares floats by their bits, and treats all stale histograms as equal.
 fn same(one: &Stored, other: &Stored) -> bool {
     match (one, other) {
         (Stored::Histogram(one), Stored::Histogram(other)) => one == other || (one.is_stale() && other.is_stale()),
@@ -280,18 +280,22 @@ fn ranges(starts: &mut [usize; 3], series: &BatchSeries) -> [Range<usize>; 3] {
     ranges
 }
 
+// Released names.
+#[doc(hidden)]
+pub use MemorySink as MemoryTaker;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn it_conforms() {
-        futures::executor::block_on(super::super::conformance::check(&MemoryTaker::new(), 1_700_000_000_000));
+    fn passes_the_push_conformance_suite() {
+        futures::executor::block_on(super::super::conformance::check(&MemorySink::new(), 1_700_000_000_000));
     }
 
     #[test]
-    fn a_restart_forgets_numbers_and_keeps_samples() {
-        let taker = MemoryTaker::new();
+    fn restart_invalidates_refs_and_keeps_samples() {
+        let sink = MemorySink::new();
         let mut batch = WriteBatch::default();
         batch.floats.push(FloatSample {
             at: 1,
@@ -299,10 +303,10 @@ mod tests {
             start: 0,
         });
         batch.finish_series(SeriesId::New(Labels::new([("__name__", "up")]).unwrap()));
-        let outcome = futures::executor::block_on(taker.push(&batch, 1)).unwrap();
+        let outcome = futures::executor::block_on(sink.push(&batch, 1)).unwrap();
         batch.series[0].id = SeriesId::Known(outcome.refs[0].1);
-        taker.restart();
-        let outcome = futures::executor::block_on(taker.push(&batch, 1)).unwrap();
-        assert_eq!((outcome.unknown, taker.sample_count()), (vec![0], 1));
+        sink.restart();
+        let outcome = futures::executor::block_on(sink.push(&batch, 1)).unwrap();
+        assert_eq!((outcome.unknown, sink.sample_count()), (vec![0], 1));
     }
 }

@@ -1,10 +1,11 @@
-//! Parts of batches: some of the series of a batch on their way to one taker, and its outcome told in the terms of the whole.
+//! Extracts a subset of a batch's series for one sink, and maps the outcome back to the whole batch.
 
 use super::{BatchSeries, Exception, SampleKind, SeriesId, WriteBatch, WriteOutcome};
 use std::ops::Range;
 
 impl WriteBatch {
-    /// Where the floats, histograms and exemplars of series `index` lie in their columns. Empty when the batch contradicts itself.
+    /// Returns the ranges of series `index` in the float, histogram and exemplar columns. Invalid offsets are clamped,
+    /// possibly to an empty range.
     #[inline]
     pub fn columns(&self, index: usize) -> [Range<usize>; 3] {
         let ends = |series: &BatchSeries| [series.floats_end, series.histograms_end, series.exemplars_end];
@@ -20,7 +21,7 @@ impl WriteBatch {
         })
     }
 
-    /// The batch of some `series` of this one, each under the name in `ids`. Metadata goes with it.
+    /// Returns a batch with the given `series`, identified by `ids`, and all the metadata.
     pub fn part(&self, series: &[u32], ids: Vec<SeriesId>) -> WriteBatch {
         let mut part = WriteBatch {
             tenant: self.tenant.clone(),
@@ -28,7 +29,7 @@ impl WriteBatch {
             series: Vec::with_capacity(ids.len()),
             ..WriteBatch::default()
         };
-        let whole = series.len() == self.series.len() && (0..).zip(series).all(|(place, index)| place == *index);
+        let whole = series.len() == self.series.len() && (0..).zip(series).all(|(position, index)| position == *index);
         if whole {
             part.floats.clone_from(&self.floats);
             part.histograms.clone_from(&self.histograms);
@@ -49,7 +50,7 @@ impl WriteBatch {
         part
     }
 
-    /// Adds series `index` of `whole` with its samples, under the name `id`.
+    /// Appends series `index` of `whole` and its samples, identified by `id`.
     #[inline]
     fn add_series(&mut self, whole: &WriteBatch, index: usize, id: SeriesId) {
         let [floats, histograms, exemplars] = whole.columns(index);
@@ -69,15 +70,15 @@ impl WriteBatch {
 }
 
 impl WriteOutcome {
-    /// The outcome of a part in the terms of `whole`, of which the part holds the given series in their order. `None` when it names a
-    /// series or a sample that the part does not hold.
+    /// Maps the outcome of a part to the indexes of `whole`. `series` lists the part's series in order. Returns `None`
+    /// if the outcome refers to a series or sample that is not in the part.
     pub fn of_whole(mut self, whole: &WriteBatch, series: &[u32]) -> Option<WriteOutcome> {
-        let place = |index: u32| series.get(index as usize).copied();
+        let position = |index: u32| series.get(index as usize).copied();
         for (index, _) in &mut self.refs {
-            *index = place(*index)?;
+            *index = position(*index)?;
         }
         for index in &mut self.unknown {
-            *index = place(*index)?;
+            *index = position(*index)?;
         }
         if self.exceptions.is_empty() {
             return Some(self);
@@ -102,10 +103,10 @@ fn translate(exception: Exception, whole: &WriteBatch, series: &[u32], starts: &
         SampleKind::Histogram => 1,
         SampleKind::Exemplar => 2,
     };
-    let place = exception.series as usize;
-    let index = *series.get(place)?;
+    let position = exception.series as usize;
+    let index = *series.get(position)?;
     let range = whole.columns(index as usize)[column].clone();
-    let within = (exception.sample as usize).checked_sub(starts[place][column])?;
+    let within = (exception.sample as usize).checked_sub(starts[position][column])?;
     (within < range.len()).then(|| Exception {
         series: index,
         sample: (range.start + within) as u32,
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_finds_its_samples_in_the_whole() {
+    fn outcome_of_a_part_maps_to_indexes_of_the_whole_batch() {
         let whole = whole();
         let series = [0, 3];
         let part = whole.part(&series, vec![SeriesId::New(Labels::empty()); 2]);
@@ -158,13 +159,13 @@ mod tests {
             refs: vec![(1, SeriesRef(9))],
             unknown: vec![0],
         };
-        let told = outcome.of_whole(&whole, &series).unwrap();
-        assert_eq!(told.exceptions, [exception(3, 4), exception(0, 0)]);
-        assert_eq!((told.refs, told.unknown), (vec![(3, SeriesRef(9))], vec![0]));
+        let mapped = outcome.of_whole(&whole, &series).unwrap();
+        assert_eq!(mapped.exceptions, [exception(3, 4), exception(0, 0)]);
+        assert_eq!((mapped.refs, mapped.unknown), (vec![(3, SeriesRef(9))], vec![0]));
     }
 
     #[test]
-    fn a_part_holds_the_samples_of_its_series_in_their_order() {
+    fn part_contains_the_samples_of_its_series_in_order() {
         let whole = whole();
         let ids = |series: &[u32]| {
             let ids = series.iter().map(|index| SeriesId::Known(SeriesRef(u64::from(*index))));
@@ -178,7 +179,7 @@ mod tests {
         let all = [0, 1, 2, 3];
         assert_eq!(whole.part(&all, ids(&all)).series, whole.series);
         assert_eq!(values(&all), [0, 0, 2, 3, 3, 3]);
-        // As many, but not the same.
+        // The same number of series as the whole batch, but a different selection.
         assert_eq!(values(&[3, 2, 1, 0]), [3, 3, 3, 2, 0, 0]);
         assert_eq!(values(&[0, 0, 0, 0]), [0; 8]);
         assert_eq!(values(&[0, 1, 2]), [0, 0, 2]);
@@ -186,15 +187,15 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_of_what_is_not_there_is_none() {
+    fn outcome_with_out_of_range_indexes_is_rejected() {
         let whole = whole();
-        let lies = [exception(2, 0), exception(0, 2), exception(1, 1), exception(1, 5)];
-        for lie in lies {
+        let invalid = [exception(2, 0), exception(0, 2), exception(1, 1), exception(1, 5)];
+        for bad in invalid {
             let outcome = WriteOutcome {
-                exceptions: vec![lie],
+                exceptions: vec![bad],
                 ..WriteOutcome::default()
             };
-            assert_eq!(outcome.of_whole(&whole, &[0, 3]), None, "{lie:?}");
+            assert_eq!(outcome.of_whole(&whole, &[0, 3]), None, "{bad:?}");
         }
         let outcome = WriteOutcome {
             unknown: vec![2],

@@ -40,8 +40,8 @@ impl SelectRequest {
         })
     }
 
-    /// [`Self::asks_block`] for a block in the bucket.
-    pub fn asks_bucket_block(&self, ulid: &str) -> bool {
+    /// [`Self::includes_block`] for a block in the bucket.
+    pub fn includes_bucket_block(&self, ulid: &str) -> bool {
         self.blocks.iter().all(|matcher| match &*matcher.name {
             BLOCK_ID => matcher.matches(ulid),
             BLOCK_ORIGIN => matcher.matches(BUCKET),
@@ -232,7 +232,8 @@ pub trait Aggregation: Send + Sync {
     /// Describes the aggregation to another process; `None` if it cannot be sent.
     fn task(&self) -> Option<&[u8]>;
 
-    /// Series that differ only in this label must be aggregated by the same process, as the buckets of a histogram must.
+    /// Series that differ only in this label must be aggregated by the same process, as the buckets of a histogram
+    /// must.
     fn inseparable_label(&self) -> Option<&str> {
         None
     }
@@ -263,4 +264,13 @@ pub struct PushDown {
     pub deduplication: Option<Deduplication>,
     /// Applied to as many series as pays off; the others are returned.
     pub aggregation: Option<Arc<dyn Aggregation>>,
+}
+
+// Released names.
+impl SelectRequest {
+    #[doc(hidden)]
+    #[inline]
+    pub fn asks_bucket_block(&self, ulid: &str) -> bool {
+        self.includes_bucket_block(ulid)
+    }
 }

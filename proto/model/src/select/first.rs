@@ -4,7 +4,7 @@ use super::{LabelList, SelectError};
 use crate::quota::Hold;
 use std::collections::BTreeSet;
 
-/// Memory of a text besides its bytes: its place in the set and in the list, and the allocator's rounding.
+/// Overhead per string in bytes: its entries in the set and the list, and allocator rounding.
 const TEXT_BYTES: usize = 80;
 
 /// Memory is charged in steps of this size.
@@ -20,7 +20,7 @@ pub struct FirstTexts {
 }
 
 impl FirstTexts {
-    /// Keeps at most `limit`, 0 for all.
+    /// Creates a collector that keeps at most `limit` strings; 0 for no limit.
     pub fn new(limit: usize) -> Self {
         Self {
             items: BTreeSet::new(),
@@ -30,7 +30,7 @@ impl FirstTexts {
         }
     }
 
-    /// Keeps `text` if it is among the first.
+    /// Adds `text` if it is among the `limit` smallest strings so far.
     pub fn add(&mut self, text: &str) -> Result<(), SelectError> {
         let full = self.items.len() == self.limit;
         if full && self.items.last().is_none_or(|last| last.as_str() <= text) || self.items.contains(text) {
@@ -65,7 +65,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_first_of_all_are_kept(texts in proptest::collection::vec("[a-d]{0,3}", 0..60), limit in 0usize..20) {
+        fn keeps_the_smallest_distinct_strings_up_to_the_limit(texts in proptest::collection::vec("[a-d]{0,3}", 0..60), limit in 0usize..20) {
             let mut first = FirstTexts::new(limit);
             for text in &texts {
                 first.add(text).unwrap();

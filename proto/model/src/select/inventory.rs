@@ -19,7 +19,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Describes series whose labels are known by number.
+    /// Returns an identifier for series whose labels are symbol ids.
     pub fn identifier(&self) -> Identifier {
         Identifier::describing(self.key, self.replica_labels.clone(), self.shown.clone())
     }
@@ -63,7 +63,7 @@ impl Contents {
 /// What an inventory lists of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
-    /// Its labels.
+    /// The identity and size of the labels.
     pub labels: Description,
     /// Its chunks in the requested range.
     pub contents: Contents,
@@ -74,7 +74,7 @@ pub trait Inventory: Send {
     /// Appends the next summaries, about a thousand at most and possibly none. Returns whether more may follow.
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError>;
 
-    /// Once all are listed, appends the series with these ascending numbers. A series may have gained samples since it was
-    /// listed. If one is gone or damaged, the call fails.
+    /// Once all are listed, appends the series with these ascending numbers. A series may have gained samples since it
+    /// was listed. If one is gone or damaged, the call fails.
     fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError>;
 }

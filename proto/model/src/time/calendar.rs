@@ -36,7 +36,8 @@ impl Date {
     pub fn of(seconds: i64) -> Self {
         let days = seconds.div_euclid(DAY_SECONDS);
         let second_of_day = seconds.rem_euclid(DAY_SECONDS);
-        // Counted from 1 March of the year 0, years end with the day that leap years add, and 400 of them have always as many days.
+        // Count from 1 March of year 0, so that the leap day ends the year. Every 400-year era has the same number of
+        // days.
         let days_since_march = days + 719_468;
         let era = days_since_march.div_euclid(146_097);
         let day_of_era = days_since_march.rem_euclid(146_097);
@@ -83,7 +84,7 @@ fn is_leap(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
-/// A point in time as RFC 3339 writes it: `1970-01-01T00:00:01.5Z`.
+/// Formats a timestamp as RFC 3339: `1970-01-01T00:00:01.5Z`.
 pub struct Moment(pub Timestamp);
 
 impl fmt::Display for Moment {

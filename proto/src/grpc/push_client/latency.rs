@@ -1,8 +1,8 @@
-//! How long a peer takes to answer, so that nobody waits longer than makes sense.
+//! Estimates a peer's response latency, for adaptive timeouts.
 
 use std::time::Duration;
 
-/// How long answers take, as TCP reckons it.
+/// Smoothed latency and its mean deviation in seconds, computed like TCP's round-trip time.
 #[derive(Debug, Default)]
 pub(super) struct Latency {
     smooth: Option<f64>,
@@ -21,7 +21,7 @@ impl Latency {
         }
     }
 
-    /// What an answer hardly ever exceeds.
+    /// Returns a latency that is rarely exceeded, or `None` before the first observation.
     pub(super) fn usual_max(&self) -> Option<Duration> {
         let seconds = self.smooth? + 4.0 * self.deviation;
         Duration::try_from_secs_f64(seconds).ok()

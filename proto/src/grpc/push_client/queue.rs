@@ -20,14 +20,15 @@ use std::{
 /// A tenant's next message is sent while less than this is on the stream: some 200,000 samples of known series.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// A push without an answer. It stays when nobody waits any more: its message may still lie in a queue, and tells how late the peer is.
+/// A push without a response. It stays queued after its caller gives up, because its message still uses memory and its
+/// age shows how slow the peer is.
 pub(super) struct Waiting {
     pub(super) tenant: Tenant,
     /// When it was sent, or queued if it is not sent yet.
     pub(super) since: Duration,
-    /// Bytes of its message.
+    /// Size of the message in bytes.
     pub(super) bytes: usize,
-    pub(super) answered: oneshot::Sender<Result<WriteOutcome, PushError>>,
+    pub(super) respond: oneshot::Sender<Result<WriteOutcome, PushError>>,
 }
 
 #[derive(Default)]
@@ -146,12 +147,12 @@ mod tests {
         let memory = Budget::new(512 << 20);
         let (mut queue, (stream, mut sent)) = (Queue::new(64 << 20, &memory), unbounded());
         let push = |queue: &mut Queue, id: u8, tenant: &str, bytes: usize| {
-            let (tenant, since, answered) = (Tenant::new(tenant).unwrap(), Duration::ZERO, oneshot::channel().0);
+            let (tenant, since, respond) = (Tenant::new(tenant).unwrap(), Duration::ZERO, oneshot::channel().0);
             let push = Waiting {
                 tenant,
                 since,
                 bytes,
-                answered,
+                respond,
             };
             queue.push(id.into(), push, vec![id].into(), &stream).is_ok()
         };

@@ -1,13 +1,12 @@
-//! The life of the sessions of a push client: opened, watched for silence, given up, opened again.
+//! The lifecycle of a push client's sessions: opening, liveness checks and reconnecting.
 
 use super::{Session, Shared, State};
 use crate::{
     grpc::{
-        causes, endpoint,
+        causes, describe_status, endpoint,
         identity::{Check, IDENTITY_KEY},
         push_server::{PATH, RING},
         raw::Raw,
-        said,
     },
     push::{MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message, write_ping},
 };
@@ -18,7 +17,7 @@ use futures::{
     future::{Either, select},
 };
 use http::uri::PathAndQuery;
-use model::env::Clock;
+use model::{backoff::Backoff, env::Clock};
 use std::{
     future::Future,
     pin::pin,
@@ -27,7 +26,7 @@ use std::{
 };
 use tonic::{Code, Request, Status, Streaming, client::Grpc};
 
-/// What `future` gives, unless it takes longer than `limit`.
+/// Returns the output of `future`, or `None` after the timeout `limit`.
 pub(super) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     match select(pin!(future), clock.sleep(limit)).await {
         Either::Left((value, _)) => Some(value),
@@ -37,20 +36,20 @@ pub(super) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl F
 
 /// Keeps a session open until the client is dropped.
 pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
-    let mut pause = None;
+    let mut retry = 0;
     loop {
         let Some(shared) = weak.upgrade() else { return };
-        let (first, last) = (shared.settings.pause_first, shared.settings.pause_last);
+        let backoff = Backoff::new(shared.settings.pause_first, shared.settings.pause_last);
         let reason = match open(&shared).await {
             Ok((session, messages)) => {
                 tracing::info!(peer = shared.address, "push session opened");
                 shared.counts.sessions.fetch_add(1, Ordering::Relaxed);
                 shared.silent.store(false, Ordering::Relaxed);
                 let send = session.send.clone();
-                // What came too late for the end of the session before.
+                // Fail pushes that were queued after the previous session ended.
                 shared.fail_all("the session ended before the response");
                 shared.state.send_replace(State::Open(session));
-                pause = None;
+                retry = 0;
                 let settings = shared.settings.clone();
                 drop(shared);
                 listen(&weak, &*clock, &settings, messages, send).await
@@ -61,15 +60,14 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
             }
         };
         let Some(shared) = weak.upgrade() else { return };
-        if !matches!(*shared.state.borrow(), State::Away(_)) {
+        if !matches!(*shared.state.borrow(), State::Down(_)) {
             tracing::warn!(peer = shared.address, reason, "push session lost; reconnecting");
         }
-        shared.state.send_replace(State::Away(reason.as_str().into()));
+        shared.state.send_replace(State::Down(reason.as_str().into()));
         shared.fail_all(&reason);
         drop(shared);
-        let next = pause.map_or(first, |pause: Duration| (pause * 2).min(last));
-        pause = Some(next);
-        clock.sleep(next).await;
+        clock.sleep(backoff.delay(retry)).await;
+        retry = retry.saturating_add(1);
     }
 }
 
@@ -87,14 +85,14 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         if let Some(ring) = shared.settings.ring {
             request.metadata_mut().insert(RING, ring.into());
         }
-        let answer = grpc.streaming(request, path, Raw).await;
-        // A server says so at once, or, when something stands before it, with the end of the stream.
+        let response = grpc.streaming(request, path, Raw).await;
+        // `Unimplemented` arrives in the response headers, or at the end of the stream if there is a proxy.
         let refused = |status: Status| {
             let is_foreign = status.code() == Code::Unimplemented;
             shared.foreign.store(is_foreign, Ordering::Relaxed);
-            said(&status)
+            describe_status(&status)
         };
-        let response = answer.map_err(refused)?;
+        let response = response.map_err(refused)?;
         let identity = response.metadata().get(IDENTITY_KEY).map(|value| value.as_bytes());
         // Older versions check the ring themselves.
         let check = shared
@@ -117,9 +115,9 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
             Ok(_) => return Err("did not start the session with a hello message".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
-        let life = shared.lives.next().ok_or("too many sessions; restart this process")?;
+        let epoch = shared.epochs.next().ok_or("too many sessions; restart this process")?;
         let process = Some(process).filter(|process| *process != 0);
-        Ok((Session { life, process, send }, messages))
+        Ok((Session { epoch, process, send }, messages))
     };
     let limit = shared.settings.open_time_max;
     let opened = within(&*shared.clock, limit, opening).await;
@@ -141,13 +139,13 @@ pub(super) fn means_absent(reason: &str) -> bool {
     signs.iter().any(|sign| reason.contains(sign))
 }
 
-/// How often silence is looked at.
+/// Interval between liveness checks.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Silence after which the peer is asked for a sign of life.
+/// Idle time after which the peer is pinged.
 const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// Hands answers to those who wait, until the session ends; gives the reason.
+/// Dispatches responses until the session ends, and returns the reason it ended.
 async fn listen(
     weak: &Weak<Shared>,
     clock: &dyn Clock,
@@ -155,9 +153,9 @@ async fn listen(
     mut messages: Streaming<Bytes>,
     send: UnboundedSender<Bytes>,
 ) -> String {
-    let mut heard = clock.monotonic();
-    // When a sign of life was asked for, as long as none came.
-    let mut asked: Option<Duration> = None;
+    let mut last_received = clock.monotonic();
+    // When the outstanding ping was sent.
+    let mut ping_sent: Option<Duration> = None;
     let mut tick = clock.sleep(TICK);
     loop {
         let message = match select(messages.next(), &mut tick).await {
@@ -173,30 +171,33 @@ async fn listen(
         let now = clock.monotonic();
         match message {
             Some(Some(Ok(message))) => {
-                heard = now;
-                asked = None;
+                last_received = now;
+                ping_sent = None;
                 shared.silent.store(false, Ordering::Relaxed);
                 if let Err(error) = shared.dispatch(&message) {
                     return error;
                 }
             }
-            Some(Some(Err(status))) => return said(&status),
+            Some(Some(Err(status))) => return describe_status(&status),
             Some(None) => return "the peer ended the session".to_owned(),
             None => {}
         }
-        if let Some(time) = shared.unanswered_for().filter(|time| *time > settings.unanswered_max) {
+        if let Some(time) = shared
+            .oldest_pending_age()
+            .filter(|time| *time > settings.unanswered_max)
+        {
             return format!("did not respond to a push for {time:?}");
         }
-        match asked {
-            None if now.saturating_sub(heard) > PING_AFTER => {
+        match ping_sent {
+            None if now.saturating_sub(last_received) > PING_AFTER => {
                 let mut ping = Vec::new();
                 write_ping(0, &mut ping);
-                asked = Some(now);
+                ping_sent = Some(now);
                 if send.unbounded_send(ping.into()).is_err() {
                     return "the session has ended".to_owned();
                 }
             }
-            Some(asked) if now.saturating_sub(asked) > settings.silence_max => {
+            Some(ping_sent) if now.saturating_sub(ping_sent) > settings.silence_max => {
                 if !shared.silent.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         peer = shared.address,
@@ -204,8 +205,8 @@ async fn listen(
                     );
                 }
                 shared.fail_all("does not respond");
-                if now.saturating_sub(asked) > settings.session_silence_max {
-                    return format!("no response for {:?}", now.saturating_sub(heard));
+                if now.saturating_sub(ping_sent) > settings.session_silence_max {
+                    return format!("no response for {:?}", now.saturating_sub(last_received));
                 }
             }
             _ => {}
@@ -222,8 +223,8 @@ impl Shared {
                     if result.as_ref().is_ok_and(|outcome| outcome.has_refused_series()) {
                         self.notes.set(&push.tenant, read_note(message));
                     }
-                    // Whoever waited may have gone.
-                    let _ = push.answered.send(result);
+                    // The caller may have stopped waiting.
+                    let _ = push.respond.send(result);
                 }
                 Ok(())
             }

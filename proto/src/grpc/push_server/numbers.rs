@@ -15,7 +15,7 @@ use std::{collections::HashMap, mem, sync::Arc};
 /// Then the session ends, and the next one begins anew.
 const BUDGET_BYTES_PER_NUMBER: usize = 256;
 
-/// An entry of [`Numbered::numbers`] with the table's spare room.
+/// An entry of [`SeriesNumbers::numbers`] with the table's spare room.
 const INDEX_BYTES: usize = 40;
 
 /// Numbers have 31 bits.
@@ -29,7 +29,7 @@ type Series = (u32, SeriesRef);
 
 /// Series by their number in the session.
 #[derive(Default)]
-pub(super) struct Numbered {
+pub(super) struct SeriesNumbers {
     /// Most numbers that a generation gives.
     max: usize,
     tenants: HashMap<Tenant, u32>,
@@ -45,7 +45,7 @@ pub(super) struct Numbered {
     charge: Option<Charge>,
 }
 
-impl Numbered {
+impl SeriesNumbers {
     fn new(max: usize) -> Self {
         Self { max, ..Self::default() }
     }
@@ -107,7 +107,7 @@ impl Numbered {
         }
         let next = self.tenants.len() as u32;
         let tenant = *self.tenants.entry(tenant.clone()).or_insert(next);
-        // In the order of the batch, so that the numbers of series that travel together are neighbours.
+        // Assign numbers in batch order, so that series that are sent together get consecutive numbers.
         outcome.refs.sort_unstable();
         outcome.refs.retain_mut(|(_, reference)| {
             let known = self.numbers.get(&(tenant, *reference)).copied();
@@ -133,8 +133,8 @@ mod tests {
     use model::label::Labels;
 
     #[test]
-    fn beyond_the_last_number_series_stay_without_one() {
-        let mut numbered = Numbered::new(3);
+    fn new_series_get_no_number_once_the_table_is_full() {
+        let mut numbered = SeriesNumbers::new(3);
         let tenant = Tenant::new("a").unwrap();
         let refs = (0..5).map(|index| (index, SeriesRef(100 + u64::from(index)))).collect();
         let mut outcome = WriteOutcome {
@@ -147,7 +147,7 @@ mod tests {
             [0, 1, 2].map(|number| (number, SeriesRef(u64::from(number))))
         );
         assert!(numbered.is_full());
-        // One that has a number keeps it.
+        // A series that already has a number keeps it.
         let mut again = WriteOutcome {
             refs: vec![(7, SeriesRef(102)), (8, SeriesRef(103))],
             ..WriteOutcome::default()
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn series_are_forgotten_after_two_generations_and_numbers_are_not_reused() {
-        let (mut numbered, tenant) = (Numbered::new(3), Tenant::default());
+        let (mut numbered, tenant) = (SeriesNumbers::new(3), Tenant::default());
         for generation in 0..10_u64 {
             let mut batch = WriteBatch::default();
             for number in 0..2 * generation {

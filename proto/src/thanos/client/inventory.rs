@@ -1,6 +1,6 @@
 //! Calls `thanos.Rules` and `thanos.Targets`.
 
-use super::{StoreClient, check_program, tagged};
+use super::{StoreClient, check_program, tenant_request};
 use crate::thanos::{
     convert::error_of,
     inventory::{
@@ -54,7 +54,7 @@ impl StoreClient {
         kind: i32,
         add: impl Fn(M, &mut Listed<T>) -> Result<(), Status>,
     ) -> Result<Listed<T>, SelectError> {
-        let request = tagged(
+        let request = tenant_request(
             InventoryRequest {
                 kind,
                 ..InventoryRequest::default()

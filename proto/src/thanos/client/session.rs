@@ -2,7 +2,7 @@
 
 use super::{
     super::{SESSION_PATH, SessionFrame, convert},
-    StoreClient, tagged,
+    StoreClient, tenant_request,
 };
 use bytes::Bytes;
 use futures::channel::mpsc;
@@ -25,7 +25,7 @@ impl StoreClient {
         let _ = requests.unbounded_send(SessionFrame { payload: first });
         let (path, codec) = (PathAndQuery::from_static(SESSION_PATH), ProstCodec::default());
         let mut grpc = self.ready().await?;
-        match grpc.streaming(tagged(queued, tenant)?, path, codec).await {
+        match grpc.streaming(tenant_request(queued, tenant)?, path, codec).await {
             Ok(responses) => Ok(Some(SessionStream {
                 requests,
                 responses: self.received(responses),

@@ -1,4 +1,4 @@
-//! What is written by hand, held against the interface descriptions.
+//! Checks the hand-written messages against the schemas.
 
 use super::*;
 use crate::{
@@ -14,7 +14,8 @@ use model::{
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 
-/// Asserts that the description of the message `name` knows every field of `bytes`, and of all that is in it, and writes them alike.
+/// Asserts that the schema of message `name` defines every field in `bytes`, recursively, and re-encodes to the same
+/// length.
 #[track_caller]
 fn assert_described(name: &str, bytes: &[u8]) {
     let message = read(name, bytes);
@@ -35,28 +36,28 @@ fn read(name: &str, bytes: &[u8]) -> DynamicMessage {
     message
 }
 
-fn assert_known(place: &str, message: &DynamicMessage) {
+fn assert_known(path: &str, message: &DynamicMessage) {
     let unknown: Vec<_> = message.unknown_fields().collect();
-    assert!(unknown.is_empty(), "{place} has unknown fields {unknown:?}");
+    assert!(unknown.is_empty(), "{path} has unknown fields {unknown:?}");
     for (field, value) in message.fields() {
-        assert_value_known(&format!("{place}.{}", field.name()), value);
+        assert_value_known(&format!("{path}.{}", field.name()), value);
     }
 }
 
-fn assert_value_known(place: &str, value: &Value) {
+fn assert_value_known(path: &str, value: &Value) {
     match value {
-        Value::Message(message) => assert_known(place, message),
-        Value::List(values) => values.iter().for_each(|value| assert_value_known(place, value)),
-        Value::Map(values) => values.values().for_each(|value| assert_value_known(place, value)),
+        Value::Message(message) => assert_known(path, message),
+        Value::List(values) => values.iter().for_each(|value| assert_value_known(path, value)),
+        Value::Map(values) => values.values().for_each(|value| assert_value_known(path, value)),
         _ => {}
     }
 }
 
 #[test]
-fn every_service_that_is_told_is_described() {
+fn every_advertised_service_has_a_schema() {
     add_reflection(Routes::default(), true).unwrap();
     let pool = DescriptorPool::decode(SCHEMAS).unwrap();
-    for service in SERVICES.iter().skip(1).chain([&TAKING]) {
+    for service in SERVICES.iter().skip(1).chain([&WRITE_SERVICE]) {
         let described = pool.get_service_by_name(service);
         assert!(
             described.is_some_and(|service| service.methods().len() > 0),
@@ -67,8 +68,8 @@ fn every_service_that_is_told_is_described() {
 
 #[test]
 #[should_panic(expected = "unknown fields")]
-fn a_field_that_is_not_described_is_found() {
-    // Field 99, a number.
+fn field_missing_from_the_schema_is_detected() {
+    // Field 99, a varint.
     assert_described("thanos.Label", &[0x98, 0x06, 0x01]);
 }
 
@@ -97,7 +98,7 @@ fn label_set() -> Option<wire::LabelSet> {
 }
 
 #[test]
-fn questions_are_written_as_described() {
+fn requests_match_the_schema() {
     let hints = wire::QueryHints {
         step_millis: 1,
         function: Some(wire::Function { name: "rate".into() }),
@@ -171,7 +172,7 @@ fn questions_are_written_as_described() {
 }
 
 #[test]
-fn series_are_written_as_described() {
+fn series_responses_match_the_schema() {
     let labels = Labels::new([("__name__", "up"), ("job", "x")]).unwrap();
     let chunk = Chunk {
         min_time: 1,
@@ -180,7 +181,7 @@ fn series_are_written_as_described() {
         data: vec![0, 1, 2, 3].into(),
     };
     let series = series::encode(&labels, &[chunk]);
-    // Written by hand, with the encoding named where it is 0 as well, which protobuf leaves out.
+    // The hand-written encoder writes the chunk type even if it is 0, so the lengths cannot be compared.
     let shown = format!("{:?}", read("thanos.Series", &series).get_field_by_name("chunks"));
     assert!(shown.contains(r#"Bytes(b"\0\x01\x02\x03")"#), "{shown}");
     let results = [
@@ -198,7 +199,7 @@ fn series_are_written_as_described() {
 }
 
 #[test]
-fn other_answers_are_written_as_described() {
+fn other_responses_match_the_schema() {
     let (list, warnings) = (vec!["a".to_owned()], vec!["w".to_owned()]);
     let names = wire::LabelNamesResponse {
         names: list.clone(),
@@ -217,7 +218,7 @@ fn other_answers_are_written_as_described() {
         enable_query_stats: true,
     };
     assert_described("hintspb.SeriesRequestHints", &hints.encode_to_vec());
-    let told = wire::SeriesResponseHints {
+    let response_hints = wire::SeriesResponseHints {
         queried_blocks: vec![wire::Block { id: "01A".into() }],
         query_stats: Some(wire::QueryStats {
             postings_fetch_count: 1,
@@ -226,7 +227,7 @@ fn other_answers_are_written_as_described() {
             data_downloaded_size_sum: 4,
         }),
     };
-    assert_described("hintspb.SeriesResponseHints", &told.encode_to_vec());
+    assert_described("hintspb.SeriesResponseHints", &response_hints.encode_to_vec());
     let data = wire::ExemplarData {
         series_labels: label_set(),
         exemplars: vec![wire::Exemplar {
@@ -279,7 +280,7 @@ fn other_answers_are_written_as_described() {
 }
 
 #[test]
-fn writes_are_read_as_described() {
+fn write_requests_match_the_schema() {
     let histogram = Histogram {
         integer: true,
         schema: 1,

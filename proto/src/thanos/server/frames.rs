@@ -1,4 +1,4 @@
-//! An answer with series as frames: the caller's share of them, in pieces that fit.
+//! Splits a Series response into frames of bounded size, applying the requested shard and limit.
 
 use super::{
     super::{
@@ -7,7 +7,7 @@ use super::{
         series,
     },
     limit_of,
-    places::Place,
+    places::Permit,
     portable::{EncodeChunks, Reader, portable},
 };
 use futures::{FutureExt as _, future::Either};
@@ -21,14 +21,14 @@ use prost::Message as _;
 use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, vec};
 use tonic::Status;
 
-/// Bytes of chunks in a frame, about. A frame is in memory up to four times, as chunks, encoded, as a message and on its way, for each
-/// answer that is being given; larger ones are not faster.
+/// Approximate chunk bytes per frame. Each response holds up to four copies of a frame (chunks, encoded series,
+/// message, send buffer), and larger frames are not faster.
 const FRAME_BYTES: usize = 128 << 10;
 
-/// Series in a frame, however many a caller asks for.
+/// Maximum number of series per frame, regardless of the request.
 const FRAME_SERIES_MAX: usize = 1024;
 
-/// Which share of the series the caller wants.
+/// The requested shard of the series.
 pub(super) struct Shard {
     index: u64,
     count: u64,
@@ -55,18 +55,18 @@ impl Shard {
         }))
     }
 
-    fn holds(&self, labels: &Labels) -> bool {
+    fn contains(&self, labels: &Labels) -> bool {
         let counted = labels.filtered(|name| self.labels.iter().any(|label| label == name) == self.by);
         counted.stable_hash() % self.count == self.index
     }
 }
 
-/// An answer that becomes frames, one at a time.
+/// Produces the frames of a response one at a time.
 pub(super) struct Frames {
-    /// `None` after its end.
+    /// `None` after the set is exhausted.
     set: Option<Box<dyn SeriesSet>>,
     batch: vec::IntoIter<Series>,
-    /// Of the series at hand the parts that are not sent yet.
+    /// The unsent parts of the current series.
     parts: VecDeque<(Labels, Vec<Chunk>)>,
     range: TimeRange,
     labels_only: bool,
@@ -75,19 +75,19 @@ pub(super) struct Frames {
     /// The aggregates to send of downsampled chunks.
     aggregates: Vec<i32>,
     shard: Option<Shard>,
-    /// Series that may still be sent.
+    /// Number of series that the limit still allows.
     left: usize,
     frame_series: usize,
     strategy: i32,
     warnings: vec::IntoIter<String>,
-    /// Whether the answer ends with the blocks that it is from.
-    tells_blocks: bool,
-    /// Those blocks, once they are known.
+    /// Whether the response ends with the queried blocks.
+    reports_blocks: bool,
+    /// The queried blocks, once they are known.
     blocks: Option<Vec<String>>,
     /// `Some` if the response ends with the bucket requests that it has caused.
     usage: Option<Arc<BucketUsage>>,
-    /// Held as long as the answer lasts.
-    _place: Place,
+    /// The concurrency slot, held until the response ends.
+    _permit: Permit,
 }
 
 pub(super) type Step = Result<Option<(wire::SeriesResponse, Frames)>, Status>;
@@ -109,20 +109,21 @@ pub(super) async fn step(mut frames: Frames) -> Step {
 }
 
 impl Frames {
-    /// The answer to `request`: `set`, of which `shard` is wanted. With `tells_blocks` it ends with the blocks that it is from.
+    /// Creates the response to `request` from the series of `set` that are in `shard`. With `reports_blocks`, it ends
+    /// with the queried blocks.
     pub(super) fn new(
         set: Box<dyn SeriesSet>,
         request: &wire::SeriesRequest,
         shard: Option<Shard>,
-        tells_blocks: bool,
-        place: Place,
+        reports_blocks: bool,
+        permit: Permit,
         encode: Option<EncodeChunks>,
     ) -> Self {
         let left = match limit_of(request.limit) {
             0 => usize::MAX,
             limit => limit,
         };
-        let asked = usize::try_from(request.response_batch_size).unwrap_or(0);
+        let batch_size = usize::try_from(request.response_batch_size).unwrap_or(0);
         Self {
             set: Some(set),
             batch: Vec::new().into_iter(),
@@ -137,13 +138,13 @@ impl Frames {
             aggregates: request.aggregates.clone(),
             shard,
             left,
-            frame_series: asked.clamp(1, FRAME_SERIES_MAX),
+            frame_series: batch_size.clamp(1, FRAME_SERIES_MAX),
             strategy: wire::strategy(request.partial_response_strategy, request.partial_response_disabled),
             warnings: Vec::new().into_iter(),
-            tells_blocks,
+            reports_blocks,
             blocks: None,
             usage: None,
-            _place: place,
+            _permit: permit,
         }
     }
 
@@ -159,7 +160,7 @@ impl Frames {
 
     async fn next(&mut self) -> Result<Option<SeriesResult>, Status> {
         if let Some(blocks) = self.blocks.take_if(|_| self.set.is_some()) {
-            return Ok(Some(blocks_told(blocks, None)));
+            return Ok(Some(hints_frame(blocks, None)));
         }
         loop {
             let frame = self.gather()?;
@@ -168,23 +169,23 @@ impl Frames {
             }
             let Some(set) = &mut self.set else {
                 let warning = self.warnings.next().map(SeriesResult::Warning);
-                return Ok(warning.or_else(|| Some(blocks_told(self.blocks.take()?, self.usage.as_deref()))));
+                return Ok(warning.or_else(|| Some(hints_frame(self.blocks.take()?, self.usage.as_deref()))));
             };
             match set.next().await {
                 Some(Ok(batch)) if self.left > 0 => self.batch = batch.into_iter(),
                 Some(Err(error)) => return Err(convert::status_of(&error)),
                 _ => {
                     let warnings = set.warnings();
-                    whole(self.strategy, &warnings)?;
+                    check_partial_response(self.strategy, &warnings)?;
                     self.warnings = warnings.into_iter();
-                    self.blocks = self.tells_blocks.then(|| set.blocks());
+                    self.blocks = self.reports_blocks.then(|| set.blocks());
                     self.set = None;
                 }
             }
         }
     }
 
-    /// A frame of what is at hand; `None` when nothing is.
+    /// Builds a frame from the current batch, or returns `None` if the batch is exhausted.
     fn gather(&mut self) -> Result<Option<SeriesResult>, Status> {
         let mut series = Vec::new();
         let mut bytes = 0;
@@ -212,7 +213,7 @@ impl Frames {
             let Some(series) = self.batch.next() else {
                 return Ok(None);
             };
-            if self.shard.as_ref().is_some_and(|shard| !shard.holds(&series.labels)) {
+            if self.shard.as_ref().is_some_and(|shard| !shard.contains(&series.labels)) {
                 continue;
             }
             self.split(series)?;
@@ -220,7 +221,7 @@ impl Frames {
         Ok(self.parts.pop_front())
     }
 
-    /// Takes a series apart into pieces that fit a frame.
+    /// Splits a series into parts that each fit in a frame.
     fn split(&mut self, series: Series) -> Result<(), Status> {
         if self.labels_only {
             self.parts.push_back((series.labels, Vec::new()));
@@ -230,7 +231,7 @@ impl Frames {
         let mut chunks = wanted(&*series.samples, self.range, self.encode, &self.aggregates)?
             .into_iter()
             .peekable();
-        // A series without a chunk in the range is none.
+        // A series without chunks in the range is not sent and does not count towards the limit.
         self.left -= usize::from(chunks.peek().is_some());
         while chunks.peek().is_some() {
             let mut part: Vec<Chunk> = Vec::new();
@@ -274,8 +275,8 @@ fn wanted(
     Ok(chunks)
 }
 
-/// The frame that ends an answer whose caller gave hints.
-fn blocks_told(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult {
+/// Builds the hints frame with the queried blocks and statistics.
+fn hints_frame(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult {
     let query_stats = usage
         .map(BucketUsage::totals)
         .map(|(requests, bytes)| wire::QueryStats {
@@ -295,15 +296,15 @@ fn blocks_told(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult
     })
 }
 
-/// An answer that must be whole, and is not.
-pub(super) fn whole(strategy: i32, warnings: &[String]) -> Result<(), Status> {
+/// Fails if there are warnings and the request disallows partial responses.
+pub(super) fn check_partial_response(strategy: i32, warnings: &[String]) -> Result<(), Status> {
     match warnings.first() {
         Some(warning) if strategy == wire::PartialResponse::Abort as i32 => Err(Status::aborted(warning.clone())),
         _ => Ok(()),
     }
 }
 
-/// A panic is our fault, and ends one call and not the process.
+/// Returns the status for a panic, which fails only its own call.
 pub(super) fn panicked() -> Status {
     Status::internal("cannot build the response; see the server log")
 }

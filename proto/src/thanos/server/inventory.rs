@@ -1,6 +1,6 @@
 //! Serves `thanos.Rules` and `thanos.Targets`.
 
-use super::{Answer, StoreService, frames::whole, streaming};
+use super::{ResponseStream, StoreService, frames::check_partial_response, streaming};
 use crate::thanos::{
     convert::status_of,
     inventory::{
@@ -30,7 +30,10 @@ pub(super) fn routes(router: Router, service: &StoreService) -> Router {
     streaming(router, "/thanos.Targets/Targets", service, targets)
 }
 
-async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<RulesResponse>, Status> {
+async fn rules(
+    service: StoreService,
+    request: Request<InventoryRequest>,
+) -> Result<ResponseStream<RulesResponse>, Status> {
     let caller = service.caller(request.metadata())?;
     let request = request.into_inner();
     let Listed { mut items, warnings } = match &service.inventory {
@@ -40,7 +43,7 @@ async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Res
             .map_err(|error| status_of(&error))?,
         None => Listed::default(),
     };
-    whole(request.partial_response_strategy, &warnings)?;
+    check_partial_response(request.partial_response_strategy, &warnings)?;
     if let 1 | 2 = request.kind {
         items.retain_mut(|group| {
             group
@@ -56,7 +59,10 @@ async fn rules(service: StoreService, request: Request<InventoryRequest>) -> Res
         .boxed())
 }
 
-async fn targets(service: StoreService, request: Request<InventoryRequest>) -> Result<Answer<TargetsResponse>, Status> {
+async fn targets(
+    service: StoreService,
+    request: Request<InventoryRequest>,
+) -> Result<ResponseStream<TargetsResponse>, Status> {
     let caller = service.caller(request.metadata())?;
     let request = request.into_inner();
     let state = match request.kind {
@@ -71,7 +77,7 @@ async fn targets(service: StoreService, request: Request<InventoryRequest>) -> R
             .map_err(|error| status_of(&error))?,
         None => Listed::default(),
     };
-    whole(request.partial_response_strategy, &warnings)?;
+    check_partial_response(request.partial_response_strategy, &warnings)?;
     let batches = stream::iter(items)
         .chunks(BATCH_TARGETS)
         .map(|batch| (Some(batch[..].into()), None));

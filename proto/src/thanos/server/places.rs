@@ -6,27 +6,27 @@ use model::{
 };
 use tonic::Status;
 
-pub(super) use model::admission::Permit as Place;
+pub(super) use model::admission::Permit;
 
 /// Calls that may wait, per call that may run.
-const WAITING_PER_PLACE: usize = 10;
+const WAITING_PER_SLOT: usize = 10;
 
 #[derive(Clone)]
-pub(super) struct Places(Gate);
+pub(super) struct SeriesGate(Gate);
 
-impl Places {
+impl SeriesGate {
     pub(super) fn new(count: usize) -> Self {
         let bounds = Bounds {
             running: count,
             // Streams of one tenant may stall for minutes.
             tenant_running: count - count / 8,
-            waiting: count.max(1) * WAITING_PER_PLACE,
+            waiting: count.max(1) * WAITING_PER_SLOT,
         };
         Self(Gate::new("Series", bounds, |_, _| {}))
     }
 
     /// Waits for a slot, at most until the caller's gRPC deadline cancels the call.
-    pub(super) async fn enter(&self, tenant: &Tenant) -> Result<Place, Status> {
+    pub(super) async fn enter(&self, tenant: &Tenant) -> Result<Permit, Status> {
         let entered = self.0.enter(tenant).await;
         entered.map_err(|full| Status::resource_exhausted(format!("{full} (--store.concurrency)")))
     }
@@ -38,19 +38,19 @@ mod tests {
     use futures::FutureExt as _;
 
     #[tokio::test]
-    async fn some_are_answered_some_wait_and_others_are_told_why_not() {
-        let (places, tenant) = (Places::new(2), Tenant::default());
-        let first = places.enter(&tenant).await.unwrap();
-        let _second = places.enter(&tenant).await.unwrap();
-        let mut waiting: Vec<_> = (0..20).map(|_| Box::pin(places.enter(&tenant))).collect();
+    async fn calls_over_the_limit_queue_until_the_queue_is_full() {
+        let (gate, tenant) = (SeriesGate::new(2), Tenant::default());
+        let first = gate.enter(&tenant).await.unwrap();
+        let _second = gate.enter(&tenant).await.unwrap();
+        let mut waiting: Vec<_> = (0..20).map(|_| Box::pin(gate.enter(&tenant))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
-        let refusal = places.enter(&tenant).await.err().unwrap();
+        let refusal = gate.enter(&tenant).await.err().unwrap();
         assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
         assert!(refusal.message().contains("--store.concurrency"), "{refusal}");
         drop(first);
-        let turn = waiting.remove(0).await.unwrap();
-        drop((turn, waiting));
-        let again = places.enter(&tenant).await;
-        assert!(again.is_ok(), "who goes away leaves the queue");
+        let admitted = waiting.remove(0).await.unwrap();
+        drop((admitted, waiting));
+        let again = gate.enter(&tenant).await;
+        assert!(again.is_ok(), "a cancelled call leaves the queue");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     super::{MESSAGE_BYTES_MAX, SESSION_PATH, SessionFrame, convert},
-    Answer, StoreService,
+    ResponseStream, StoreService,
     caller::Caller,
     frames::panicked,
 };
@@ -44,13 +44,16 @@ pub(super) fn route(router: Router, service: &StoreService) -> Router {
     router.route(SESSION_PATH, post(serve))
 }
 
-fn respond(service: &StoreService, request: Request<Streaming<SessionFrame>>) -> Result<Answer<SessionFrame>, Status> {
+fn respond(
+    service: &StoreService,
+    request: Request<Streaming<SessionFrame>>,
+) -> Result<ResponseStream<SessionFrame>, Status> {
     let open = service.sessions.as_ref();
     let open = open.ok_or_else(|| Status::unimplemented("this process serves no read sessions"))?;
     let tenant = Caller::of(request.metadata(), &service.default_tenant)?.tenant;
     let session = open(service.select.clone(), tenant.clone());
     let queue = (
-        service.places.clone(),
+        service.gate.clone(),
         request.extensions().get::<super::QueueTimer>().cloned(),
     );
     let state = (request.into_inner(), session, queue, tenant);
@@ -59,7 +62,7 @@ fn respond(service: &StoreService, request: Request<Streaming<SessionFrame>>) ->
             return Ok(None);
         };
         // Held for one request only: sessions that wait for each other across processes must not deadlock.
-        let _place = super::QueueTimer::measure(queue.1.as_ref(), queue.0.enter(&tenant)).await?;
+        let _permit = super::QueueTimer::measure(queue.1.as_ref(), queue.0.enter(&tenant)).await?;
         let response = AssertUnwindSafe(session.exchange(request.payload)).catch_unwind().await;
         let payload = (response.map_err(|_| panicked())?).map_err(|error| convert::status_of(&error))?;
         Ok(Some((SessionFrame { payload }, (requests, session, queue, tenant))))

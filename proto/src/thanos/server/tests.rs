@@ -4,7 +4,7 @@ use model::{
     select::{BLOCK_ID, Chunk, LabelList, ReadySet, Samples},
 };
 
-/// A bucket of two blocks without a series.
+/// A source with two blocks and no series.
 struct TwoBlocks;
 
 struct NoSeries(Vec<String>);
@@ -67,7 +67,7 @@ fn matcher(name: &str, value: &str) -> wire::LabelMatcher {
     }
 }
 
-/// The frames of an answer to a question with these hints.
+/// Returns the response frames for a request with these hints.
 async fn frames(hints: Option<wire::Any>) -> Result<Vec<SeriesResult>, Status> {
     let service = StoreService::new(Arc::new(TwoBlocks), || None, |_| Ok(Vec::new()));
     let request = wire::SeriesRequest {
@@ -76,9 +76,9 @@ async fn frames(hints: Option<wire::Any>) -> Result<Vec<SeriesResult>, Status> {
         hints,
         ..wire::SeriesRequest::default()
     };
-    let mut answer = answer_series(service, Request::new(request)).await?;
+    let mut response = serve_series(service, Request::new(request)).await?;
     let mut frames = Vec::new();
-    while let Some(frame) = answer.next().await {
+    while let Some(frame) = response.next().await {
         frames.extend(frame?.result);
     }
     Ok(frames)
@@ -96,16 +96,20 @@ fn blocks_of(frame: Option<&SeriesResult>) -> Vec<String> {
         panic!("no hints but {frame:?}");
     };
     assert_eq!(hints.type_url, wire::RESPONSE_HINTS);
-    let told = wire::SeriesResponseHints::decode(hints.value.clone()).unwrap();
-    told.queried_blocks.into_iter().map(|block| block.id).collect()
+    let response_hints = wire::SeriesResponseHints::decode(hints.value.clone()).unwrap();
+    response_hints
+        .queried_blocks
+        .into_iter()
+        .map(|block| block.id)
+        .collect()
 }
 
 #[tokio::test]
-async fn who_gives_hints_chooses_blocks_and_learns_of_them() {
+async fn request_hints_select_blocks_and_the_response_lists_them() {
     assert_eq!(
         frames(None).await.unwrap(),
         [SeriesResult::Warning("one".to_owned())],
-        "who gives none gets none"
+        "no hints are returned without request hints"
     );
     let all = frames(Some(request_hints(Vec::new()))).await.unwrap();
     assert_eq!(blocks_of(all.last()), ["01A", "01B"]);
@@ -119,7 +123,7 @@ async fn who_gives_hints_chooses_blocks_and_learns_of_them() {
 }
 
 #[tokio::test]
-async fn hints_of_another_kind_are_passed_over_and_broken_ones_refused() {
+async fn unknown_hints_are_ignored_and_malformed_ones_rejected() {
     let other = wire::Any {
         type_url: "type.googleapis.com/hintspb.OfTheFuture".to_owned(),
         value: vec![0xff].into(),
@@ -129,7 +133,7 @@ async fn hints_of_another_kind_are_passed_over_and_broken_ones_refused() {
     assert_eq!(broken.code(), tonic::Code::InvalidArgument, "{broken}");
 }
 
-/// A source without end, whose series have a label of this name and chunks of 64 MiB.
+/// An endless source whose series have a label with this name and each report 64 MiB of chunks.
 struct Endless(&'static str);
 
 struct Large;
@@ -198,8 +202,8 @@ impl SelectTenants for Endless {
 }
 
 #[tokio::test]
-async fn only_labels_that_series_carry_make_an_answer_be_gathered_and_not_without_end() {
-    let ask = async |name: &'static str| {
+async fn series_are_buffered_up_to_a_limit_only_if_a_removed_label_exists() {
+    let request_series = async |name: &'static str| {
         let service = StoreService::new(Arc::new(Endless(name)), || None, |_| Ok(Vec::new()));
         let request = wire::SeriesRequest {
             matchers: vec![matcher("job", "x")],
@@ -207,11 +211,17 @@ async fn only_labels_that_series_carry_make_an_answer_be_gathered_and_not_withou
             without_replica_labels: vec!["replica".to_owned()],
             ..wire::SeriesRequest::default()
         };
-        answer_series(service, Request::new(request)).await
+        serve_series(service, Request::new(request)).await
     };
-    let mut answer = ask("job").await.unwrap();
-    assert!(answer.next().await.unwrap().is_ok(), "it comes as it is read");
-    let refusal = ask("replica").await.unwrap().next().await.unwrap().unwrap_err();
+    let mut response = request_series("job").await.unwrap();
+    assert!(response.next().await.unwrap().is_ok(), "the response is streamed");
+    let refusal = request_series("replica")
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
     assert!(refusal.message().contains("without replica"), "{refusal}");
 }
@@ -224,7 +234,7 @@ async fn the_deprecated_flag_disables_partial_responses() {
         partial_response_disabled: true,
         ..wire::SeriesRequest::default()
     };
-    let mut response = answer_series(service, Request::new(request)).await.unwrap();
+    let mut response = serve_series(service, Request::new(request)).await.unwrap();
     assert_eq!(response.next().await.unwrap().unwrap_err().code(), tonic::Code::Aborted);
 }
 
@@ -257,8 +267,8 @@ async fn xor2_chunks_are_sent_only_on_request() {
             samples: Box::new(Xor2),
         };
         let set = Box::new(ReadySet::remade(vec![series], &NoSeries(Vec::new())));
-        let place = Places::new(1).enter(&Tenant::default()).await.unwrap();
-        let frames = Frames::new(set, &request, None, false, place, Some(|_| chunks(1)));
+        let permit = SeriesGate::new(1).enter(&Tenant::default()).await.unwrap();
+        let frames = Frames::new(set, &request, None, false, permit, Some(|_| chunks(1)));
         let (frame, _) = step(frames).await.unwrap().unwrap();
         let expected = crate::thanos::series::encode(&Labels::empty(), &chunks(encoding));
         assert_eq!(frame.result, Some(SeriesResult::Series(expected)));

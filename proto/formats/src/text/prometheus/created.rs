@@ -24,7 +24,7 @@ type Identity = Vec<(Vec<u8>, Vec<u8>)>;
 pub(super) struct Lookahead {
     /// The current family, if its type has start timestamps.
     family: Option<(Vec<u8>, MetricType)>,
-    /// The offset behind the lines that were searched. No line is searched twice.
+    /// The offset after the lines that were searched. No line is searched twice.
     searched: usize,
     /// The `_created` line that ended the search.
     found: Option<(Identity, Timestamp)>,

@@ -1,23 +1,23 @@
-//! What of a folder or a file would survive a power loss, and what becomes of it then.
+//! The durability model of in-memory files and directories.
 //!
-//! Each keeps two states: what a process sees, and what is safe. A sync makes the second the first; a loss the first the second, with some of
-//! what lay between.
+//! Each has a visible and a durable state. A sync copies the visible state to the durable one. A power loss reverts to
+//! the durable state plus a random part of the unsynced changes.
 
 use std::{collections::BTreeMap, io, ops::Range};
 
-/// A disk keeps or loses this much at once.
+/// Size in bytes of the unit that survives or is lost atomically.
 const SECTOR: usize = 512;
 
-/// Names and what they stand for.
+/// A directory: maps names to node ids.
 #[derive(Default)]
-pub(super) struct Folder {
+pub(super) struct Directory {
     pub(super) names: BTreeMap<String, usize>,
-    pub(super) safe_names: BTreeMap<String, usize>,
-    /// Changes of names since the last sync, in order.
+    pub(super) durable_names: BTreeMap<String, usize>,
+    /// Directory changes since the last sync, in order.
     pub(super) pending: Vec<NameChange>,
 }
 
-/// A change of names that a sync of the folder makes safe.
+/// A directory change, which becomes durable when the directory is synced.
 #[derive(Clone)]
 pub(super) enum NameChange {
     Add(String, usize),
@@ -28,36 +28,36 @@ pub(super) enum NameChange {
 /// The bytes of a file.
 #[derive(Default)]
 pub(super) struct Content {
-    pub(super) seen: Vec<u8>,
-    pub(super) safe: Vec<u8>,
-    /// Up to here `seen` and `safe` are the same.
+    pub(super) visible: Vec<u8>,
+    pub(super) durable: Vec<u8>,
+    /// Length of the common prefix of `visible` and `durable`.
     pub(super) common: usize,
-    /// Ranges that a failed sync dropped from the list of what must be written.
+    /// Dirty ranges that a failed sync dropped. They never become durable.
     pub(super) lost: Vec<(usize, usize)>,
-    /// What the disk does not give back any more.
-    pub(super) gone: Option<Range<usize>>,
+    /// The byte range that can no longer be read.
+    pub(super) unreadable: Option<Range<usize>>,
 }
 
 impl Content {
-    /// All bytes, unless some are gone.
+    /// Returns the contents, or an error if a range is unreadable.
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
-        match self.gone {
+        match self.unreadable {
             Some(_) => Err(io::Error::other("the disk does not give the file back")),
-            None => Ok(self.seen.clone()),
+            None => Ok(self.visible.clone()),
         }
     }
 
-    /// A copy with zeros for what is gone.
+    /// Returns a copy with the unreadable range zeroed, or `None` if there is no such range.
     pub(super) fn salvage(&self) -> Option<Vec<u8>> {
-        let gone = self.gone.clone()?;
-        let mut bytes = self.seen.clone();
-        bytes.get_mut(gone)?.fill(0);
+        let unreadable = self.unreadable.clone()?;
+        let mut bytes = self.visible.clone();
+        bytes.get_mut(unreadable)?.fill(0);
         Some(bytes)
     }
 }
 
-impl Folder {
-    /// Makes `change` in `names`.
+impl Directory {
+    /// Applies `change` to `names`.
     pub(super) fn apply(names: &mut BTreeMap<String, usize>, change: &NameChange) {
         match change {
             NameChange::Add(name, id) => {
@@ -73,49 +73,49 @@ impl Folder {
         }
     }
 
-    /// Makes safe what is seen.
+    /// Makes the pending changes durable.
     pub(super) fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
-            Self::apply(&mut self.safe_names, &change);
+            Self::apply(&mut self.durable_names, &change);
         }
     }
 
-    /// The power goes.
-    pub(super) fn lose(&mut self, luck: &mut Luck) {
-        // A journal keeps the order of changes: the later ones are lost.
-        let kept = luck.below(self.pending.len() as u64 + 1) as usize;
+    /// Simulates a power loss.
+    pub(super) fn power_loss(&mut self, rng: &mut SplitMix) {
+        // A journal preserves the order of changes, so a prefix of them survives.
+        let kept = rng.below(self.pending.len() as u64 + 1) as usize;
         self.pending[..kept]
             .iter()
-            .for_each(|change| Self::apply(&mut self.safe_names, change));
+            .for_each(|change| Self::apply(&mut self.durable_names, change));
         self.pending.clear();
-        self.names = self.safe_names.clone();
+        self.names = self.durable_names.clone();
     }
 }
 
 impl Content {
-    /// Makes safe what is seen, but for what a failed sync lost.
+    /// Makes the visible contents durable, except for ranges dropped by a failed sync.
     pub(super) fn sync(&mut self) {
-        self.safe.truncate(self.common);
-        self.safe.extend_from_slice(&self.seen[self.common..]);
+        self.durable.truncate(self.common);
+        self.durable.extend_from_slice(&self.visible[self.common..]);
         for &(begin, end) in &self.lost {
-            let end = end.min(self.safe.len());
-            self.safe[begin.min(end)..end].fill(0);
+            let end = end.min(self.durable.len());
+            self.durable[begin.min(end)..end].fill(0);
         }
-        self.common = self.seen.len();
+        self.common = self.visible.len();
     }
 
-    /// Writes behind what is seen, or over the last `over` bytes of it.
+    /// Writes `bytes`, starting `over` bytes before the end of the visible contents.
     pub(super) fn write(&mut self, over: usize, bytes: &[u8]) {
-        let begin = self.seen.len() - over;
+        let begin = self.visible.len() - over;
         let (first, rest) = bytes.split_at(over.min(bytes.len()));
-        self.seen[begin..begin + first.len()].copy_from_slice(first);
-        self.seen.extend_from_slice(rest);
+        self.visible[begin..begin + first.len()].copy_from_slice(first);
+        self.visible.extend_from_slice(rest);
         self.common = self.common.min(begin);
     }
 
-    /// Cuts what is seen.
+    /// Truncates the visible contents.
     pub(super) fn truncate(&mut self, len: usize) {
-        self.seen.truncate(len);
+        self.visible.truncate(len);
         self.common = self.common.min(len);
         self.lost.retain_mut(|(begin, end)| {
             *end = (*end).min(len);
@@ -123,37 +123,38 @@ impl Content {
         });
     }
 
-    /// The power goes.
-    pub(super) fn lose(&mut self, luck: &mut Luck) {
-        let (same, before) = (self.common.min(self.safe.len()), self.safe.len());
-        if self.seen.len() >= before {
-            // Of what was written since the last sync some sectors made it, in any order, and the length is any that it ever had.
-            let reached = before + luck.below((self.seen.len() - before) as u64 + 1) as usize;
-            let mut survived = self.seen[..reached].to_vec();
-            survived[..same].copy_from_slice(&self.safe[..same]);
+    /// Simulates a power loss.
+    pub(super) fn power_loss(&mut self, rng: &mut SplitMix) {
+        let (same, before) = (self.common.min(self.durable.len()), self.durable.len());
+        if self.visible.len() >= before {
+            // A random subset of the unsynced sectors survives, and the length is anywhere between the synced and the
+            // visible one.
+            let reached = before + rng.below((self.visible.len() - before) as u64 + 1) as usize;
+            let mut survived = self.visible[..reached].to_vec();
+            survived[..same].copy_from_slice(&self.durable[..same]);
             let mut at = same;
             while at < reached {
                 let end = ((at / SECTOR + 1) * SECTOR).min(reached);
-                if luck.below(3) == 0 {
+                if rng.below(3) == 0 {
                     let old = at.min(before)..end.min(before);
                     survived[at..end].fill(0);
-                    survived[old.clone()].copy_from_slice(&self.safe[old]);
+                    survived[old.clone()].copy_from_slice(&self.durable[old]);
                 }
                 at = end;
             }
-            self.safe = survived;
+            self.durable = survived;
         }
-        self.seen = self.safe.clone();
-        self.common = self.seen.len();
+        self.visible = self.durable.clone();
+        self.common = self.visible.len();
         self.lost.clear();
     }
 }
 
-/// Numbers drawn from a seed.
-pub(super) struct Luck(pub(super) u64);
+/// A seeded random number generator (SplitMix64).
+pub(super) struct SplitMix(pub(super) u64);
 
-impl Luck {
-    /// A number below `bound`, which is over 0.
+impl SplitMix {
+    /// Returns a number below `bound`, which must be positive.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

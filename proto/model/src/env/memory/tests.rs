@@ -1,4 +1,4 @@
-//! What the file system in memory promises.
+//! Tests of the in-memory file system.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn write(fs: &MemoryFs, name: &str, content: &[u8], sync: bool) -> Box<dyn File>
 }
 
 #[test]
-fn only_what_was_synced_is_certain() {
+fn only_synced_data_is_guaranteed_to_survive_power_loss() {
     let (mut lost, mut kept) = (false, false);
     for seed in 0..50 {
         let fs = MemoryFs::new();
@@ -46,7 +46,7 @@ fn only_what_was_synced_is_certain() {
 }
 
 #[test]
-fn what_goes_over_zeros_is_as_uncertain_as_what_is_appended() {
+fn unsynced_writes_to_preallocated_space_may_be_lost() {
     let mut survivors = std::collections::BTreeSet::new();
     for seed in 0..50 {
         let fs = MemoryFs::new();
@@ -76,7 +76,7 @@ fn what_goes_over_zeros_is_as_uncertain_as_what_is_appended() {
 }
 
 #[test]
-fn a_failed_sync_is_never_made_good() {
+fn retrying_a_failed_sync_does_not_make_the_data_durable() {
     let fs = MemoryFs::new();
     let mut file = write(&fs, "/a", b"first", true);
     fs.sync_dir(path("/")).unwrap();
@@ -95,7 +95,7 @@ fn a_failed_sync_is_never_made_good() {
 }
 
 #[test]
-fn renames_are_one_step_and_folders_move_with_their_content() {
+fn directory_rename_is_atomic_and_keeps_the_contents() {
     for seed in 0..20 {
         let fs = MemoryFs::new();
         fs.create_dir(path("/tmp/chunks")).unwrap();
@@ -113,7 +113,7 @@ fn renames_are_one_step_and_folders_move_with_their_content() {
 }
 
 #[test]
-fn space_runs_out_and_comes_back() {
+fn capacity_limits_writes_and_removal_frees_space() {
     let fs = MemoryFs::new();
     fs.set_capacity(Some(10));
     let mut file = write(&fs, "/a", b"12345678", true);
@@ -128,7 +128,7 @@ fn space_runs_out_and_comes_back() {
 }
 
 #[test]
-fn the_power_goes_at_a_chosen_step() {
+fn operations_fail_from_the_chosen_step_until_restart() {
     let fs = MemoryFs::new();
     fs.stop_at(fs.steps() + 3);
     let mut file = fs.create(path("/a")).unwrap();
@@ -138,7 +138,7 @@ fn the_power_goes_at_a_chosen_step() {
 }
 
 #[test]
-fn locks_go_with_their_process() {
+fn locks_are_released_when_their_process_is_killed() {
     let fs = MemoryFs::new();
     let lock = fs.lock(path("/lock")).unwrap();
     assert_eq!(fs.lock(path("/lock")).err().unwrap().kind(), ErrorKind::WouldBlock);
@@ -154,7 +154,7 @@ fn locks_go_with_their_process() {
 }
 
 #[test]
-fn everything_can_be_synced_in_one_go() {
+fn sync_all_makes_contents_and_names_durable() {
     for seed in 0..20 {
         let fs = MemoryFs::new();
         fs.create_dir(path("/d/e")).unwrap();
