@@ -24,7 +24,7 @@ pub fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)) as u64
 }
 
-/// What is left to read.
+/// A bounds-checked reader over a byte slice.
 #[derive(Debug, Clone, Copy)]
 pub struct Cursor<'a> {
     rest: &'a [u8],
@@ -80,7 +80,7 @@ impl<'a> Cursor<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// An unsigned LEB128 number of at most 64 bits.
+    /// Reads an unsigned LEB128 varint of at most 64 bits.
     #[inline]
     pub fn uvarint(&mut self) -> Option<u64> {
         let (&first, rest) = self.rest.split_first()?;
@@ -107,14 +107,14 @@ impl<'a> Cursor<'a> {
         None
     }
 
-    /// A signed number: zig-zag over [`Self::uvarint`].
+    /// Reads a zigzag-encoded signed varint.
     #[inline]
     pub fn varint(&mut self) -> Option<i64> {
         let zigzag = self.uvarint()?;
         Some((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
 
-    /// Bytes with their length in front as a uvarint.
+    /// Reads a byte string prefixed with its length as a uvarint.
     #[inline]
     pub fn counted(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.uvarint()?).ok()?;
@@ -122,7 +122,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Takes a section apart that says its length in four bytes and ends with a checksum; gives content and what the checksum says.
+/// Reads a section made of a four-byte length, the content and a CRC32C. Returns the content and whether the checksum
+/// matches.
 pub(crate) fn checked_section(bytes: &[u8], offset: u64) -> Option<(&[u8], bool)> {
     let mut cursor = Cursor::at(bytes, offset)?;
     let len = cursor.be32()?;
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_end_where_they_should() {
+    fn reads_values_and_consumes_nothing_when_truncated() {
         let mut cursor = Cursor::new(&[0x96, 0x01, 0x05, 3, b'a', b'b', b'c', 0, 0, 1, 0, 9]);
         assert_eq!(cursor.uvarint(), Some(150));
         assert_eq!(cursor.varint(), Some(-3));
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_are_too_wide_are_refused() {
+    fn oversized_and_truncated_varints_are_rejected() {
         assert_eq!(Cursor::new(&[0xff; 10]).uvarint(), None);
         let max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
         assert_eq!(Cursor::new(&max).uvarint(), Some(u64::MAX));

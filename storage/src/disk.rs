@@ -1,6 +1,7 @@
-//! The real file system behind [`model::env::Fs`].
+//! The real file system implementation of [`model::env::Fs`].
 //!
-//! The binary hands [`Disk`] to everything that touches local files; simulations hand over something else. Syncs are real ones.
+//! The binary passes [`Disk`] to every component that uses local files; simulations pass a fake. Syncs reach the
+//! device.
 
 mod file;
 mod removal;
@@ -17,10 +18,10 @@ use std::{
     path::Path,
 };
 
-/// Kinds of file systems that are on a disk when `syncfs` says so: ext4, XFS, Btrfs, F2FS, ZFS, overlays of them, and those in memory.
-/// Others, such as FUSE, may only have handed their pages to another process or machine.
+/// Magic numbers of file systems on which `syncfs` can be trusted: ext4, XFS, Btrfs, F2FS, ZFS, overlayfs and tmpfs.
+/// Others, such as FUSE, may only have passed the pages to another process or machine.
 #[cfg(target_os = "linux")]
-const SYNCED_WHOLE: [u32; 7] = [
+const SYNCFS_FILE_SYSTEMS: [u32; 7] = [
     0xef53,
     0x5846_5342,
     0x9123_683e,
@@ -30,11 +31,11 @@ const SYNCED_WHOLE: [u32; 7] = [
     0x0102_1994,
 ];
 
-/// Smaller files are read when they are to be mapped: a process may have some 65,000 mappings only, and thousands of small tenants have
-/// blocks of a kilobyte.
+/// Files up to this size are read instead of mapped. A process is limited to about 65,000 mappings, and thousands of
+/// small tenants have kilobyte-sized blocks.
 const MAPPED_MIN: u64 = 8 << 10;
 
-/// Local files of this machine.
+/// The local file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Disk;
 
@@ -44,7 +45,7 @@ impl Fs for Disk {
             .write(true)
             .create_new(true)
             .open(path)
-            .map_err(|error| told(error, "create", path))?;
+            .map_err(|error| with_context(error, "create", path))?;
         Ok(Box::new(DiskFile::new(file, 0)))
     }
 
@@ -52,48 +53,48 @@ impl Fs for Disk {
         let mut file = OpenOptions::new()
             .write(true)
             .open(path)
-            .map_err(|error| told(error, "open", path))?;
+            .map_err(|error| with_context(error, "open", path))?;
         let end = file.seek(SeekFrom::End(0))?;
         Ok(Box::new(DiskFile::new(file, end)))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        fs::read(path).map_err(|error| told(error, "read", path))
+        fs::read(path).map_err(|error| with_context(error, "read", path))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
     fn map(&self, path: &Path) -> io::Result<Mapped> {
-        let file = fs::File::open(path).map_err(|error| told(error, "open", path))?;
+        let file = fs::File::open(path).map_err(|error| with_context(error, "open", path))?;
         if file.metadata()?.len() <= MAPPED_MIN {
             return self.read(path).map(Mapped::new);
         }
         let mapping = removal::Mapping::new(&file, |len| map_part(&file, 0, len));
-        mapping.map(Mapped::new).map_err(|error| told(error, "map", path))
+        mapping.map(Mapped::new).map_err(|error| with_context(error, "map", path))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
     fn salvage(&self, path: &Path) -> io::Result<Option<Mapped>> {
-        let file = fs::File::open(path).map_err(|error| told(error, "open", path))?;
+        let file = fs::File::open(path).map_err(|error| with_context(error, "open", path))?;
         let len = file.metadata()?.len();
         let mut pieces = (0..len).step_by(PIECE_BYTES as usize);
         if pieces.all(|begin| is_readable(&file, begin, PIECE_BYTES.min(len - begin))) {
             return Ok(None);
         }
-        let copied = copy_what_is_there(len, |page, begin| file.read_exact_at(page, begin));
+        let copied = copy_readable_pages(len, |page, begin| file.read_exact_at(page, begin));
         Ok(copied.map(Mapped::new))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        for entry in fs::read_dir(dir).map_err(|error| told(error, "list", dir))? {
+        for entry in fs::read_dir(dir).map_err(|error| with_context(error, "list", dir))? {
             let entry = entry?;
-            // A file may vanish between listing and asking for it.
+            // The file may have been removed since the directory was read.
             let metadata = match entry.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 metadata => metadata?,
             };
-            // Names that are no UTF-8 are never ours.
+            // Narthex never creates names that are not UTF-8.
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
@@ -109,16 +110,16 @@ impl Fs for Disk {
     }
 
     fn size(&self, path: &Path) -> io::Result<u64> {
-        Ok(fs::metadata(path).map_err(|error| told(error, "stat", path))?.len())
+        Ok(fs::metadata(path).map_err(|error| with_context(error, "stat", path))?.len())
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to).map_err(|error| told(error, "rename", from))
+        fs::rename(from, to).map_err(|error| with_context(error, "rename", from))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::hard_link(from, to).map_err(|error| told(error, "link", from))
+        fs::hard_link(from, to).map_err(|error| with_context(error, "link", from))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -126,11 +127,11 @@ impl Fs for Disk {
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir_all(path).map_err(|error| told(error, "remove", path))
+        fs::remove_dir_all(path).map_err(|error| with_context(error, "remove", path))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path).map_err(|error| told(error, "create", path))
+        fs::create_dir_all(path).map_err(|error| with_context(error, "create", path))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
@@ -142,43 +143,44 @@ impl Fs for Disk {
         };
         fs::File::open(dir)
             .and_then(|dir| dir.sync_all())
-            .map_err(|error| told(error, "sync", path))
+            .map_err(|error| with_context(error, "sync", path))
     }
 
     #[cfg(target_os = "linux")]
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
     fn sync_all(&self, path: &Path) -> io::Result<()> {
-        // Since Linux 5.8 it tells of pages that could not be written.
+        // Since Linux 5.8, `syncfs` reports writeback errors.
         let synced = fs::File::open(path).and_then(|dir| match rustix::fs::fstatfs(&dir)?.f_type {
-            kind if SYNCED_WHOLE.contains(&(kind as u32)) => Ok(rustix::fs::syncfs(&dir)?),
+            kind if SYNCFS_FILE_SYSTEMS.contains(&(kind as u32)) => Ok(rustix::fs::syncfs(&dir)?),
             _ => Err(io::ErrorKind::Unsupported.into()),
         });
-        synced.map_err(|error| told(error, "sync the file system of", path))
+        synced.map_err(|error| with_context(error, "sync the file system of", path))
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        let space = rustix::fs::statvfs(path).map_err(|error| told(error.into(), "check free space at", path))?;
-        // What is free for us, not for root alone.
+        let space = rustix::fs::statvfs(path).map_err(|error| with_context(error.into(), "check free space at", path))?;
+        // Excludes the blocks reserved for root.
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path);
-        let file = file.map_err(|error| told(error, "open", path))?;
+        let file = file.map_err(|error| with_context(error, "open", path))?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
-            .map_err(|error| told(error.into(), "lock", path))?;
+            .map_err(|error| with_context(error.into(), "lock", path))?;
         // The lock lives as long as the open file.
         Ok(Box::new(file))
     }
 }
 
-/// File systems give space in pieces of this size or a multiple.
+/// File systems allocate space in multiples of this size.
 const PAGE_BYTES: u64 = 4096;
 
-/// Bytes of a file that are looked at together.
+/// Bytes checked for readability at a time.
 const PIECE_BYTES: u64 = 8 << 20;
 
-/// Whether the disk gives a part of a file back. It is in the page cache afterwards, and in no memory of this process.
+/// Returns whether a byte range of the file can be read. Loads it into the page cache without keeping it in this
+/// process's memory.
 fn is_readable(file: &fs::File, begin: u64, len: u64) -> bool {
     #[cfg(target_os = "linux")]
     if let Ok(map) = map_part(file, begin, len)
@@ -186,17 +188,17 @@ fn is_readable(file: &fs::File, begin: u64, len: u64) -> bool {
     {
         return true;
     }
-    // It may as well be a kernel that cannot do this.
+    // The kernel may just lack `MADV_POPULATE_READ`, so try a plain read.
     let mut part = vec![0; len as usize];
     file.read_exact_at(&mut part, begin).is_ok()
 }
 
-/// A copy of `len` bytes with zeros for pages that cannot be read; `None` when all can be.
-fn copy_what_is_there(len: u64, read: impl Fn(&mut [u8], u64) -> io::Result<()>) -> Option<Vec<u8>> {
+/// Copies `len` bytes, zero-filling unreadable pages. Returns `None` if every page is readable.
+fn copy_readable_pages(len: u64, read: impl Fn(&mut [u8], u64) -> io::Result<()>) -> Option<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     let mut is_whole = true;
-    let places = (0..len).step_by(PAGE_BYTES as usize);
-    for (page, begin) in bytes.chunks_mut(PAGE_BYTES as usize).zip(places) {
+    let offsets = (0..len).step_by(PAGE_BYTES as usize);
+    for (page, begin) in bytes.chunks_mut(PAGE_BYTES as usize).zip(offsets) {
         if read(page, begin).is_err() {
             page.fill(0);
             is_whole = false;
@@ -205,17 +207,18 @@ fn copy_what_is_there(len: u64, read: impl Fn(&mut [u8], u64) -> io::Result<()>)
     (!is_whole).then_some(bytes)
 }
 
-/// Maps a part of a file for reading; `begin` is a multiple of the size of a page.
+/// Maps a byte range of a file read-only. `begin` must be page-aligned.
 #[expect(unsafe_code, reason = "the one island: memory maps cannot be had otherwise")]
 fn map_part(file: &fs::File, begin: u64, len: u64) -> io::Result<memmap2::Mmap> {
-    // SAFETY: the data directory is locked by this process and mapped files are immutable once written: block files are
-    // renamed into place when complete and only ever unlinked; `removal` shortens none that is mapped. Whoever truncates a file of
-    // the data directory from outside gets a SIGBUS, which the documentation of `Fs::map` excludes.
+    // SAFETY: this process holds the data directory lock, and mapped files are immutable: block files are renamed into
+    // place when complete and afterwards only unlinked, and `removal` never truncates a mapped file. Truncation by
+    // another process would cause SIGBUS, which the contract of `Fs::map` rules out.
     unsafe { memmap2::MmapOptions::new().offset(begin).len(len as usize).map(file) }
 }
 
-/// The same error with what was tried and where. Too many open files are a lack of memory like others: the file is not at fault.
-fn told(error: io::Error, verb: &str, path: &Path) -> io::Error {
+/// Adds the operation and path to an error. "Too many open files" becomes `OutOfMemory`, so that callers treat it as
+/// resource exhaustion rather than a bad file.
+fn with_context(error: io::Error, verb: &str, path: &Path) -> io::Error {
     let is_full = |code| [Errno::MFILE, Errno::NFILE].contains(&Errno::from_raw_os_error(code));
     let kind = match error.raw_os_error().is_some_and(is_full) {
         true => io::ErrorKind::OutOfMemory,
@@ -229,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_written_cut_listed_and_mapped() {
+    fn files_can_be_written_truncated_listed_and_mapped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b");
         let mut file = Disk.create(&path).unwrap();
@@ -258,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_that_cannot_be_read_whole_the_rest_is_there() {
+    fn salvage_zero_fills_only_unreadable_pages() {
         let dir = tempfile::tempdir().unwrap();
         for len in [0, 10, 4096, PIECE_BYTES as usize + 5000] {
             let path = dir.path().join(len.to_string());
@@ -274,8 +277,8 @@ mod tests {
                 }
             }
         };
-        assert_eq!(copy_what_is_there(9000, read(1)), None);
-        let copied = copy_what_is_there(9000, read(4096)).unwrap();
+        assert_eq!(copy_readable_pages(9000, read(1)), None);
+        let copied = copy_readable_pages(9000, read(4096)).unwrap();
         let expected = [vec![7; 4096], vec![0; 4096], vec![7; 9000 - 8192]].concat();
         assert!(copied == expected);
     }

@@ -1,9 +1,9 @@
-//! Small files that are replaced as a whole: notes that must be there after a crash, the old ones or the new.
+//! Atomic, durable replacement of small files: a crash leaves either the old or the new content.
 
 use model::env::Fs;
 use std::{io, path::Path};
 
-/// Puts a file in place of an earlier one of that name, durably and in one step. What a crash leaves half done ends in `.tmp`.
+/// Atomically and durably replaces the file at `path`. A crash may leave a `.tmp` file behind.
 pub fn replace(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
     match fs.remove_file(&temporary) {

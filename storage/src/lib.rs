@@ -1,7 +1,7 @@
-//! How samples lie in files and buckets: chunk codecs, index, block, bucket, gateway.
+//! Sample storage in files and buckets: chunk codecs, the index, blocks, the store gateway and the compactor.
 //!
-//! Everything below a block folder is byte-compatible with Prometheus, everything around it with Thanos; docs/block-format.md
-//! draws both. Modules are listed in reading order; a module imports only from those above it.
+//! Block contents are byte-compatible with Prometheus, and the bucket layout with Thanos; docs/block-format.md
+//! describes both. Modules are listed in reading order, and each imports only from those above it.
 
 pub mod disk;
 pub mod file;
@@ -20,6 +20,9 @@ pub mod compact;
 use merge::warnings;
 
 // Released module paths.
+#[doc(hidden)]
 pub use disk::incremental_sync as paced;
+#[doc(hidden)]
 pub use merge::external_labels as external;
+#[doc(hidden)]
 pub use merge::hash_join as join;

@@ -1,26 +1,26 @@
-//! A file written front to back in large pieces, by a writer that must know where it is.
+//! A buffered sequential file writer that tracks its position.
 
 use crate::{chunk::put_uvarint, disk::incremental_sync::Paced};
 use model::env::{File, Fs};
 use std::{io, path::Path};
 
-/// Bytes gathered before they go to the file.
+/// Size of the write buffer.
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// Whether a file is made durable when it is complete.
+/// When a finished file is synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// At once.
+    /// When the file is finished.
     Now,
-    /// Whoever wrote it sees to it, for many files in one go.
+    /// Later, by the caller, together with other files.
     Later,
 }
 
-/// A file being written.
+/// A buffered writer for one block file.
 pub(crate) struct Sink {
     file: Paced,
     buffer: Vec<u8>,
-    /// Bytes that already went to the file.
+    /// Bytes already written to the file.
     flushed: u64,
 }
 
@@ -29,13 +29,13 @@ impl Sink {
     pub(crate) fn create(fs: &dyn Fs, path: &Path) -> io::Result<Self> {
         Ok(Self {
             file: Paced::new(fs.create(path)?),
-            // It grows up to its size: small files are many.
+            // Grow the buffer on demand, since most files are small.
             buffer: Vec::new(),
             flushed: 0,
         })
     }
 
-    /// Where the next byte will lie.
+    /// Returns the offset of the next byte written.
     pub(crate) fn position(&self) -> u64 {
         self.flushed + self.buffer.len() as u64
     }
@@ -88,7 +88,7 @@ impl Sink {
         Ok(())
     }
 
-    /// Writes what is left and makes it durable; gives the size.
+    /// Flushes the buffer, syncs if `durability` requires it, and returns the file size.
     pub(crate) fn finish(mut self, durability: Durability) -> io::Result<u64> {
         self.flush()?;
         if durability == Durability::Now {

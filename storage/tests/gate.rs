@@ -1,4 +1,4 @@
-//! What `make gate` counts here: decoding float chunks.
+//! The storage stage of `make gate`: the instruction count of decoding float chunks.
 
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 use storage::chunk::{decode, encode_floats};
@@ -6,7 +6,7 @@ use storage::chunk::{decode, encode_floats};
 const CHUNKS: usize = 1_000;
 const SAMPLES: i64 = 120;
 
-/// Constants, counters, gauges and noise in about the shares of a fleet.
+/// Returns a mix of constants, counters, gauges and noise in realistic proportions.
 fn corpus() -> Vec<Chunk> {
     let mut state = 1u64;
     let mut random = || {

@@ -1,4 +1,4 @@
-//! Type AZURE.
+//! The Azure Blob Storage backend (`type: AZURE`).
 
 mod container;
 
@@ -24,7 +24,7 @@ use object_store::{
 use serde::Deserialize;
 use std::sync::Arc;
 
-/// The `config` of type AZURE.
+/// The `config` section for `type: AZURE`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct AzureConfig {

@@ -1,4 +1,4 @@
-//! Type GCS.
+//! The Google Cloud Storage backend (`type: GCS`).
 
 mod account;
 
@@ -22,7 +22,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::{path::PathBuf, sync::Arc};
 
-/// The `config` of type GCS.
+/// The `config` section for `type: GCS`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct GcsConfig {

@@ -136,7 +136,8 @@ pub(super) fn check_name(key: &str, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How a failed request is tried again: 0.1 s, 0.2 s and so on, with chance in it, within a budget. `max_retries` 0 takes ours.
+/// Returns the retry policy: exponential backoff from 0.1 s with jitter, within a time limit. A `max_retries` of 0
+/// selects the default.
 pub(super) fn retry(max_retries: usize) -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {

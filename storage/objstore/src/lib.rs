@@ -36,7 +36,7 @@ use std::{
 use storage::bucket::FolderBucket;
 use variables::Variables;
 
-/// Thanos's objstore document.
+/// The top level of Thanos's objstore YAML.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Document<C> {
@@ -54,18 +54,18 @@ struct Opened {
     parts: Parts,
 }
 
-/// The `config` of type FILESYSTEM.
+/// The `config` section for `type: FILESYSTEM`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FilesystemConfig {
     directory: PathBuf,
 }
 
-/// A bucket and how to call it in words.
+/// An open bucket and its display name.
 pub struct Bucket {
-    /// Where objects go.
+    /// The object store client.
     pub store: Arc<dyn ObjectStore>,
-    /// For the banner and logs.
+    /// The name shown in the startup banner and logs.
     pub shown: String,
 }
 
@@ -86,7 +86,7 @@ pub fn open_own(data_dir: &Path, env: &Env) -> anyhow::Result<Bucket> {
     filesystem(&folder, "", None, env)
 }
 
-/// Opens the bucket that a document describes; a folder must be there.
+/// Opens the bucket configured by the YAML in `text`. A `FILESYSTEM` directory must already exist.
 pub fn open_document(text: &str, env: &Env) -> anyhow::Result<Bucket> {
     open_described(text, None, env)
 }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_take_their_place() {
+    fn expands_environment_variables() {
         let variables = Variables([("KEY".to_owned(), "v".into())].into());
         let expanded = variables.expand("a $(KEY) $(b-c) $() $($(KEY)) b$(KEY").unwrap();
         assert_eq!(expanded.expose(), "a v $(b-c) $() $(v) b$(KEY");

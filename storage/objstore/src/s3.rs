@@ -1,4 +1,4 @@
-//! Type S3.
+//! The S3 backend (`type: S3`).
 
 mod address;
 mod profile;
@@ -34,7 +34,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// The `config` of type S3.
+/// The `config` section for `type: S3`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct S3Config {
@@ -67,7 +67,7 @@ struct TraceConfig {
     enable: bool,
 }
 
-/// `sse_config`: encryption by the server.
+/// The `sse_config` section: server-side encryption.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct SseConfig {

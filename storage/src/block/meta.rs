@@ -1,6 +1,6 @@
-//! `meta.json`: what a block holds and where it came from, in Prometheus's form with Thanos's section.
+//! `meta.json`: a block's contents and origin, in Prometheus's format with the `thanos` section.
 //!
-//! Keys that are not known here are kept, so that a rewritten file loses nothing of what others put there.
+//! Unknown keys are preserved, so rewriting the file keeps what other tools added.
 
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -8,110 +8,110 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
-/// The description of a block.
+/// A block's metadata, as stored in `meta.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BlockMeta {
-    /// The block's id and the name of its folder.
+    /// The block's ID, which is also its directory name.
     pub ulid: Ulid,
-    /// First millisecond of the block's span.
+    /// Start of the block's time range in milliseconds, inclusive.
     pub min_time: Timestamp,
-    /// First millisecond after the block's span.
+    /// End of the block's time range in milliseconds, exclusive.
     pub max_time: Timestamp,
-    /// What it holds.
+    /// Counts of series, chunks and samples.
     #[serde(default)]
     pub stats: BlockStats,
-    /// Where it came from.
+    /// Compaction history.
     #[serde(default)]
     pub compaction: Compaction,
-    /// Version of this description, 1.
+    /// Format version, always 1.
     pub version: u32,
-    /// Thanos's part.
+    /// The `thanos` section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thanos: Option<ThanosMeta>,
-    /// Keys not known here.
+    /// Unknown keys, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
 }
 
-/// What a block holds.
+/// Counts of a block's contents.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BlockStats {
-    /// Samples of both kinds.
+    /// Number of float and histogram samples.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_samples: u64,
-    /// Floats.
+    /// Number of float samples.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_float_samples: u64,
-    /// Native histograms.
+    /// Number of native histogram samples.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_histogram_samples: u64,
-    /// Series.
+    /// Number of series.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_series: u64,
-    /// Chunks.
+    /// Number of chunks.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_chunks: u64,
-    /// Deleted intervals.
+    /// Number of deleted intervals.
     #[serde(skip_serializing_if = "is_zero")]
     pub num_tombstones: u64,
-    /// Keys not known here.
+    /// Unknown keys, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
 }
 
-/// Where a block came from.
+/// A block's compaction history.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Compaction {
-    /// 1 for a block cut from a head, then one more with each compaction.
+    /// 1 for a block cut from a head; each compaction adds one.
     pub level: u32,
-    /// The level-1 blocks whose samples are in it; a level-1 block names itself.
+    /// The level-1 blocks whose samples this block contains. A level-1 block lists itself.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub sources: Vec<Ulid>,
-    /// Whether the block is empty and can go.
+    /// Whether the block is empty and can be deleted.
     #[serde(skip_serializing_if = "is_false")]
     pub deletable: bool,
-    /// The blocks that it was directly made of.
+    /// The direct inputs of the compaction that produced this block.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub parents: Vec<BlockParent>,
-    /// Whether compacting it failed before.
+    /// Whether an earlier compaction of this block failed.
     #[serde(skip_serializing_if = "is_false")]
     pub failed: bool,
-    /// What else a compactor should know, such as `from-out-of-order`.
+    /// Hints for the compactor, such as `from-out-of-order`.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub hints: Vec<String>,
-    /// Keys not known here.
+    /// Unknown keys, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
 }
 
-/// A block that another was made of.
+/// An input block of a compaction.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BlockParent {
-    /// Its id.
+    /// The parent's block ID.
     pub ulid: Ulid,
-    /// First millisecond of its span.
+    /// Start of the parent's time range in milliseconds, inclusive.
     pub min_time: Timestamp,
-    /// First millisecond after its span.
+    /// End of the parent's time range in milliseconds, exclusive.
     pub max_time: Timestamp,
 }
 
-/// Thanos's part of the description.
+/// The `thanos` section of `meta.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ThanosMeta {
-    /// Version of this part.
+    /// Format version of this section.
     #[serde(skip_serializing_if = "is_zero_u32")]
     pub version: u32,
-    /// External labels: which stream of blocks this one belongs to.
+    /// External labels, which identify the block's stream.
     #[serde(deserialize_with = "nullable")]
     pub labels: BTreeMap<String, String>,
     /// Resolution of the samples.
     pub downsample: Downsample,
-    /// What made the block, such as `receive` or `compactor`.
+    /// The component that created the block, such as `receive` or `compactor`.
     pub source: String,
     /// Names of the chunk segments.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
@@ -119,12 +119,12 @@ pub struct ThanosMeta {
     /// Files of the block, sorted by path.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub files: Vec<BlockFile>,
-    /// Sizes that help a reader to ask for the right ranges.
+    /// Maximum sizes, which readers use to size range requests.
     pub index_stats: IndexSizes,
-    /// When it was uploaded, RFC 3339.
+    /// Upload time in RFC 3339 format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upload_time: Option<String>,
-    /// Keys not known here.
+    /// Unknown keys, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
 }
@@ -133,19 +133,19 @@ pub struct ThanosMeta {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Downsample {
-    /// Milliseconds between samples, 0 for samples as they were sent.
+    /// Milliseconds between samples; 0 for raw data.
     pub resolution: i64,
 }
 
 /// A file of a block.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BlockFile {
-    /// Path inside the block's folder.
+    /// Path relative to the block directory.
     pub rel_path: String,
-    /// Its size; left out for the description itself, which cannot know its own.
+    /// Size in bytes. Omitted for `meta.json`, which cannot contain its own size.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub size_bytes: u64,
-    /// Its hash, when the writer was asked for one.
+    /// The file's hash, if the writer was configured to compute one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<FileHash>,
 }
@@ -153,27 +153,27 @@ pub struct BlockFile {
 /// Hash of a file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FileHash {
-    /// Which function, such as `SHA256`.
+    /// The hash function, such as `SHA256`.
     #[serde(rename = "hashFunc")]
     pub function: String,
-    /// Its result in hex.
+    /// The digest in hex.
     pub value: String,
 }
 
-/// Largest sizes inside a block, 0 when unknown.
+/// Maximum entry sizes in a block; 0 if unknown.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IndexSizes {
-    /// Of a series entry of the index, in bytes.
+    /// Size of the largest series entry in the index, in bytes.
     #[serde(skip_serializing_if = "is_zero")]
     pub series_max_size: u64,
-    /// Of a chunk in its segment with all that surrounds it, in bytes.
+    /// Size of the largest chunk including its framing, in bytes.
     #[serde(skip_serializing_if = "is_zero")]
     pub chunk_max_size: u64,
 }
 
 impl BlockMeta {
-    /// A level-1 block of the span from `min_time` to before `max_time`, holding nothing yet.
+    /// Creates the metadata of an empty level-1 block covering `min_time..max_time`.
     pub fn new(ulid: Ulid, min_time: Timestamp, max_time: Timestamp) -> Self {
         Self {
             ulid,
@@ -191,7 +191,7 @@ impl BlockMeta {
         }
     }
 
-    /// The same with Thanos's part: external labels and what makes the block.
+    /// Adds a `thanos` section with the external labels and the creating component.
     pub fn with_thanos(mut self, labels: BTreeMap<String, String>, source: &str) -> Self {
         self.thanos = Some(ThanosMeta {
             version: 1,
@@ -202,17 +202,17 @@ impl BlockMeta {
         self
     }
 
-    /// The block's span with both ends included.
+    /// Returns the block's time range with both ends inclusive.
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.min_time, self.max_time.saturating_sub(1))
     }
 
-    /// Milliseconds between samples, 0 for samples as they were sent.
+    /// Returns the milliseconds between samples; 0 for raw data.
     pub fn resolution(&self) -> i64 {
         self.thanos.as_ref().map_or(0, |thanos| thanos.downsample.resolution)
     }
 
-    /// Reads a description and checks that it makes sense.
+    /// Parses and validates `meta.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self, String> {
         let meta: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if meta.version != 1 {
@@ -224,7 +224,7 @@ impl BlockMeta {
         Ok(meta)
     }
 
-    /// The description as it is written, indented by tabs.
+    /// Serializes to JSON, indented with tabs.
     pub fn to_json(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let formatter = serde_json::ser::PrettyFormatter::with_indent(b"\t");
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_is_kept() {
+    fn unknown_keys_survive_a_round_trip() {
         let text = r#"{"ulid":"01M38JHC709MT8XC2S4RTM7S74","minTime":-5,"maxTime":7200000,"stats":{"numSamples":3,"numOdd":1},
             "compaction":{"level":2,"sources":["01M38JHC709MT8XC2S4RTM7S74"],"hints":["from-out-of-order"],"why":"x"},
             "version":1,"thanos":{"labels":{"b":"2","a":"1"},"downsample":{"resolution":300000},"source":"compactor",
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_metadata_is_rejected() {
         for text in ["", "{}", "[]", r#"{"ulid":"x","minTime":0,"maxTime":1,"version":1}"#] {
             assert!(BlockMeta::from_json(text.as_bytes()).is_err(), "{text}");
         }

@@ -1,15 +1,15 @@
-//! A block: the samples of a span of time in a folder of files that never change.
+//! Blocks: the samples of one time range, stored in a directory of immutable files.
 //!
 //! ```text
 //! 01J…/                a ULID
 //!     chunks/000001    chunk segments
 //!     index
 //!     exemplars        optional, as is `metadata`
-//!     tombstones       what was deleted since; may be missing
-//!     meta.json        written last: a folder without it is no block
+//!     tombstones       intervals deleted later; optional
+//!     meta.json        written last: a directory without it is not a block
 //! ```
 //!
-//! The head cuts blocks through [`BlockWriter`], queries read them through [`Block`].
+//! The head writes blocks with [`BlockWriter`]; queries read them through [`Block`].
 
 mod meta;
 mod segment;
@@ -38,9 +38,9 @@ pub(crate) use tombstones::is_covered;
 
 /// Name of the index file in a block.
 pub const INDEX_FILE: &str = "index";
-/// Name of the description of a block.
+/// Name of the metadata file in a block.
 pub const META_FILE: &str = "meta.json";
-/// Name of the deletions file in a block.
+/// Name of the tombstones file in a block.
 pub const TOMBSTONES_FILE: &str = "tombstones";
 /// Name of the folder of chunk segments in a block.
 pub const CHUNKS_DIR: &str = "chunks";

@@ -1,4 +1,4 @@
-//! An open block: its index and chunks mapped into memory, its description and deletions read.
+//! An open local block, with its index and chunks memory-mapped and its metadata and tombstones loaded.
 
 use super::{
     BlockMeta, CHUNKS_DIR, ChunkFrame, FrameError, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones, TombstonesError,
@@ -22,62 +22,62 @@ use std::{
     },
 };
 
-/// Why a block cannot be opened. Set it aside and go on with the others.
+/// An error opening a block. Callers should quarantine the block and continue with the others.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     /// A file could not be read.
     #[error("read block: {0}")]
     Io(#[from] io::Error),
-    /// The description is no description.
+    /// `meta.json` is invalid.
     #[error("{}: {reason}", path.display())]
     Meta {
-        /// Where it lies.
+        /// Path of `meta.json`.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse or validation error.
         reason: String,
     },
     /// The index is damaged.
     #[error("{}: {error}", path.display())]
     Index {
-        /// Where it lies.
+        /// Path of the index file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         error: IndexError,
     },
     /// A chunk segment is missing or damaged.
     #[error("{}: {error}", path.display())]
     Segment {
-        /// Where it lies.
+        /// Path of the segment file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         error: FrameError,
     },
-    /// Segments are not numbered from 1 on.
+    /// Segments are not numbered consecutively from 1.
     #[error("{}: chunk segment {expected} is missing, found {found}", path.display())]
     SegmentMissing {
-        /// The folder.
+        /// Path of the chunks directory.
         path: PathBuf,
-        /// What should be there.
+        /// The expected segment name.
         expected: String,
-        /// What is there instead.
+        /// The segment name found instead.
         found: String,
     },
-    /// What was deleted is not known.
+    /// The tombstones file is invalid, so the deleted intervals are unknown.
     #[error("{}: {error}", path.display())]
     Tombstones {
-        /// Where it lies.
+        /// Path of the tombstones file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         error: TombstonesError,
     },
 }
 
-/// A block that can be read. Clones share it; its files may be unlinked while it is open.
+/// An open block. Clones share its state, and its files may be unlinked while it is open.
 #[derive(Clone)]
 pub struct Block {
     pub(super) inner: Arc<Inner>,
-    /// Whether queries do without what is damaged.
-    pub(super) bears_damage: bool,
+    /// Whether queries skip corrupt data with a warning instead of failing.
+    pub(super) tolerates_damage: bool,
 }
 
 pub(super) struct Inner {
@@ -86,9 +86,9 @@ pub(super) struct Inner {
     segments: Vec<Bytes>,
     /// The exemplars and metadata files that it has. One that is missing is empty.
     pub(super) extras: Vec<(&'static str, Bytes)>,
-    /// What was deleted. Who reads holds on to what it was when they began.
+    /// The deleted intervals. Each query keeps the snapshot it started with.
     tombstones: RwLock<Arc<Tombstones>>,
-    /// Whether something was found damaged.
+    /// Whether corruption has been detected.
     damaged: AtomicBool,
 }
 
@@ -128,30 +128,30 @@ impl Block {
                 tombstones: RwLock::new(Arc::new(tombstones)),
                 damaged: AtomicBool::new(false),
             }),
-            bears_damage: false,
+            tolerates_damage: false,
         };
-        // The others may be all that there is of it.
+        // Open the block anyway: the remaining segments may be the only copy of their data.
         if let Some(name) = missing {
-            block.suspect(&format_args!("segment {name} is missing"));
+            block.mark_damaged(&format_args!("segment {name} is missing"));
         }
         Ok(block)
     }
 
-    /// Remembers that something of it is damaged. The log is told once of each block, however much that is.
-    pub fn suspect(&self, error: &dyn std::fmt::Display) {
-        self.inner.suspect(error);
+    /// Marks the block as damaged. Logs only the first error per block.
+    pub fn mark_damaged(&self, error: &dyn std::fmt::Display) {
+        self.inner.mark_damaged(error);
     }
 
-    /// The same block for who would rather lack a chunk than an answer: its queries look at each chunk before they give the series, leave out
-    /// what is damaged, series whose entry is, too, and say so in warnings. Without this a query fails at what is damaged.
-    pub fn bearing_damage(&self) -> Self {
+    /// Returns a handle whose queries tolerate corruption instead of failing. They verify each chunk before returning
+    /// its series, skip corrupt chunks and series entries, and report them as warnings.
+    pub fn tolerating_damage(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
-            bears_damage: true,
+            tolerates_damage: true,
         }
     }
 
-    /// Whether something of it was found damaged since it was opened.
+    /// Returns whether corruption has been detected since the block was opened.
     pub fn is_damaged(&self) -> bool {
         self.inner.damaged.load(Ordering::Relaxed)
     }
@@ -161,17 +161,17 @@ impl Block {
         Arc::strong_count(&self.inner) > 1
     }
 
-    /// Its description.
+    /// Returns the block's metadata.
     pub fn meta(&self) -> &BlockMeta {
         &self.inner.meta
     }
 
-    /// Its index.
+    /// Returns the block's index.
     pub fn index(&self) -> &Index {
         &self.inner.index
     }
 
-    /// Path and content of the files that go to a bucket, in the order in which they go: chunks, index, exemplars and metadata.
+    /// Returns the path and content of each file to upload, in upload order: chunks, index, exemplars and metadata.
     pub(crate) fn files(&self) -> Vec<(String, Bytes)> {
         let segment =
             |(number, bytes): (u32, &Bytes)| (format!("{CHUNKS_DIR}/{}", segment_name(number)), bytes.clone());
@@ -182,26 +182,26 @@ impl Block {
         files
     }
 
-    /// Bytes of its chunks and its index.
+    /// Returns the total size of the chunks and the index in bytes.
     pub fn size(&self) -> u64 {
         let chunks: usize = self.inner.segments.iter().map(Bytes::len).sum();
         chunks as u64 + self.inner.index.size()
     }
 
-    /// What was deleted of it.
+    /// Returns the current tombstones.
     pub fn tombstones(&self) -> Arc<Tombstones> {
         self.inner.tombstones()
     }
 
-    /// Deletes what `tombstones` says and nothing else: the file in the block's folder `dir` is replaced, durably and in one step, and
-    /// readers who come from now on see the rest only.
+    /// Replaces all tombstones. The file in the block directory `dir` is replaced atomically and durably, and queries
+    /// started afterwards use the new set.
     pub fn set_tombstones(&self, fs: &dyn Fs, dir: &Path, tombstones: Tombstones) -> io::Result<()> {
         file::replace(fs, &dir.join(TOMBSTONES_FILE), &tombstones.write())?;
         *self.inner.tombstones.write() = Arc::new(tombstones);
         Ok(())
     }
 
-    /// The chunk that `reference` names, with its checksum verified.
+    /// Reads the chunk at `reference` and verifies its checksum.
     pub fn chunk(&self, reference: &ChunkRef) -> Result<ChunkFrame, FrameError> {
         self.inner.chunk(reference)
     }
@@ -223,11 +223,11 @@ impl Inner {
             Some(segment) => read_frame(segment, reference.offset() as usize),
             None => Err(FrameError::Truncated { needed: 1 }),
         };
-        frame.inspect_err(|error| self.suspect(error))
+        frame.inspect_err(|error| self.mark_damaged(error))
     }
 
-    /// Remembers that something is damaged. The log is told once of each block, however much of it is.
-    pub(super) fn suspect(&self, error: &dyn std::fmt::Display) {
+    /// Marks the block as damaged. Logs only the first error per block.
+    pub(super) fn mark_damaged(&self, error: &dyn std::fmt::Display) {
         if !self.damaged.swap(true, Ordering::Relaxed) {
             tracing::error!(block = %self.meta.ulid, %error, "an open block is damaged");
         }
@@ -252,4 +252,19 @@ fn open_segments(fs: &dyn Fs, dir: &Path) -> Result<Vec<Bytes>, BlockError> {
         segments.push(bytes);
     }
     Ok(segments)
+}
+
+// Released names.
+impl Block {
+    #[doc(hidden)]
+    #[inline]
+    pub fn suspect(&self, error: &dyn std::fmt::Display) {
+        self.mark_damaged(error);
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn bearing_damage(&self) -> Self {
+        self.tolerating_damage()
+    }
 }

@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Largest segment that is written.
+/// Maximum size of a written segment in bytes.
 pub const SEGMENT_BYTES_MAX: u64 = 512 << 20;
 
 /// Magic, version and padding at the start of a segment.
@@ -26,17 +26,17 @@ pub const SEGMENT_HEADER_BYTES: usize = 8;
 
 const HEADER: [u8; SEGMENT_HEADER_BYTES] = [0x85, 0xBD, 0x40, 0xDD, 1, 0, 0, 0];
 
-/// Name of segment number `segment`, counted from 0.
+/// Returns the file name of the zero-based segment number `segment`.
 pub fn segment_name(segment: u32) -> String {
     format!("{:06}", u64::from(segment) + 1)
 }
 
-/// Whether a file among the segments is one. Others come from those who look into the folder, such as `.DS_Store`.
+/// Returns whether `name` is a segment file name, as opposed to a stray file such as `.DS_Store`.
 pub fn is_segment_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Checks how a segment begins.
+/// Validates a segment's magic number and version.
 pub(crate) fn check_header(segment: &[u8]) -> Result<(), FrameError> {
     match segment.first_chunk::<5>() {
         Some(start) if *start == HEADER[..5] => Ok(()),
@@ -47,38 +47,38 @@ pub(crate) fn check_header(segment: &[u8]) -> Result<(), FrameError> {
     }
 }
 
-/// A chunk taken out of a segment.
+/// A chunk read from a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkFrame {
-    /// Its encoding byte.
+    /// The encoding byte.
     pub encoding: u8,
-    /// Its data.
+    /// The encoded samples.
     pub data: Bytes,
-    /// Bytes that it takes in the segment.
+    /// Size of the whole frame in the segment, in bytes.
     pub len: usize,
 }
 
-/// Why no chunk can be taken out of a segment.
+/// An error reading a chunk from a segment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The segment does not begin as it should.
+    /// The segment has the wrong magic number or version.
     #[error("not a version 1 chunk segment")]
     Header,
-    /// The bytes end inside the chunk.
+    /// The input ends inside the chunk.
     #[error("the chunk is truncated: it needs {needed} bytes")]
     Truncated {
-        /// How many bytes from its start on are needed.
+        /// Bytes needed, counted from the start of the frame.
         needed: usize,
     },
-    /// The chunk's length makes no sense.
+    /// The chunk's length field is invalid.
     #[error("invalid chunk length")]
     Length,
-    /// The chunk is not what was written.
+    /// The chunk does not match its checksum.
     #[error("the chunk fails its checksum")]
     Checksum,
 }
 
-/// Takes out the chunk that begins at `offset` of `bytes`, sharing its memory.
+/// Reads and verifies the chunk at `offset` in `bytes`, without copying its data.
 pub fn read_frame(bytes: &Bytes, offset: usize) -> Result<ChunkFrame, FrameError> {
     let (content, sum, len) = split_frame(bytes, offset)?;
     if crc32c::crc32c(content) != sum {
@@ -95,7 +95,7 @@ pub fn read_frame(bytes: &Bytes, offset: usize) -> Result<ChunkFrame, FrameError
 /// The encoding byte and data of the chunk at `offset`, its stored checksum, unverified, and the length of its frame.
 #[inline]
 pub(super) fn split_frame(bytes: &[u8], offset: usize) -> Result<(&[u8], u32, usize), FrameError> {
-    // A length has at most five bytes.
+    // The length varint takes at most five bytes.
     const LENGTH_BYTES: usize = 5;
     let rest = bytes
         .get(offset..)
@@ -122,17 +122,17 @@ pub(super) fn split_frame(bytes: &[u8], offset: usize) -> Result<(&[u8], u32, us
 pub(crate) struct SegmentWriter {
     dir: PathBuf,
     segment_bytes_max: u64,
-    /// Number of the current segment from 0, and the file.
+    /// The zero-based number and the file of the current segment.
     current: Option<(u32, Sink)>,
-    /// Sizes of the segments that are complete.
+    /// Sizes of the finished segments.
     sizes: Vec<u64>,
-    /// What stands in front of the data of a chunk.
-    begin: Vec<u8>,
+    /// Scratch buffer for a chunk's length and encoding byte.
+    frame_header: Vec<u8>,
     chunk_max_size: u64,
 }
 
 impl SegmentWriter {
-    /// Writes into the folder `dir`, which exists and is empty.
+    /// Creates a writer for `dir`, which must exist and be empty.
     pub(crate) fn new(dir: &Path, segment_bytes_max: u64) -> Self {
         let dir = dir.to_owned();
         Self {
@@ -140,17 +140,17 @@ impl SegmentWriter {
             segment_bytes_max,
             current: None,
             sizes: Vec::new(),
-            begin: Vec::new(),
+            frame_header: Vec::new(),
             chunk_max_size: 0,
         }
     }
 
-    /// Appends a chunk, whose checksum is `sum`, and gives where it lies.
+    /// Appends a chunk with checksum `sum` and returns its reference.
     pub(crate) fn write(&mut self, fs: &dyn Fs, chunk: &Chunk, sum: u32) -> io::Result<ChunkRef> {
-        self.begin.clear();
-        put_uvarint(&mut self.begin, chunk.data.len() as u64);
-        self.begin.push(chunk.encoding);
-        let len = (self.begin.len() + chunk.data.len() + 4) as u64;
+        self.frame_header.clear();
+        put_uvarint(&mut self.frame_header, chunk.data.len() as u64);
+        self.frame_header.push(chunk.encoding);
+        let len = (self.frame_header.len() + chunk.data.len() + 4) as u64;
         self.chunk_max_size = self.chunk_max_size.max(len);
         let full = |sink: &Sink| sink.position() + len > self.segment_bytes_max;
         let (number, mut sink) = match self.current.take() {
@@ -166,7 +166,7 @@ impl SegmentWriter {
             }
         };
         let reference = u64::from(number) << 32 | sink.position();
-        sink.write(&self.begin)?;
+        sink.write(&self.frame_header)?;
         sink.write(&chunk.data)?;
         sink.write(&sum.to_be_bytes())?;
         self.current = Some((number, sink));
@@ -177,7 +177,7 @@ impl SegmentWriter {
         })
     }
 
-    /// Completes the last segment; gives the sizes of all and of the largest chunk.
+    /// Finishes the last segment. Returns the segment sizes and the size of the largest chunk.
     pub(crate) fn finish(mut self, durability: Durability) -> io::Result<(Vec<u64>, u64)> {
         if let Some((_, sink)) = self.current.take() {
             self.sizes.push(sink.finish(durability)?);
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_truncation_and_flip_of_a_frame_is_noticed() {
+    fn every_frame_truncation_and_bit_flip_is_detected() {
         let mut bytes = vec![3, 1, b'a', b'b', b'c'];
         bytes.extend(crc32c::crc32c(&bytes[1..]).to_be_bytes());
         let whole = Bytes::from(bytes.clone());

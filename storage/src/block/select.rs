@@ -26,7 +26,7 @@ use std::{future::ready, sync::Arc};
 /// Estimated memory of a series in a batch.
 const SERIES_BYTES: usize = 256;
 
-/// Series handed out at once.
+/// Maximum number of series per batch.
 const BATCH_SERIES: usize = 1024;
 
 impl Select for Block {
@@ -127,7 +127,7 @@ pub(crate) fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList
 
 impl Inner {
     fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
-        self.suspect(&error);
+        self.mark_damaged(&error);
         select_error(&self.meta.ulid.to_string(), error)
     }
 
@@ -145,7 +145,7 @@ impl Inner {
     }
 }
 
-/// What a query says about a damaged block.
+/// Builds the query error for a corrupt block.
 pub(crate) fn select_error(block: &str, error: impl std::fmt::Display) -> SelectError {
     SelectError::Corrupt(format!("block {block}: {error}"))
 }
@@ -155,24 +155,24 @@ struct BlockSet {
     block: Arc<Inner>,
     /// `None` after the end or an error.
     scan: Option<Scan>,
-    /// How many series may still come.
+    /// Number of series that the limit still allows.
     left: usize,
     range: TimeRange,
     labels_only: bool,
     tombstones: Arc<Tombstones>,
-    /// What the answer lacks, for who does without what is damaged.
+    /// Records skipped corrupt data. `None` if corruption fails the query.
     gaps: Option<Gaps>,
     _hold: Hold,
 }
 
 impl BlockSet {
-    async fn new(asked: &Block, request: &SelectRequest, key: Option<u64>) -> Result<Self, SelectError> {
-        let block = Arc::clone(&asked.inner);
+    async fn new(handle: &Block, request: &SelectRequest, key: Option<u64>) -> Result<Self, SelectError> {
+        let block = Arc::clone(&handle.inner);
         let &SelectRequest { range, labels_only, .. } = request;
         let left = if request.limit == 0 { usize::MAX } else { request.limit };
         let tombstones = block.tombstones();
         let scan = if block.meta.range().overlaps(range) {
-            // Whether a series has samples left shows in its chunks.
+            // With tombstones, the chunk ranges are needed to tell whether a series has samples left.
             let without_chunks = labels_only && tombstones.is_empty();
             let mut pace = Pace::bounded();
             let matching = block.index.evaluate(&request.matchers, true, &mut pace).await;
@@ -202,11 +202,11 @@ impl BlockSet {
             range,
             labels_only,
             tombstones,
-            gaps: asked.bears_damage.then(|| Gaps::new(Vec::new())),
+            gaps: handle.tolerates_damage.then(|| Gaps::new(Vec::new())),
         })
     }
 
-    /// Whether not all chunks of a series that reach into the range were deleted as a whole.
+    /// Returns whether the series has a chunk whose part within the query range is not fully deleted.
     fn has_any_left(&self, found: &FoundSeries) -> bool {
         let deleted = self.tombstones.of(found.id);
         let is_gone = |chunk: &ChunkRef| {
@@ -248,16 +248,16 @@ impl BlockSet {
         }
     }
 
-    fn told(&self) -> Vec<String> {
-        self.gaps.as_ref().map(Gaps::told).unwrap_or_default()
+    fn gap_warnings(&self) -> Vec<String> {
+        self.gaps.as_ref().map(Gaps::warnings).unwrap_or_default()
     }
 
     fn series(&self, mut found: FoundSeries) -> (Identity, Series) {
         if let Some(gaps) = self.gaps.as_ref().filter(|_| !self.labels_only) {
-            let is_whole = |chunk: &ChunkRef| matches!(gaps.bear(A_CHUNK, self.block.load(chunk)), Ok(Some(_)));
-            // Nobody misses what was deleted.
+            let is_intact = |chunk: &ChunkRef| matches!(gaps.tolerate(A_CHUNK, self.block.load(chunk)), Ok(Some(_)));
+            // Skip deleted chunks first, so that corruption in them causes no warning.
             let is_deleted = |chunk: &ChunkRef| self.tombstones.cover(found.id, chunk.range());
-            found.chunks.retain(|chunk| !is_deleted(chunk) && is_whole(chunk));
+            found.chunks.retain(|chunk| !is_deleted(chunk) && is_intact(chunk));
         }
         let samples = BlockSamples {
             block: Arc::clone(&self.block),
@@ -277,7 +277,7 @@ impl SeriesSet for BlockSet {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.told()
+        self.gap_warnings()
     }
 }
 
@@ -296,11 +296,11 @@ impl IdentifiedSet for BlockSet {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.told()
+        self.gap_warnings()
     }
 }
 
-/// The samples of one series of a block, still in its segments.
+/// The samples of one series in a block, read lazily from the segments.
 struct BlockSamples {
     block: Arc<Inner>,
     tombstones: Arc<Tombstones>,
@@ -345,7 +345,7 @@ impl Samples for BlockSamples {
                 chunks.push(chunk);
                 continue;
             }
-            // A chunk that lost samples is packed anew.
+            // Re-encode a chunk that overlaps a tombstone.
             let mut samples = SampleBuffer::default();
             for kept in outside(span, deleted) {
                 self.decode(std::slice::from_ref(&chunk), kept, &mut samples)?;
@@ -356,7 +356,7 @@ impl Samples for BlockSamples {
     }
 }
 
-/// The parts of `range` that no interval of the ascending `deleted` covers.
+/// Returns the parts of `range` not covered by `deleted`, which must be sorted.
 pub(crate) fn outside(range: TimeRange, deleted: &[TimeRange]) -> Vec<TimeRange> {
     let (mut parts, mut from) = (Vec::new(), range.min);
     for interval in deleted.iter().filter(|interval| interval.overlaps(range)) {
@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_outside_of_deletions() {
+    fn outside_subtracts_deleted_intervals() {
         let range = |min, max| TimeRange::new(min, max);
         let deleted = [range(10, 20), range(30, i64::MAX)];
         assert_eq!(outside(range(0, 100), &deleted), [range(0, 9), range(21, 29)]);

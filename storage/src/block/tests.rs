@@ -1,4 +1,4 @@
-//! Blocks are written, opened and asked; answers equal those of a plain list of series.
+//! Writes, opens and queries blocks, and compares the results with an in-memory model.
 
 use super::*;
 use crate::{
@@ -22,7 +22,7 @@ use std::{
 };
 use ulid::Ulid;
 
-type Answer = Vec<(Labels, Vec<(i64, f64)>)>;
+type QueryResult = Vec<(Labels, Vec<(i64, f64)>)>;
 type Stored = BTreeMap<Labels, Vec<(i64, f64)>>;
 
 const SPAN: i64 = 7_200_000;
@@ -31,14 +31,14 @@ fn labels(pairs: &[(&str, &str)]) -> Labels {
     Labels::new(pairs.iter().copied()).unwrap()
 }
 
-fn pack(samples: &[(i64, f64)]) -> Vec<Chunk> {
-    let pack = |part: &[(i64, f64)]| {
+fn encode(samples: &[(i64, f64)]) -> Vec<Chunk> {
+    let encode = |part: &[(i64, f64)]| {
         encode_floats(
             &part.iter().map(|s| s.0).collect::<Vec<_>>(),
             &part.iter().map(|s| s.1).collect::<Vec<_>>(),
         )
     };
-    samples.chunks(CHUNK_SAMPLES).map(pack).collect()
+    samples.chunks(CHUNK_SAMPLES).map(encode).collect()
 }
 
 fn symbols(stored: &Stored) -> BTreeSet<String> {
@@ -59,7 +59,7 @@ fn write(folder: &Path, stored: &Stored, segment_bytes_max: u64) -> BlockMeta {
     let fs: Arc<dyn Fs> = Arc::new(Disk);
     let mut writer = BlockWriter::with_segment_size(fs, folder, meta, symbols(stored), segment_bytes_max).unwrap();
     for (labels, samples) in stored {
-        writer.add_series(labels, &pack(samples)).unwrap();
+        writer.add_series(labels, &encode(samples)).unwrap();
     }
     writer.finish().unwrap().unwrap()
 }
@@ -68,8 +68,8 @@ fn open(folder: &Path, meta: &BlockMeta) -> Block {
     Block::open(&Disk, &folder.join(meta.ulid.to_string())).unwrap()
 }
 
-/// Everything an answer holds.
-fn read(select: &dyn Select, request: SelectRequest) -> Result<Answer, SelectError> {
+/// Runs a query and collects all series with their samples.
+fn read(select: &dyn Select, request: SelectRequest) -> Result<QueryResult, SelectError> {
     let range = request.range;
     let mut set = block_on(select.select(request))?;
     let mut found = Vec::new();
@@ -90,7 +90,7 @@ fn expected(stored: &Stored, matchers: &[Matcher], range: TimeRange) -> Vec<(Lab
     let matching = stored
         .iter()
         .filter(|(labels, _)| matchers.iter().all(|m| m.matches(labels.get(&m.name).unwrap_or(""))));
-    // A series is found when one of its chunks reaches into the range, even if no sample of it does.
+    // A series matches if one of its chunks overlaps the range, even if none of its samples is in the range.
     let reaches = matching.filter(|(_, samples)| {
         samples
             .chunks(CHUNK_SAMPLES)
@@ -120,7 +120,7 @@ fn some_series(count: usize) -> Stored {
 }
 
 #[test]
-fn a_block_gives_back_what_was_written() {
+fn block_returns_the_written_series() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(2500);
     // Small segments, so that there are several.
@@ -147,7 +147,7 @@ fn a_block_gives_back_what_was_written() {
 }
 
 #[test]
-fn every_kind_of_matcher_means_what_prometheus_means() {
+fn all_matcher_types_follow_prometheus_semantics() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(600);
     let block = open(dir.path(), &write(dir.path(), &stored, SEGMENT_BYTES_MAX));
@@ -202,9 +202,9 @@ fn every_kind_of_matcher_means_what_prometheus_means() {
 }
 
 #[test]
-fn expensive_expressions_are_tried_on_few_series_and_evaluated_for_many() {
+fn expensive_regex_is_deferred_only_when_few_series_match() {
     let dir = tempfile::tempdir().unwrap();
-    // 1,000 values of one label, of which the index remembers every 32nd.
+    // 1,000 values of one label; the reader keeps every 32nd in memory.
     let stored: Stored = (0..1000)
         .map(|index| {
             (
@@ -259,7 +259,7 @@ fn expensive_expressions_are_tried_on_few_series_and_evaluated_for_many() {
 }
 
 #[test]
-fn names_and_values_follow_the_matchers() {
+fn label_names_and_values_respect_matchers() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(600);
     let block = open(dir.path(), &write(dir.path(), &stored, SEGMENT_BYTES_MAX));
@@ -277,7 +277,7 @@ fn names_and_values_follow_the_matchers() {
     assert_eq!(values("code", vec![], 0), ["500"]);
     assert_eq!(values("path", vec![], 2), ["/api/0", "/api/1"]);
     assert_eq!(values("path", vec![Matcher::equal("path", "/api/7")], 0), ["/api/7"]);
-    // Few series: they are read. Many: the lists are walked.
+    // With few matching series their entries are read; with many, the postings lists are intersected.
     assert_eq!(
         values(
             "instance",
@@ -293,7 +293,7 @@ fn names_and_values_follow_the_matchers() {
 }
 
 #[test]
-fn a_limit_and_a_range_bound_the_answer() {
+fn select_respects_limit_and_time_range() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(100);
     let block = open(dir.path(), &write(dir.path(), &stored, SEGMENT_BYTES_MAX));
@@ -313,7 +313,7 @@ fn a_limit_and_a_range_bound_the_answer() {
 }
 
 #[test]
-fn the_writer_refuses_what_would_break_readers() {
+fn writer_rejects_invalid_series_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let fs: Arc<dyn Fs> = Arc::new(Disk);
     let begin = || {
@@ -367,7 +367,7 @@ fn the_writer_refuses_what_would_break_readers() {
 }
 
 #[test]
-fn deleted_samples_are_not_given_back() {
+fn tombstoned_samples_are_not_returned() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(3);
     let meta = write(dir.path(), &stored, SEGMENT_BYTES_MAX);
@@ -401,7 +401,7 @@ fn deleted_samples_are_not_given_back() {
 }
 
 #[test]
-fn leftovers_of_a_crash_are_removed_and_blocks_stay() {
+fn remove_leftovers_deletes_only_temporary_directories() {
     let dir = tempfile::tempdir().unwrap();
     let meta = write(dir.path(), &some_series(1), SEGMENT_BYTES_MAX);
     Disk.create_dir(&dir.path().join("x.tmp-for-creation/chunks")).unwrap();
@@ -412,9 +412,9 @@ fn leftovers_of_a_crash_are_removed_and_blocks_stay() {
     assert!(Disk.list(dir.path()).unwrap().is_empty());
 }
 
-/// Damages one byte of one file of a block after the other; whatever is read then is right or an error.
+/// Flips a bit in, or truncates, each file of a block at many offsets. Every read must be correct or fail.
 #[test]
-fn damage_is_an_error_never_a_wrong_answer_or_a_panic() {
+fn corruption_never_causes_wrong_results_or_panics() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(40);
     let meta = write(dir.path(), &stored, SEGMENT_BYTES_MAX);
@@ -423,21 +423,21 @@ fn damage_is_an_error_never_a_wrong_answer_or_a_panic() {
     for (file, step) in [("index", 17), ("chunks/000001", 401), ("tombstones", 1)] {
         let path = folder.join(file);
         let intact = Disk.read(&path).unwrap();
-        let mut noticed = 0;
+        let mut detected = 0;
         for at in (0..intact.len()).step_by(step) {
             let mut broken = intact.clone();
             broken[at] ^= 1 << (at % 8);
             replace(&path, &broken);
-            noticed += usize::from(!check_damaged(&folder, &wanted));
+            detected += usize::from(!check_damaged(&folder, &wanted));
             replace(&path, &intact[..at]);
             check_damaged(&folder, &wanted);
         }
-        assert!(noticed > 0, "no damage of {file} was noticed");
+        assert!(detected > 0, "no damage of {file} was noticed");
     }
 }
 
 #[test]
-fn who_bears_damage_lacks_the_damaged_chunk_alone_and_is_told() {
+fn tolerant_query_skips_only_the_corrupt_chunk_and_warns() {
     let dir = tempfile::tempdir().unwrap();
     let stored = some_series(3);
     let meta = write(dir.path(), &stored, SEGMENT_BYTES_MAX);
@@ -447,32 +447,32 @@ fn who_bears_damage_lacks_the_damaged_chunk_alone_and_is_told() {
     replace(&path, &bytes);
     let block = open(dir.path(), &meta);
     let request = || SelectRequest::new(vec![], TimeRange::ALL);
-    let bearing = block.bearing_damage();
+    let tolerant = block.tolerating_damage();
     let mut wanted = expected(&stored, &[], TimeRange::ALL);
     wanted[0].1.drain(..CHUNK_SAMPLES);
-    assert_eq!(read(&bearing, request()).unwrap(), wanted);
+    assert_eq!(read(&tolerant, request()).unwrap(), wanted);
     assert!(block.is_damaged());
-    let mut set = block_on(bearing.select(request())).unwrap();
+    let mut set = block_on(tolerant.select(request())).unwrap();
     while block_on(set.next()).is_some() {}
-    let told = format!(
+    let warning = format!(
         "a chunk is missing from the result: block {}: chunk at 8 of segment 1: the chunk fails its checksum",
         meta.ulid
     );
-    assert_eq!(set.warnings(), [told]);
+    assert_eq!(set.warnings(), [warning]);
     let error = read(&block, request()).unwrap_err();
     assert!(matches!(error, SelectError::Corrupt(_)), "{error}");
-    // Nobody misses what was deleted.
+    // Corruption in a deleted chunk causes no warning.
     let (mut tombstones, first) = (Tombstones::default(), block.index().matching(&[]).unwrap().ids[0]);
     tombstones.add(first, TimeRange::new(0, wanted[0].1[0].0 - 1));
     let folder = dir.path().join(meta.ulid.to_string());
     block.set_tombstones(&Disk, &folder, tombstones).unwrap();
-    let mut set = block_on(bearing.select(request())).unwrap();
+    let mut set = block_on(tolerant.select(request())).unwrap();
     while block_on(set.next()).is_some() {}
     assert_eq!(set.warnings(), [""; 0]);
 }
 
 #[test]
-fn a_missing_segment_is_noticed() {
+fn missing_segment_marks_the_block_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let meta = write(dir.path(), &some_series(30), 5000);
     let folder = dir.path().join(meta.ulid.to_string());
@@ -490,13 +490,13 @@ fn replace(path: &Path, bytes: &[u8]) {
     Disk.create(path).unwrap().append(bytes).unwrap();
 }
 
-/// Reads a damaged block; whether it read well.
+/// Reads a damaged block, checks any data returned, and returns whether the strict read succeeded.
 fn check_damaged(folder: &Path, wanted: &[(Labels, Vec<(i64, f64)>)]) -> bool {
     let Ok(block) = Block::open(&Disk, folder) else {
         return false;
     };
     let request = || SelectRequest::new(vec![Matcher::equal("code", "500")], TimeRange::ALL);
-    for (labels, samples) in read(&block.bearing_damage(), request()).unwrap_or_default() {
+    for (labels, samples) in read(&block.tolerating_damage(), request()).unwrap_or_default() {
         let whole = wanted.iter().find(|(wanted, _)| *wanted == labels).unwrap();
         assert!(samples.iter().all(|sample| whole.1.contains(sample)), "{labels}");
     }
@@ -512,7 +512,7 @@ fn check_damaged(folder: &Path, wanted: &[(Labels, Vec<(i64, f64)>)]) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn any_series_come_back(
+    fn arbitrary_series_round_trip(
         series in proptest::collection::btree_map(
             proptest::collection::btree_map("[a-c]{1,2}", "[x-z]{1,3}|ä", 0..4),
             proptest::collection::btree_map(0i64..SPAN, any::<f64>(), 1..300),

@@ -1,4 +1,4 @@
-//! The deletions of a block: intervals of series that readers must leave out until a compaction drops them.
+//! A block's tombstones: intervals of series that readers must skip until a compaction removes them.
 //!
 //! ```text
 //! magic 01 30 BA 30 | version 1 | (series id (uvarint) | from (varint) | to (varint))* | CRC32C of the entries (4)
@@ -17,26 +17,26 @@ const VERSION: u8 = 1;
 /// Deleted intervals by series.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tombstones {
-    /// Of each series its intervals, ascending and apart.
+    /// Sorted, disjoint intervals by series ID.
     intervals: BTreeMap<u32, Vec<TimeRange>>,
 }
 
-/// Why a file of deletions cannot be read. A block whose deletions are unknown must not be served.
+/// An error parsing a tombstones file. The block must not be served, since its deletions are unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TombstonesError {
-    /// It does not begin as it should.
+    /// The magic number or version is wrong, or the file is too short.
     #[error("not a version 1 tombstones file")]
     Header,
-    /// It is not what was written.
+    /// The entries do not match the checksum.
     #[error("the tombstones fail their checksum")]
     Checksum,
-    /// An entry is cut off or makes no sense.
+    /// An entry is truncated or has an invalid series ID.
     #[error("a tombstone is truncated or names no series")]
     Entry,
 }
 
 impl Tombstones {
-    /// Reads the content of a file.
+    /// Parses a tombstones file.
     pub fn read(bytes: &[u8]) -> Result<Self, TombstonesError> {
         let mut cursor = Cursor::new(bytes);
         if cursor.be32() != Some(MAGIC) || cursor.take(1) != Some(&[VERSION]) {
@@ -60,7 +60,7 @@ impl Tombstones {
         Ok(tombstones)
     }
 
-    /// The content of a file.
+    /// Serializes to the tombstones file format.
     pub fn write(&self) -> Vec<u8> {
         let mut entries = Vec::new();
         for (&series, intervals) in &self.intervals {
@@ -77,7 +77,7 @@ impl Tombstones {
         bytes
     }
 
-    /// Deletes an interval of a series. Intervals that touch become one.
+    /// Marks an interval of a series as deleted. Overlapping and adjacent intervals are merged.
     pub fn add(&mut self, series: u32, interval: TimeRange) {
         if interval.is_empty() {
             return;
@@ -90,7 +90,7 @@ impl Tombstones {
         self.intervals.get(&series).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether all of `range` is deleted of a series.
+    /// Returns whether all of `range` is deleted from the series.
     pub fn cover(&self, series: u32, range: TimeRange) -> bool {
         is_covered(range, self.of(series))
     }
@@ -100,7 +100,7 @@ impl Tombstones {
         self.intervals.keys().copied()
     }
 
-    /// Number of intervals of all series.
+    /// Returns the total number of intervals.
     pub fn count(&self) -> usize {
         self.intervals.values().map(Vec::len).sum()
     }
@@ -136,7 +136,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn touching_intervals_become_one() {
+    fn overlapping_and_adjacent_intervals_are_merged() {
         let mut tombstones = Tombstones::default();
         for (min, max) in [(10, 20), (40, 50), (21, 25), (5, 4), (60, 60), (45, 70), (i64::MIN, -5)] {
             tombstones.add(7, TimeRange::new(min, max));
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn deletions_come_back_and_damage_is_noticed(
+        fn tombstones_round_trip_and_corruption_is_detected(
             entries in proptest::collection::vec((any::<u32>(), any::<i64>(), any::<i64>()), 0..20),
             flip in any::<usize>(),
         ) {

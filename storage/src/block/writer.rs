@@ -1,4 +1,4 @@
-//! Writing a block: series by series in label order, into a folder that gets its name when everything in it is durable.
+//! Writes a block, series by series in label order, into a temporary directory that is renamed once it is durable.
 
 use super::{
     BlockFile, BlockMeta, BlockStats, CHUNKS_DIR, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
@@ -25,47 +25,47 @@ use std::{
 };
 use ulid::Ulid;
 
-/// Ends the name of a folder whose block is being written.
+/// Directory name suffix of a block being written.
 const CREATION_SUFFIX: &str = ".tmp-for-creation";
 
-/// Ends the name of a folder whose block is being deleted.
+/// Directory name suffix of a block being deleted.
 const DELETION_SUFFIX: &str = ".tmp-for-deletion";
 
-/// Why a block cannot be written.
+/// An error writing a block.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockWriteError {
     /// A file could not be written.
     #[error("write block {ulid}: {error}")]
     Io {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
-        /// What went wrong.
+        /// The underlying error.
         error: io::Error,
     },
-    /// The index refuses what it was given.
+    /// The index writer failed or rejected its input.
     #[error("write block {ulid}: {error}")]
     Index {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
-        /// What went wrong.
+        /// The underlying error.
         error: IndexWriteError,
     },
-    /// A chunk is no chunk.
+    /// A chunk is malformed.
     #[error("write block {ulid}: series {labels}: {error}")]
     Chunk {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
-        /// Its series.
+        /// Labels of the chunk's series.
         labels: Labels,
-        /// What is wrong with it.
+        /// The decoding error.
         error: ChunkError,
     },
-    /// A chunk reaches out of the span that the block is for.
+    /// A chunk extends beyond the block's time range.
     #[error("write block {ulid}: a chunk of series {labels} from {min_time} to {max_time} lies outside the block")]
     OutsideSpan {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
-        /// Its series.
+        /// Labels of the chunk's series.
         labels: Labels,
         /// First timestamp of the chunk.
         min_time: i64,
@@ -74,28 +74,28 @@ pub enum BlockWriteError {
     },
 }
 
-/// A chunk whose checksum is known.
+/// A chunk with its precomputed checksum.
 #[derive(Debug, Clone)]
 pub struct SummedChunk {
     /// The chunk.
     pub chunk: Chunk,
-    /// What [`chunk::checksum`] gives of it.
+    /// The chunk's [`chunk::checksum`].
     pub sum: u32,
 }
 
 impl SummedChunk {
-    /// Finds the checksum of a chunk.
+    /// Computes the checksum of `chunk`.
     pub fn of(chunk: Chunk) -> Self {
         let sum = chunk::checksum(chunk.encoding, &chunk.data);
         Self { chunk, sum }
     }
 }
 
-/// A block being written. Dropped before [`Self::finish`], it leaves nothing behind.
+/// Writes one block. Dropping it before [`Self::finish`] removes its files.
 pub struct BlockWriter {
     fs: Arc<dyn Fs>,
     folder: PathBuf,
-    /// The temporary folder; empty once the block has its name.
+    /// The temporary directory; empty once it has been renamed.
     temporary: PathBuf,
     meta: BlockMeta,
     /// Taken by `finish`.
@@ -111,8 +111,9 @@ struct Parts {
 }
 
 impl BlockWriter {
-    /// Begins a block in `folder`, which exists. `meta` says id, span, labels and sources; what the block holds will be filled in.
-    /// `symbols` ascend and hold every label name and value of the series to come (more do no harm).
+    /// Starts a block in the existing directory `folder`. `meta` supplies the ID, time range, labels and sources; the
+    /// writer fills in the stats. `symbols` must be sorted and include every label name and value to be added. Unused
+    /// symbols are allowed.
     pub fn create<S: AsRef<str>>(
         fs: Arc<dyn Fs>,
         folder: &Path,
@@ -134,7 +135,7 @@ impl BlockWriter {
         let temporary = folder.join(format!("{ulid}{CREATION_SUFFIX}"));
         let io = |error| BlockWriteError::Io { ulid, error };
         match fs.remove_dir(&temporary) {
-            // What an earlier attempt left behind.
+            // Removed the leftovers of an earlier attempt.
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io(error)),
@@ -160,15 +161,15 @@ impl BlockWriter {
         Ok(writer)
     }
 
-    /// Makes room for so many series with so many labels in all; saves what growing would take beyond.
+    /// Reserves memory for `series` series with `labels` labels in total, to avoid over-allocation while growing.
     pub fn expect(&mut self, series: usize, labels: usize) {
         if let Some(parts) = &mut self.parts {
             parts.index.expect(series, labels);
         }
     }
 
-    /// Adds a series with its chunks. Series come sorted by labels; chunks ascend, do not overlap and lie in the block's span. A
-    /// series without chunks is left out. After an error the block cannot be completed: drop the writer.
+    /// Adds a series. Series must be sorted by labels; chunks must be sorted, disjoint and within the block's time
+    /// range. A series without chunks is skipped. After an error, drop the writer: the block cannot be completed.
     pub fn add_series(&mut self, labels: &Labels, chunks: &[Chunk]) -> Result<(), BlockWriteError> {
         let summed = chunks
             .iter()
@@ -177,7 +178,7 @@ impl BlockWriter {
         self.index_series(chunks.len(), |index, refs| index.add_series(labels, refs))
     }
 
-    /// Like [`Self::add_series`], with the numbers that label names and values have among the symbols, counted from 0.
+    /// Like [`Self::add_series`], with label names and values given as zero-based symbol indexes.
     pub fn add_numbered_series(&mut self, pairs: &[(u32, u32)], chunks: &[SummedChunk]) -> Result<(), BlockWriteError> {
         let summed = chunks.iter().map(|SummedChunk { chunk, sum }| (chunk, *sum));
         self.write_chunks(summed, |index| index.labels(pairs))?;
@@ -213,7 +214,7 @@ impl BlockWriter {
         })
     }
 
-    /// The error that a chunk of a series, given by numbers, is no chunk.
+    /// Builds the error for a malformed chunk of the series with the symbol indexes `pairs`.
     pub fn unreadable(&self, pairs: &[(u32, u32)], error: ChunkError) -> BlockWriteError {
         let index = self.parts.as_ref().map(|parts| &parts.index);
         BlockWriteError::Chunk {
@@ -223,7 +224,7 @@ impl BlockWriter {
         }
     }
 
-    /// Writes the chunks of a series and notes where they are; `labels` names the series in errors.
+    /// Writes the chunks of a series and stores their references in `self.refs`. `labels` is called only for errors.
     fn write_chunks<'c>(
         &mut self,
         chunks: impl Iterator<Item = (&'c Chunk, u32)>,
@@ -260,7 +261,7 @@ impl BlockWriter {
         Ok(())
     }
 
-    /// Enters a series with the chunks that were just written into the index; one without chunks is left out.
+    /// Adds a series to the index with the chunks just written. Skips a series without chunks.
     fn index_series(
         &mut self,
         chunks: usize,
@@ -276,19 +277,21 @@ impl BlockWriter {
         Ok(())
     }
 
-    /// Completes the block, makes it durable and gives it its name. `None` when no series was added: no block is left then.
+    /// Completes the block, fsyncs it and renames it to its ULID. Returns `None` and leaves no block if no series was
+    /// added.
     pub fn finish(mut self) -> Result<Option<BlockMeta>, BlockWriteError> {
         let ulid = self.meta.ulid;
         let io = |error| BlockWriteError::Io { ulid, error };
         if !self.complete(Durability::Now)? {
             return Ok(None);
         }
-        give_names(&*self.fs, &self.folder, &[(&self.temporary, ulid)]).map_err(io)?;
+        rename_to_final(&*self.fs, &self.folder, &[(&self.temporary, ulid)]).map_err(io)?;
         self.temporary = PathBuf::new();
         Ok(Some(self.meta.clone()))
     }
 
-    /// Completes the block and leaves it to [`name_blocks`] to make it durable, together with others. `None` when no series was added.
+    /// Completes the block without syncing or renaming it, so that [`name_blocks`] can do both for a batch. Returns
+    /// `None` if no series was added.
     pub fn finish_unnamed(mut self) -> Result<Option<UnnamedBlock>, BlockWriteError> {
         if !self.complete(Durability::Later)? {
             return Ok(None);
@@ -300,7 +303,7 @@ impl BlockWriter {
         }))
     }
 
-    /// Writes all files; `false` when no series was added.
+    /// Writes all files. Returns `false` if no series was added.
     fn complete(&mut self, durability: Durability) -> Result<bool, BlockWriteError> {
         let ulid = self.meta.ulid;
         let io = |error| BlockWriteError::Io { ulid, error };
@@ -310,7 +313,7 @@ impl BlockWriter {
         if self.meta.stats.num_series == 0 {
             return Ok(false);
         }
-        // Durable from the inside out: a reader that sees a name sees what it stands for.
+        // Sync files before their directories, so that a durable entry always has durable content.
         let (segment_sizes, chunk_max_size) = segments.finish(durability).map_err(io)?;
         if durability == Durability::Now {
             self.fs.sync_dir(&self.temporary.join(CHUNKS_DIR)).map_err(io)?;
@@ -319,7 +322,7 @@ impl BlockWriter {
         let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
         let tombstones = self.temporary.join(TOMBSTONES_FILE);
         write_file(&*self.fs, &tombstones, &Tombstones::default().write(), durability).map_err(io)?;
-        self.describe(&segment_sizes, chunk_max_size, index);
+        self.record_files(&segment_sizes, chunk_max_size, index);
         for (name, file) in std::mem::take(&mut self.extras) {
             let size_bytes = file.finish(durability).map_err(io)?;
             if let Some(thanos) = &mut self.meta.thanos {
@@ -339,8 +342,8 @@ impl BlockWriter {
         Ok(true)
     }
 
-    /// Fills in what Thanos wants to know about the files.
-    fn describe(&mut self, segment_sizes: &[u64], chunk_max_size: u64, index: IndexStats) {
+    /// Fills in the file list and index stats of the `thanos` section.
+    fn record_files(&mut self, segment_sizes: &[u64], chunk_max_size: u64, index: IndexStats) {
         let Some(thanos) = &mut self.meta.thanos else { return };
         let names: Vec<String> = (0..segment_sizes.len() as u32).map(segment_name).collect();
         let file = |rel_path: String, size_bytes| BlockFile {
@@ -366,7 +369,7 @@ impl BlockWriter {
 impl Drop for BlockWriter {
     fn drop(&mut self) {
         if !self.temporary.as_os_str().is_empty() {
-            // Close the files first. What cannot be removed now is removed at the next start.
+            // Close the files first. If removal fails, the next startup cleans up.
             self.parts = None;
             self.extras.clear();
             let _ = self.fs.remove_dir(&self.temporary);
@@ -374,16 +377,16 @@ impl Drop for BlockWriter {
     }
 }
 
-/// A block that is complete, but neither durable nor named. Dropped before [`name_blocks`], it leaves nothing behind.
+/// A complete block that is not yet synced or renamed. Dropping it before [`name_blocks`] removes its files.
 pub struct UnnamedBlock {
     fs: Arc<dyn Fs>,
     ulid: Ulid,
-    /// Empty once the block has its name.
+    /// The temporary directory; empty once it has been renamed.
     temporary: PathBuf,
 }
 
 impl UnnamedBlock {
-    /// Its id.
+    /// Returns the block's ID.
     pub fn ulid(&self) -> Ulid {
         self.ulid
     }
@@ -392,36 +395,36 @@ impl UnnamedBlock {
 impl Drop for UnnamedBlock {
     fn drop(&mut self) {
         if !self.temporary.as_os_str().is_empty() {
-            // What cannot be removed now is removed at the next start.
+            // If removal fails, the next startup cleans up.
             let _ = self.fs.remove_dir(&self.temporary);
         }
     }
 }
 
-/// Makes blocks in `folder` durable, all of them in one go where the system can do that, else file by file; then gives them their names.
-/// After an error none of them counts.
+/// Syncs the blocks in `folder` with [`sync_folders`], then renames each to its ULID. After an error, none of them is
+/// committed.
 pub fn name_blocks(fs: &dyn Fs, folder: &Path, blocks: &mut [UnnamedBlock]) -> io::Result<()> {
     sync_folders(fs, blocks.iter().map(|block| block.temporary.as_path()))?;
     let unnamed: Vec<_> = blocks
         .iter()
         .map(|block| (block.temporary.as_path(), block.ulid))
         .collect();
-    give_names(fs, folder, &unnamed)?;
+    rename_to_final(fs, folder, &unnamed)?;
     blocks.iter_mut().for_each(|block| block.temporary = PathBuf::new());
     Ok(())
 }
 
-/// Gives complete blocks their names, durably. After an error all have their temporary names again: their samples are cut once more, and
-/// a start must not find them twice.
-fn give_names(fs: &dyn Fs, folder: &Path, blocks: &[(&Path, Ulid)]) -> io::Result<()> {
-    let mut named = 0;
+/// Durably renames complete blocks to their ULIDs. On error, renames them all back: their samples will be cut again,
+/// and a restart must not load them twice.
+fn rename_to_final(fs: &dyn Fs, folder: &Path, blocks: &[(&Path, Ulid)]) -> io::Result<()> {
+    let mut renamed_count = 0;
     let renamed = blocks.iter().try_for_each(|(temporary, ulid)| {
         fs.rename(temporary, &folder.join(ulid.to_string()))?;
-        named += 1;
+        renamed_count += 1;
         Ok(())
     });
     renamed.and_then(|()| fs.sync_dir(folder)).inspect_err(|_| {
-        for (temporary, ulid) in &blocks[..named] {
+        for (temporary, ulid) in &blocks[..renamed_count] {
             if let Err(error) = fs.rename(&folder.join(ulid.to_string()), temporary) {
                 tracing::error!(%ulid, %error, "cannot remove an uncommitted block; the next start may load its samples twice");
             }
@@ -429,7 +432,8 @@ fn give_names(fs: &dyn Fs, folder: &Path, blocks: &[(&Path, Ulid)]) -> io::Resul
     })
 }
 
-/// Makes folders of one file system durable with everything in them: in one go where the system can do that, else file by file.
+/// Recursively syncs directories on one file system: with a single file system sync if supported, otherwise file by
+/// file.
 pub fn sync_folders<'a>(fs: &dyn Fs, folders: impl IntoIterator<Item = &'a Path>) -> io::Result<()> {
     let mut folders = folders.into_iter().peekable();
     let Some(first) = folders.peek() else { return Ok(()) };
@@ -441,7 +445,7 @@ pub fn sync_folders<'a>(fs: &dyn Fs, folders: impl IntoIterator<Item = &'a Path>
     }
 }
 
-/// Makes a folder durable with everything in it, from the inside out.
+/// Recursively fsyncs a directory, children first.
 fn sync_tree(fs: &dyn Fs, folder: &Path) -> io::Result<()> {
     for entry in fs.list(folder)? {
         let path = folder.join(&entry.name);
@@ -462,7 +466,7 @@ fn write_file(fs: &dyn Fs, path: &Path, content: &[u8], durability: Durability) 
     }
 }
 
-/// Removes what a crash left in a folder of blocks: blocks half written or half deleted. Gives their names.
+/// Removes the partly written or partly deleted blocks that a crash left in `folder`. Returns their names.
 pub fn remove_leftovers(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
     let mut removed = Vec::new();
     for entry in fs.list(folder)? {
@@ -474,15 +478,15 @@ pub fn remove_leftovers(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
     Ok(removed)
 }
 
-/// Deletes the block in `folder`: it loses its name in one step, then its files go. A crash in between leaves only what
-/// [`remove_leftovers`] takes away; after an error the next call goes on where this one ended.
+/// Deletes a block from `folder` by renaming it atomically and then removing its files. [`remove_leftovers`] cleans up
+/// after a crash in between. After an error, calling it again resumes the deletion.
 pub fn remove_block(fs: &dyn Fs, folder: &Path, ulid: Ulid) -> io::Result<()> {
     let unnamed = folder.join(format!("{ulid}{DELETION_SUFFIX}"));
-    let unless_gone = |done: io::Result<()>| match done {
+    let ignore_not_found = |done: io::Result<()>| match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
     };
-    unless_gone(fs.rename(&folder.join(ulid.to_string()), &unnamed))?;
+    ignore_not_found(fs.rename(&folder.join(ulid.to_string()), &unnamed))?;
     fs.sync_dir(folder)?;
-    unless_gone(fs.remove_dir(&unnamed))
+    ignore_not_found(fs.remove_dir(&unnamed))
 }

@@ -1,11 +1,10 @@
-//! A bucket that is a folder: each object is a file of it.
+//! A bucket backed by a local directory, with one file per object.
 //!
-//! A block's way from the data folder into such a bucket mostly stays on one file system, and its files are written once: afterwards
-//! only their names come and go, on both sides, and what takes the place of an object is a new file. So an upload that says by
-//! [`LocalFile`] which file its object is gets another name for that file instead of a copy of it. Where that cannot be done,
-//! because the folder is on another file system or on one without links, the bytes are copied as always.
+//! The bucket is usually on the same file system as the data directory, and block files are immutable on both sides:
+//! replacing an object creates a new file. So an upload that names its source with [`LocalFile`] is hard-linked instead
+//! of copied. If linking fails (across file systems, or without hard link support), the bytes are copied.
 
-use super::placing::{Object, Placing};
+use super::writer::{Object, BatchWriter};
 use crate::disk::Disk;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -22,38 +21,38 @@ use std::{
     sync::Arc,
 };
 
-/// Says that what is put is this file as a whole: it is durable and will not change. An extension of the options of a put; buckets
-/// elsewhere take no notice.
+/// A put option extension: the object's content is this entire file, which is durable and immutable. Remote buckets
+/// ignore it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalFile(pub PathBuf);
 
-/// Says how large an object is in the bucket, so that nobody need look. An extension of what a put answers; other buckets do not say it.
+/// A put result extension: the stored size of the object, which saves a HEAD request. Only [`FolderBucket`] sets it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredBytes(pub u64);
 
-/// A bucket in a folder.
+/// An [`ObjectStore`] backed by a local directory.
 pub struct FolderBucket {
     folder: LocalFileSystem,
-    placing: Arc<Placing>,
-    /// Only files below get a second name: those that this process writes, so that it is known how they are treated.
+    writer: Arc<BatchWriter>,
+    /// The data directory. Only files under it are hard-linked, because only those are known to be immutable.
     own: Option<PathBuf>,
 }
 
 impl FolderBucket {
-    /// The bucket in `folder`, which exists. Files below `own`, the data folder of this process, are linked rather than copied. `spawn`
-    /// runs what waits for the disk.
+    /// Opens the bucket in the existing directory `folder`. Files under `own`, this process's data directory, are
+    /// hard-linked rather than copied. `spawn` runs the blocking disk I/O.
     pub fn open(folder: &Path, own: Option<&Path>, spawn: Arc<dyn Spawn>) -> io::Result<Self> {
         let opened = LocalFileSystem::new_with_prefix(folder).map_err(io::Error::other)?;
         Ok(Self {
-            // A block counts as stored once uploaded, so objects are synced before a put answers.
+            // An uploaded block counts as durable, so a put must fsync before it returns.
             folder: opened.with_fsync(true).with_automatic_cleanup(true),
-            placing: Placing::new(Arc::new(Disk), spawn, std::fs::canonicalize(folder)?),
+            writer: BatchWriter::new(Arc::new(Disk), spawn, std::fs::canonicalize(folder)?),
             own: own.map(std::path::absolute).transpose()?,
         })
     }
 
-    /// Puts an object into the folder: as another name of the file that `extensions` tell of, if it may be linked, else as a copy.
-    async fn place(
+    /// Stores an object: as a hard link to the [`LocalFile`] in `extensions` if possible, otherwise as a copy.
+    async fn write_object(
         &self,
         location: &ObjectPath,
         content: Option<PutPayload>,
@@ -63,12 +62,12 @@ impl FolderBucket {
         let source =
             source.and_then(|(file, own)| std::path::absolute(&file.0).ok().filter(|file| file.starts_with(own)));
         let target = self.folder.path_to_filesystem(location)?;
-        let placed = self.placing.place(Object {
+        let written = self.writer.write_object(Object {
             target,
             source,
             content,
         });
-        match placed.await {
+        match written.await {
             Ok(size) => Ok(stored(size)),
             Err(error) => Err(object_store::Error::Generic {
                 store: "folder",
@@ -84,7 +83,7 @@ impl ObjectStore for FolderBucket {
         if options.mode != PutMode::Overwrite || !options.attributes.is_empty() {
             return self.folder.put_opts(location, payload, options).await;
         }
-        self.place(location, Some(payload), &options.extensions).await
+        self.write_object(location, Some(payload), &options.extensions).await
     }
 
     async fn put_multipart_opts(
@@ -93,7 +92,7 @@ impl ObjectStore for FolderBucket {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         if options.extensions.get::<LocalFile>().is_some()
-            && let Ok(linked) = self.place(location, None, &options.extensions).await
+            && let Ok(linked) = self.write_object(location, None, &options.extensions).await
         {
             return Ok(Box::new(LinkedUpload {
                 folder: self.folder.clone(),
@@ -166,7 +165,7 @@ fn stored(size: u64) -> PutResult {
     }
 }
 
-/// An upload in parts of a file that has its second name already: nothing is left to be sent.
+/// A multipart upload whose source is already hard-linked, so its parts are discarded.
 #[derive(Debug)]
 struct LinkedUpload {
     folder: LocalFileSystem,
@@ -196,14 +195,14 @@ mod tests {
 
     use std::os::unix::fs::MetadataExt as _;
 
-    /// A data folder with a file, and a bucket beside it.
-    struct World {
+    /// A data directory containing one file, and a bucket.
+    struct Fixture {
         dir: tempfile::TempDir,
         bucket: FolderBucket,
         file: PathBuf,
     }
 
-    impl World {
+    impl Fixture {
         fn new(bucket_in: &Path) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let own = dir.path().join("data");
@@ -245,54 +244,54 @@ mod tests {
         std::fs::write(path, bytes).unwrap();
     }
 
-    fn names_of(path: &Path) -> u64 {
+    fn link_count(path: &Path) -> u64 {
         std::fs::metadata(path).unwrap().nlink()
     }
 
     #[tokio::test]
-    async fn one_file_has_two_names_and_neither_side_can_harm_the_other() {
-        let world = World::new(Path::new("bucket"));
+    async fn hard_linked_object_and_source_change_independently() {
+        let fixture = Fixture::new(Path::new("bucket"));
         for location in ["one/index", "two/a/b/index"] {
-            world.put(&world.file, location).await;
+            fixture.put(&fixture.file, location).await;
             assert_eq!(
-                std::fs::metadata(world.object(location)).unwrap().ino(),
-                std::fs::metadata(&world.file).unwrap().ino()
+                std::fs::metadata(fixture.object(location)).unwrap().ino(),
+                std::fs::metadata(&fixture.file).unwrap().ino()
             );
         }
         let (one, two) = (ObjectPath::from("one/index"), ObjectPath::from("two/a/b/index"));
-        // Other content under the name is another file.
-        world
+        // Overwriting the object creates a new file.
+        fixture
             .bucket
             .put(&one, PutPayload::from_static(b"something else"))
             .await
             .unwrap();
-        assert_eq!(read(&world.file), b"written once");
+        assert_eq!(read(&fixture.file), b"written once");
         assert_eq!(
-            world.bucket.get(&one).await.unwrap().bytes().await.unwrap(),
+            fixture.bucket.get(&one).await.unwrap().bytes().await.unwrap(),
             "something else"
         );
-        // And an upload over what is there already puts the right content there.
-        world.put(&world.file, "one/index").await;
+        // Uploading over an existing object replaces its content.
+        fixture.put(&fixture.file, "one/index").await;
         assert_eq!(
-            world.bucket.get(&one).await.unwrap().bytes().await.unwrap(),
+            fixture.bucket.get(&one).await.unwrap().bytes().await.unwrap(),
             "written once"
         );
-        world.bucket.delete(&one).await.unwrap();
-        assert_eq!(read(&world.file), b"written once");
-        std::fs::remove_dir_all(world.file.parent().unwrap()).unwrap();
+        fixture.bucket.delete(&one).await.unwrap();
+        assert_eq!(read(&fixture.file), b"written once");
+        std::fs::remove_dir_all(fixture.file.parent().unwrap()).unwrap();
         assert_eq!(
-            world.bucket.get(&two).await.unwrap().bytes().await.unwrap(),
+            fixture.bucket.get(&two).await.unwrap().bytes().await.unwrap(),
             "written once"
         );
     }
 
     #[tokio::test]
-    async fn an_upload_in_parts_links_as_well() {
-        let world = World::new(Path::new("data/bucket"));
+    async fn multipart_upload_is_hard_linked() {
+        let fixture = Fixture::new(Path::new("data/bucket"));
         let location = ObjectPath::from("block/index");
         let mut options = PutMultipartOptions::default();
-        options.extensions.insert(LocalFile(world.file.clone()));
-        let mut upload = world
+        options.extensions.insert(LocalFile(fixture.file.clone()));
+        let mut upload = fixture
             .bucket
             .put_multipart_opts(&location, options.clone())
             .await
@@ -301,38 +300,38 @@ mod tests {
         upload.put_part(PutPayload::from_static(b"once")).await.unwrap();
         upload.complete().await.unwrap();
         assert_eq!(
-            (names_of(&world.file), read(&world.object("block/index"))),
+            (link_count(&fixture.file), read(&fixture.object("block/index"))),
             (2, b"written once".to_vec())
         );
         let other = ObjectPath::from("other/index");
-        let mut upload = world.bucket.put_multipart_opts(&other, options).await.unwrap();
+        let mut upload = fixture.bucket.put_multipart_opts(&other, options).await.unwrap();
         upload.abort().await.unwrap();
-        assert!(!world.object("other/index").exists());
-        assert_eq!(read(&world.file), b"written once");
+        assert!(!fixture.object("other/index").exists());
+        assert_eq!(read(&fixture.file), b"written once");
     }
 
     #[tokio::test]
-    async fn what_may_or_can_not_be_linked_is_copied() {
-        let world = World::new(Path::new("bucket"));
-        let foreign = world.dir.path().join("foreign/index");
+    async fn foreign_missing_and_cross_device_sources_are_copied() {
+        let fixture = Fixture::new(Path::new("bucket"));
+        let foreign = fixture.dir.path().join("foreign/index");
         write(&foreign, b"written once");
-        let missing = world.file.with_file_name("missing");
+        let missing = fixture.file.with_file_name("missing");
         for (source, location) in [(&foreign, "a"), (&missing, "b")] {
-            world.put(source, location).await;
+            fixture.put(source, location).await;
             assert_eq!(
-                (names_of(&world.object(location)), read(&world.object(location))),
+                (link_count(&fixture.object(location)), read(&fixture.object(location))),
                 (1, b"written once".to_vec())
             );
         }
-        // A memory file system is another one than that of temporary files, on most machines.
+        // On most machines, `/dev/shm` and the temporary directory are on different file systems.
         let elsewhere = tempfile::tempdir_in("/dev/shm");
         let device = |path: &Path| std::fs::metadata(path).unwrap().dev();
         match elsewhere {
-            Ok(elsewhere) if device(elsewhere.path()) != device(&world.file) => {
-                let world = World::new(elsewhere.path());
-                world.put(&world.file, "far/index").await;
+            Ok(elsewhere) if device(elsewhere.path()) != device(&fixture.file) => {
+                let fixture = Fixture::new(elsewhere.path());
+                fixture.put(&fixture.file, "far/index").await;
                 assert_eq!(
-                    (names_of(&world.file), read(&world.object("far/index"))),
+                    (link_count(&fixture.file), read(&fixture.object("far/index"))),
                     (1, b"written once".to_vec())
                 );
             }

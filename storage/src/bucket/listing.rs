@@ -1,4 +1,4 @@
-//! Which blocks a bucket holds, found by one deep listing: a request for each thousand objects, not one for each block.
+//! Finds the blocks in a bucket with one recursive listing: one request per thousand objects rather than one per block.
 
 use super::{
     BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object,
@@ -10,22 +10,22 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
-/// Larger descriptions are not read. Thanos's largest, of blocks made of thousands of others, stay far below.
+/// Size limit of `meta.json`. Thanos's largest, for blocks with thousands of sources, are far smaller.
 const META_BYTES_MAX: u64 = 16 << 20;
 
-/// What lies in the bucket under a block's ULID.
+/// The objects under one block's ULID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockListing {
-    /// The block.
+    /// The block's ID.
     pub ulid: Ulid,
-    /// Its objects: path inside the block, and size.
+    /// Object sizes by path relative to the block.
     pub files: BTreeMap<String, u64>,
-    /// When the newest of them was written.
+    /// Modification time of the newest object.
     pub modified: Timestamp,
 }
 
 impl BlockListing {
-    /// Whether the block is complete: its description is there, which is uploaded last.
+    /// Returns whether the block has its `meta.json`, which is uploaded last.
     pub fn is_complete(&self) -> bool {
         self.files.contains_key(META_FILE)
     }
@@ -51,7 +51,7 @@ impl BlockListing {
     }
 }
 
-/// Everything under a ULID, partial blocks included, by ULID. Other objects are left out.
+/// Lists all blocks by ULID, including partial ones. Objects outside a ULID prefix are ignored.
 pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, BlockListing>, BucketError> {
     let mut blocks: BTreeMap<Ulid, BlockListing> = BTreeMap::new();
     let mut objects = store.list(None);
@@ -64,7 +64,7 @@ pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, Block
             continue;
         };
         let Ok(ulid) = Ulid::from_string(first) else { continue };
-        // Lower case reads as the same number, but is another name.
+        // Lowercase parses to the same ULID but is a different object name.
         if ulid.to_string() != first {
             continue;
         }
@@ -79,7 +79,7 @@ pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, Block
     Ok(blocks)
 }
 
-/// Reads the description of a block.
+/// Reads and validates a block's `meta.json`.
 pub async fn read_meta(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockMeta, BucketError> {
     let path = block_object(ulid, META_FILE);
     let got = store

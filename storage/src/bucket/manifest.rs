@@ -1,8 +1,9 @@
-//! The manifest: one object that says what a listing and a thousand small reads would say.
+//! The manifest: one object that caches a bucket listing and every block's metadata.
 //!
-//! A gateway with an empty disk reads it and serves at once; then it lists the bucket as always, corrects what it knows, and
-//! writes the manifest anew when it was missing, damaged or behind. The same form keeps what a gateway knows in its cache folder. So it is only ever a shortcut: a bucket without one, or one
-//! that others write to, works the same. Its first line carries a checksum over the rest:
+//! A gateway with an empty disk reads it and can serve immediately. It then lists the bucket as usual, corrects its
+//! view, and rewrites the manifest if it was missing, corrupt or stale. The gateway's local cache uses the same format.
+//! The manifest is only an optimization: a bucket without one, or with other writers, works the same. The first line
+//! holds a checksum of the rest:
 //!
 //! ```text
 //! narthex-manifest 1 <crc32c of what follows, in hex>
@@ -16,26 +17,26 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, pat
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Name of the object. It is no ULID, so everybody else passes over it.
+/// The manifest's object name. Other tools ignore it because it is not a ULID.
 pub const MANIFEST_FILE: &str = "narthex-manifest.json";
 
-/// What its first line begins with.
-const FIRST_WORDS: &str = "narthex-manifest 1 ";
+/// Prefix of the manifest's first line.
+const HEADER_PREFIX: &str = "narthex-manifest 1 ";
 
-/// Larger manifests are neither read nor written: about a hundred thousand blocks.
+/// Size limit for reading and writing a manifest: about 100,000 blocks.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 
-/// What a bucket held at some moment.
+/// A snapshot of the blocks in a bucket.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// When it was written.
+    /// The time the manifest was written.
     pub written: Timestamp,
-    /// Complete blocks, marked ones included, by ULID.
+    /// Complete blocks, including marked ones, sorted by ULID.
     #[serde(with = "shared")]
     pub blocks: Vec<Arc<ManifestBlock>>,
 }
 
-/// Blocks are shared with whoever serves them, and written as if they were not.
+/// Serializes `Arc<ManifestBlock>` as the plain block. The gateway shares these values.
 mod shared {
     use super::ManifestBlock;
     use serde::{Deserialize as _, Deserializer, Serializer};
@@ -54,19 +55,19 @@ mod shared {
 /// A block in a manifest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ManifestBlock {
-    /// When the newest of its objects was written.
+    /// Modification time of the block's newest object.
     pub modified: Timestamp,
-    /// Its objects: path inside the block, and size.
+    /// Object sizes by path relative to the block.
     pub files: BTreeMap<String, u64>,
-    /// Its description.
+    /// The block's `meta.json`.
     pub meta: BlockMeta,
-    /// When it was marked for deletion, in seconds since the Unix epoch.
+    /// The time the block was marked for deletion, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletion_time: Option<i64>,
 }
 
 impl ManifestBlock {
-    /// The same as a listing would tell.
+    /// Returns the equivalent entry of a bucket listing.
     pub fn listing(&self) -> BlockListing {
         BlockListing {
             ulid: self.meta.ulid,
@@ -77,22 +78,22 @@ impl ManifestBlock {
 }
 
 impl Manifest {
-    /// The object.
+    /// Serializes the manifest with its header line.
     pub fn to_bytes(&self) -> Result<Vec<u8>, BucketError> {
         let path = Path::from(MANIFEST_FILE);
         let json = serde_json::to_vec(self).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-        let mut bytes = format!("{FIRST_WORDS}{:08x}\n", crc32c::crc32c(&json)).into_bytes();
+        let mut bytes = format!("{HEADER_PREFIX}{:08x}\n", crc32c::crc32c(&json)).into_bytes();
         bytes.extend_from_slice(&json);
         Ok(bytes)
     }
 
-    /// Reads the object; says what is wrong with it.
+    /// Verifies the checksum and parses the manifest.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
         let line_end = bytes.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
         let (line, json) = (&bytes[..line_end], &bytes[line_end + 1..]);
         let sum = std::str::from_utf8(line)
             .ok()
-            .and_then(|line| line.strip_prefix(FIRST_WORDS));
+            .and_then(|line| line.strip_prefix(HEADER_PREFIX));
         let sum = sum
             .and_then(|sum| u32::from_str_radix(sum, 16).ok())
             .ok_or("it has an unknown header")?;
@@ -103,7 +104,7 @@ impl Manifest {
     }
 }
 
-/// Reads the manifest, with what [`manifest_tag`] says of it; `None` when there is none. One that is damaged is an error.
+/// Reads the manifest and its [`manifest_tag`]. Returns `None` if it does not exist and an error if it is corrupt.
 pub async fn read_manifest(store: &dyn ObjectStore) -> Result<Option<(Manifest, String)>, BucketError> {
     let path = Path::from(MANIFEST_FILE);
     let got = match store.get(&path).await {
@@ -122,7 +123,7 @@ pub async fn read_manifest(store: &dyn ObjectStore) -> Result<Option<(Manifest, 
         .map_err(|reason| BucketError::invalid(&path, reason))
 }
 
-/// What tells whether the manifest is still the one that was seen; `None` when there is none.
+/// Returns a tag that changes when the manifest is rewritten, or `None` if there is no manifest.
 pub async fn manifest_tag(store: &dyn ObjectStore) -> Result<Option<String>, BucketError> {
     let path = Path::from(MANIFEST_FILE);
     match store.head(&path).await {
@@ -137,7 +138,7 @@ fn tag_of(object: &ObjectMeta) -> String {
     format!("{} {} {tag}", object.size, object.last_modified.timestamp_millis())
 }
 
-/// Writes the manifest and gives its tag. Several gateways may do so at the same time: each writes what it saw, and the next look
+/// Writes the manifest and returns its tag. Concurrent writers are safe: each writes its own view, and the next sync
 /// corrects it.
 pub async fn write_manifest(store: &dyn ObjectStore, manifest: &Manifest) -> Result<String, BucketError> {
     let path = Path::from(MANIFEST_FILE);
@@ -161,7 +162,7 @@ mod tests {
     use ulid::Ulid;
 
     #[test]
-    fn a_manifest_is_read_as_written_and_damage_is_noticed() {
+    fn manifest_round_trips_and_corruption_is_detected() {
         let store = InMemory::new();
         assert_eq!(block_on(manifest_tag(&store)).unwrap(), None);
         assert_eq!(block_on(read_manifest(&store)).unwrap(), None);

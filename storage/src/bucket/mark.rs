@@ -1,4 +1,5 @@
-//! Marks: small objects beside a block that say what is to become of it.
+//! Block marks: small JSON objects that schedule a block's deletion or exclude it from compaction, downsampling or
+//! queries.
 
 use super::{
     BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_dir,
@@ -10,71 +11,71 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use ulid::Ulid;
 
-/// The block is to be deleted after a delay, and not to be read.
+/// Schedules a block for deletion after a delay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionMark {
-    /// The block.
+    /// The block's ID.
     pub id: Ulid,
-    /// Version of the mark, 1.
+    /// Format version, always 1.
     pub version: u32,
-    /// Why, in words.
+    /// A human-readable explanation.
     #[serde(default)]
     pub details: String,
-    /// When it was marked, in seconds since the Unix epoch.
+    /// The time of marking, in Unix seconds.
     pub deletion_time: i64,
 }
 
-/// The block must not be compacted.
+/// Excludes a block from compaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoCompactMark {
-    /// The block.
+    /// The block's ID.
     pub id: Ulid,
-    /// Version of the mark, 1.
+    /// Format version, always 1.
     pub version: u32,
-    /// Why, in words.
+    /// A human-readable explanation.
     #[serde(default)]
     pub details: String,
-    /// When it was marked, in seconds since the Unix epoch.
+    /// The time of marking, in Unix seconds.
     pub no_compact_time: i64,
-    /// Why, as a word: `manual`, `index-size-exceeding` and so on.
+    /// A reason code, such as `manual` or `index-size-exceeding`.
     pub reason: String,
 }
 
-/// The block must not be downsampled.
+/// Excludes a block from downsampling.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoDownsampleMark {
-    /// The block.
+    /// The block's ID.
     pub id: Ulid,
-    /// Version of the mark, 1.
+    /// Format version, always 1.
     pub version: u32,
-    /// Why, in words.
+    /// A human-readable explanation.
     #[serde(default)]
     pub details: String,
-    /// When it was marked, in seconds since the Unix epoch.
+    /// The time of marking, in Unix seconds.
     pub no_downsample_time: i64,
-    /// Why, as a word: `manual`.
+    /// A reason code, such as `manual`.
     pub reason: String,
 }
 
-/// The block must not be read by queries.
+/// Excludes a block from queries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoQueryMark {
-    /// The block.
+    /// The block's ID.
     pub id: Ulid,
-    /// Version of the mark, 1.
+    /// Format version, always 1.
     pub version: u32,
-    /// Why, in words.
+    /// A human-readable explanation.
     #[serde(default)]
     pub details: String,
-    /// When it was marked, in seconds since the Unix epoch.
+    /// The time of marking, in Unix seconds.
     pub no_query_time: i64,
-    /// Why, as a word: `manual`.
+    /// A reason code, such as `manual`.
     pub reason: String,
 }
 
 /// A kind of mark.
 pub trait Mark: Serialize + DeserializeOwned {
-    /// Name of its object beside the block.
+    /// The mark's file name within the block.
     const FILE: &'static str;
 }
 
@@ -94,10 +95,10 @@ impl Mark for NoQueryMark {
     const FILE: &'static str = NO_QUERY_MARK_FILE;
 }
 
-/// Larger marks are not read.
+/// Size limit for reading a mark.
 const MARK_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a mark of a block; `None` when it has none of that kind.
+/// Reads a block's mark of type `M`, or returns `None` if it has none.
 pub async fn read_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid) -> Result<Option<M>, BucketError> {
     let path = block_object(ulid, M::FILE);
     let got = match store.get(&path).await {
@@ -117,7 +118,7 @@ pub async fn read_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid) -> Result<O
         .map_err(|error| BucketError::invalid(&path, error.to_string()))
 }
 
-/// Marks a block for deletion; a mark that is there already stays. `now` is in seconds since the Unix epoch.
+/// Marks a block for deletion unless it is already marked. `now` is in Unix seconds.
 pub async fn mark_for_deletion(
     store: &dyn ObjectStore,
     ulid: Ulid,
@@ -136,7 +137,7 @@ pub async fn mark_for_deletion(
     write_mark(store, ulid, &mark).await
 }
 
-/// Writes a mark beside a block, over one of its kind that is there.
+/// Writes a block's mark, replacing an existing one of the same type.
 pub async fn write_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid, mark: &M) -> Result<(), BucketError> {
     let path = block_object(ulid, M::FILE);
     let bytes = serde_json::to_vec(mark).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
@@ -147,8 +148,8 @@ pub async fn write_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid, mark: &M) 
     Ok(())
 }
 
-/// Deletes a block: its description first, so that nobody sees half a block, its deletion mark last, so that a deletion
-/// broken off is taken up again.
+/// Deletes a block. `meta.json` goes first so that readers never see a partial block, and the deletion mark last so
+/// that an interrupted deletion is resumed.
 pub async fn delete_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
     let (meta, mark) = (block_object(ulid, META_FILE), block_object(ulid, DELETION_MARK_FILE));
     delete_object(store, &meta).await?;
@@ -163,7 +164,7 @@ pub async fn delete_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), Buc
     delete_object(store, &mark).await
 }
 
-/// Deletes an object; one that is not there is fine.
+/// Deletes an object. A missing object is not an error.
 pub(crate) async fn delete_object(store: &dyn ObjectStore, path: &object_store::path::Path) -> Result<(), BucketError> {
     match store.delete(path).await {
         Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),

@@ -1,7 +1,6 @@
-//! A bucket that counts what is asked of it: whoever pays per request, or waits for a slow store, finds the reason here.
+//! An object store wrapper that exports request counts, failures, latencies and bytes as metrics.
 //!
-//! It stands before the client of the store, so one operation is what the process wanted; what the client repeats by itself after a
-//! failure is not counted again.
+//! It wraps the store's client, so the client's internal retries are not counted as separate operations.
 
 use super::ObjectStore;
 use bytes::Bytes;
@@ -17,10 +16,10 @@ use prometheus_client::{
 };
 use std::{fmt, ops::Range, sync::Arc, time::Duration};
 
-/// Label `operation` of a family.
+/// The `operation` label of a metric family.
 type Operation = [(&'static str, &'static str); 1];
 
-/// Handles of the metrics.
+/// The bucket metrics.
 #[derive(Clone)]
 struct Metrics {
     clock: Arc<dyn Clock>,
@@ -29,18 +28,18 @@ struct Metrics {
     durations: Family<Operation, Histogram, fn() -> Histogram>,
     read_bytes: Counter,
     written_bytes: Counter,
-    /// Seconds since the Unix epoch.
+    /// Time of the last successful upload, in Unix seconds.
     last_upload: Gauge,
 }
 
-/// A bucket that counts.
+/// An [`ObjectStore`] that records metrics for every operation.
 pub struct MeteredBucket {
     inner: Arc<dyn ObjectStore>,
     metrics: Metrics,
 }
 
 impl MeteredBucket {
-    /// Counts what is asked of `inner`, as `narthex_bucket_…` of `registry`.
+    /// Wraps `inner` and registers the `narthex_bucket_*` metrics in `registry`.
     pub fn wrap(inner: Arc<dyn ObjectStore>, clock: Arc<dyn Clock>, registry: &mut Registry) -> Arc<dyn ObjectStore> {
         let metrics = Metrics::new(clock, registry);
         Arc::new(Self { inner, metrics })
@@ -79,23 +78,23 @@ impl Metrics {
         metrics
     }
 
-    /// Waits for an operation and counts it.
+    /// Awaits an operation and records its duration and outcome.
     async fn count<T>(&self, name: &'static str, operation: impl Future<Output = Result<T>>) -> Result<T> {
-        let begun = self.clock.monotonic();
+        let started = self.clock.monotonic();
         let result = operation.await;
-        self.ended(
+        self.record(
             name,
-            self.clock.monotonic().saturating_sub(begun),
+            self.clock.monotonic().saturating_sub(started),
             result.as_ref().err(),
         );
         result
     }
 
-    fn ended(&self, name: &'static str, took: Duration, error: Option<&Error>) {
+    fn record(&self, name: &'static str, elapsed: Duration, error: Option<&Error>) {
         let operation = [("operation", name)];
         self.operations.get_or_create(&operation).inc();
-        self.durations.get_or_create(&operation).observe(took.as_secs_f64());
-        let answered = matches!(
+        self.durations.get_or_create(&operation).observe(elapsed.as_secs_f64());
+        let is_success = matches!(
             error,
             None | Some(
                 Error::NotFound { .. }
@@ -107,7 +106,7 @@ impl Metrics {
                     | Error::NotSupported { .. }
             )
         );
-        if !answered {
+        if !is_success {
             self.failures.get_or_create(&operation).inc();
         }
     }
@@ -118,7 +117,7 @@ impl Metrics {
     }
 }
 
-/// Counts every item of a stream that is an operation of its own, or with `once` the stream as one operation.
+/// Records each stream item as an operation. With `once`, records only the first item and any errors.
 fn counted<T: Send + 'static>(
     metrics: &Metrics,
     name: &'static str,
@@ -126,13 +125,13 @@ fn counted<T: Send + 'static>(
     items: BoxStream<'static, Result<T>>,
 ) -> BoxStream<'static, Result<T>> {
     let (metrics, mut last) = (metrics.clone(), metrics.clock.monotonic());
-    let mut told = false;
+    let mut recorded = false;
     let count = move |item: &Result<T>| {
         let now = metrics.clock.monotonic();
-        if !once || !told || item.is_err() {
-            metrics.ended(name, now.saturating_sub(last), item.as_ref().err());
+        if !once || !recorded || item.is_err() {
+            metrics.record(name, now.saturating_sub(last), item.as_ref().err());
         }
-        (last, told) = (now, true);
+        (last, recorded) = (now, true);
     };
     items.inspect(count).boxed()
 }
@@ -219,7 +218,7 @@ impl ObjectStore for MeteredBucket {
     }
 }
 
-/// An upload in parts that counts.
+/// A multipart upload that records metrics.
 #[derive(Debug)]
 struct MeteredUpload {
     inner: Box<dyn MultipartUpload>,
@@ -328,7 +327,7 @@ mod tests {
             operation: "conditional put".into(),
             implementer: "a directory".into(),
         };
-        metrics.ended("put", Duration::ZERO, Some(&error));
+        metrics.record("put", Duration::ZERO, Some(&error));
         assert!(!shown(&registry).contains("failures_total{"));
     }
 }

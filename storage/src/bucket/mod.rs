@@ -1,20 +1,20 @@
-//! Blocks in a bucket, laid out as Thanos does.
+//! Blocks in a bucket, in Thanos's layout.
 //!
 //! ```text
-//! 01J…/                        a block, by its ULID
+//! 01J…/                        a block, named by its ULID
 //!     chunks/000001 …          uploaded first
-//!     index                    then
-//!     meta.json                last: a block without it is partial, and nobody reads it
-//!     deletion-mark.json       optional: to be deleted, and after a delay not read any more
+//!     index                    uploaded next
+//!     meta.json                uploaded last: readers ignore a block without it as partial
+//!     deletion-mark.json       optional: to be deleted; not read after a delay
 //!     no-compact-mark.json     optional
 //!     no-downsample-mark.json  optional
-//!     no-query-mark.json       optional, ours: not to be read
+//!     no-query-mark.json       optional, Narthex only: excluded from queries
 //! narthex-deletions/01J….json  optional: deletion requests
-//! narthex-undo/                optional: undo blocks on their way to a backup
-//! narthex-manifest.json        optional: what a listing would say, in one object
+//! narthex-undo/                optional: undo blocks staged for a backup
+//! narthex-manifest.json        optional: a cached listing in one object
 //! ```
 //!
-//! The ingester uploads through [`upload_block`], gateway and compactor list through [`list_blocks`].
+//! The ingester uploads with [`upload_block`]; the gateway and the compactor list with [`list_blocks`].
 
 #[cfg(test)]
 #[expect(dead_code, reason = "only the simulation reads some details of a request")]
@@ -66,26 +66,26 @@ pub use upload::{
 };
 pub(crate) use upload::{publish_meta, upload_data};
 
-/// The bucket itself, so that whoever only passes one on need not know the library.
+/// Re-exported so that crates that only pass a bucket along need no dependency on `object_store`.
 pub use object_store::ObjectStore;
 
-/// Why something in a bucket cannot be done.
+/// An error from a bucket operation.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
-    /// The store answered with an error, or not at all. It may be worth trying again.
+    /// The store returned an error or did not respond. A retry may succeed.
     #[error("{what}: {error}")]
     Store {
-        /// What was tried, and on which object.
+        /// The attempted operation and its object.
         what: String,
-        /// What the store said.
+        /// The store's error.
         error: object_store::Error,
     },
-    /// An object is not what it should be. Trying again does not help.
+    /// An object is invalid. Retrying does not help.
     #[error("{object}: {reason}")]
     Invalid {
-        /// Which object.
+        /// The object's path.
         object: String,
-        /// What is wrong with it.
+        /// Why the object is invalid.
         reason: String,
     },
 }

@@ -1,5 +1,7 @@
-//! Objects on their way into a folder. Those that come while the disk is busy with others become durable together: thousands of small
-//! tenants have thousands of small blocks, and to sync each of their files alone takes many times as long as to write it.
+//! Durable object writes for a directory bucket, with group commit.
+//!
+//! Objects that arrive while a batch is being written are synced together in the next one. Many small tenants produce
+//! many small blocks, and an fsync per file would take far longer than the writes.
 
 use model::env::{Fs, Spawn};
 use object_store::PutPayload;
@@ -12,135 +14,136 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// So many objects are made durable by one sync of the file system. It also writes what others left in the page cache, so fewer are
-/// synced one by one.
-const TOGETHER_MIN: usize = 8;
+/// Minimum batch size for one sync of the whole file system. That sync also flushes unrelated dirty pages, so smaller
+/// batches are fsynced file by file.
+const SYNC_ALL_OBJECTS_MIN: usize = 8;
 
-/// An object to be placed.
+/// An object to write.
 pub(super) struct Object {
-    /// Where it will be; what is there is replaced.
+    /// The destination path. An existing file is replaced.
     pub(super) target: PathBuf,
-    /// A durable file with its content, which gets this name as well if it can.
+    /// A durable file with the same content, to hard-link if possible.
     pub(super) source: Option<PathBuf>,
-    /// Its content. Without it, the object can only be another name.
+    /// The content to copy. Without it, the object can only be hard-linked.
     pub(super) content: Option<PutPayload>,
 }
 
 type Waiting = Vec<(Object, oneshot::Sender<io::Result<u64>>)>;
 
-/// Places objects in a folder, one round of them after the other.
-pub(super) struct Placing {
+/// Writes objects into a directory, one batch at a time.
+pub(super) struct BatchWriter {
     fs: Arc<dyn Fs>,
     spawn: Arc<dyn Spawn>,
     folder: PathBuf,
-    /// Objects for the next round.
+    /// Objects queued for the next batch.
     waiting: Mutex<Waiting>,
-    /// Held for a round.
-    turn: Mutex<()>,
+    /// Held while a batch is written.
+    batch_lock: Mutex<()>,
 }
 
-impl Placing {
+impl BatchWriter {
     pub(super) fn new(fs: Arc<dyn Fs>, spawn: Arc<dyn Spawn>, folder: PathBuf) -> Arc<Self> {
         Arc::new(Self {
             fs,
             spawn,
             folder,
             waiting: Mutex::default(),
-            turn: Mutex::default(),
+            batch_lock: Mutex::default(),
         })
     }
 
-    /// Places an object. Gives its size when it is durable under its name.
-    pub(super) async fn place(self: &Arc<Self>, object: Object) -> io::Result<u64> {
-        let (placed, answer) = oneshot::channel();
+    /// Writes an object and returns its size once it is durable at its target path.
+    pub(super) async fn write_object(self: &Arc<Self>, object: Object) -> io::Result<u64> {
+        let (written, reply) = oneshot::channel();
         let is_first = {
             let mut waiting = self.waiting.lock();
-            waiting.push((object, placed));
+            waiting.push((object, written));
             waiting.len() == 1
         };
         if is_first {
-            // A task of its own: the others count on this round, even if nobody waits for its first object any more.
-            let placing = Arc::clone(self);
-            let round = self.spawn.blocking("bucket", Box::new(move || placing.round()));
-            self.spawn.task("bucket", round);
+            // Use a separate task: other callers depend on this batch even if this one is cancelled.
+            let writer = Arc::clone(self);
+            let write_batch = self.spawn.blocking("bucket", Box::new(move || writer.write_batch()));
+            self.spawn.task("bucket", write_batch);
         }
-        let cut_short = |_| Err(io::Error::other("the task was interrupted"));
-        answer.await.unwrap_or_else(cut_short)
+        let interrupted = |_| Err(io::Error::other("the task was interrupted"));
+        reply.await.unwrap_or_else(interrupted)
     }
 
-    /// Places what waits when its turn has come.
-    fn round(&self) {
-        let _turn = self.turn.lock();
-        let (objects, answers): (Vec<_>, Vec<_>) = std::mem::take(&mut *self.waiting.lock()).into_iter().unzip();
-        let placed = place_all(&*self.fs, &self.folder, &objects);
-        for ((object, answer), placed) in objects.iter().zip(answers).zip(placed) {
-            // Who does not wait any more looks again another time.
-            let _ = answer.send(placed.and_then(|()| self.fs.size(&object.target)));
+    /// Waits for the previous batch to finish, then writes all queued objects.
+    fn write_batch(&self) {
+        let _guard = self.batch_lock.lock();
+        let (objects, replies): (Vec<_>, Vec<_>) = std::mem::take(&mut *self.waiting.lock()).into_iter().unzip();
+        let written = write_all(&*self.fs, &self.folder, &objects);
+        for ((object, reply), written) in objects.iter().zip(replies).zip(written) {
+            // The caller may have been cancelled; it checks the bucket again on its next attempt.
+            let _ = reply.send(written.and_then(|()| self.fs.size(&object.target)));
         }
     }
 }
 
-/// An object that is written or linked, but not durable.
-struct Begun<'a> {
+/// An object that is written or linked but not yet durable.
+struct Staged<'a> {
     target: &'a Path,
-    /// The name that its content has until it is durable; none if it is a link to a durable file.
-    unnamed: Option<PathBuf>,
-    /// Whether there was no object of that name.
+    /// The temporary file that holds the content until it is durable; `None` for a hard link.
+    temporary: Option<PathBuf>,
+    /// Whether the target did not exist before.
     is_new: bool,
 }
 
-/// Places objects in `folder` and makes them durable: each content before its name, so that no name ever stands for half an object.
-fn place_all(fs: &dyn Fs, folder: &Path, objects: &[Object]) -> Vec<io::Result<()>> {
-    let sync_all = || objects.len() >= TOGETHER_MIN && fs.sync_all(folder).is_ok();
-    let mut begun: Vec<io::Result<Begun<'_>>> = objects.iter().map(|object| begin(fs, object)).collect();
-    // Where everything at once fails, perhaps because of somebody else's file, each is synced and tells of itself.
-    let is_written = begun.iter().flatten().any(|object| object.unnamed.is_some());
+/// Durably writes objects into `folder`. Content is synced before the rename, so a target path never holds a partial
+/// object.
+fn write_all(fs: &dyn Fs, folder: &Path, objects: &[Object]) -> Vec<io::Result<()>> {
+    let sync_all = || objects.len() >= SYNC_ALL_OBJECTS_MIN && fs.sync_all(folder).is_ok();
+    let mut staged: Vec<io::Result<Staged<'_>>> = objects.iter().map(|object| stage(fs, object)).collect();
+    // If the file system sync fails, possibly on an unrelated file, each object is fsynced and gets its own result.
+    let is_written = staged.iter().flatten().any(|object| object.temporary.is_some());
     let is_synced = is_written && sync_all();
-    for object in &mut begun {
-        if let Ok(Begun {
+    for object in &mut staged {
+        if let Ok(Staged {
             target,
-            unnamed: Some(unnamed),
+            temporary: Some(temporary),
             ..
         }) = object
-            && let Err(error) = name(fs, unnamed, target, is_synced)
+            && let Err(error) = sync_and_rename(fs, temporary, target, is_synced)
         {
-            let _ = fs.remove_file(unnamed);
+            let _ = fs.remove_file(temporary);
             *object = Err(error);
         }
     }
-    let named = match sync_all() {
+    let parents_synced = match sync_all() {
         true => Ok(()),
-        false => sync_names(fs, folder, begun.iter().flatten().map(|object| object.target)),
+        false => sync_parents(fs, folder, staged.iter().flatten().map(|object| object.target)),
     };
-    let end = |begun: io::Result<Begun<'_>>| {
-        let (object, Err(error)) = (begun?, &named) else {
+    let end = |staged: io::Result<Staged<'_>>| {
+        let (object, Err(error)) = (staged?, &parents_synced) else {
             return Ok(());
         };
         if object.is_new {
-            // Who looks later must not take for safe what is not.
+            // Remove it so that a later existence check does not mistake it for durable.
             let _ = fs.remove_file(object.target);
         }
         Err(io::Error::new(error.kind(), error.to_string()))
     };
-    begun.into_iter().map(end).collect()
+    staged.into_iter().map(end).collect()
 }
 
-/// Gives a durable file its second name, or writes an object under a name that is not its own.
-fn begin<'a>(fs: &dyn Fs, object: &'a Object) -> io::Result<Begun<'a>> {
+/// Hard-links the object's source to its target, or writes its content to a temporary file.
+fn stage<'a>(fs: &dyn Fs, object: &'a Object) -> io::Result<Staged<'a>> {
     let target = object.target.as_path();
     let linked = object
         .source
         .as_ref()
-        .map(|source| in_folder(fs, target, || fs.link(source, target)));
+        .map(|source| with_parent_dir(fs, target, || fs.link(source, target)));
     let content = match (linked, &object.content) {
         (Some(Ok(())), _) => {
-            return Ok(Begun {
+            return Ok(Staged {
                 target,
-                unnamed: None,
+                temporary: None,
                 is_new: true,
             });
         }
-        // An object that is there already is replaced by a copy: two names of one file cannot be swapped.
+        // Fall back to a copy. This also covers an existing target, which a link cannot replace.
         (_, Some(content)) => content,
         (linked, None) => {
             return Err(linked
@@ -148,34 +151,35 @@ fn begin<'a>(fs: &dyn Fs, object: &'a Object) -> io::Result<Begun<'a>> {
                 .unwrap_or(io::ErrorKind::InvalidInput.into()));
         }
     };
-    let (mut file, unnamed) = create_unnamed(fs, target)?;
+    let (mut file, temporary) = create_temporary(fs, target)?;
     if let Err(error) = content.iter().try_for_each(|part| file.append(part)) {
-        let _ = fs.remove_file(&unnamed);
+        let _ = fs.remove_file(&temporary);
         return Err(error);
     }
-    Ok(Begun {
+    Ok(Staged {
         target,
-        unnamed: Some(unnamed),
+        temporary: Some(temporary),
         is_new: fs.size(target).is_err(),
     })
 }
 
-/// Creates a file beside `target`. It has a name like those that the library gives to what is not complete, and does not list.
-fn create_unnamed(fs: &dyn Fs, target: &Path) -> io::Result<(Box<dyn model::env::File>, PathBuf)> {
+/// Creates a temporary file `<target>#<n>`. `object_store` uses the same pattern for incomplete uploads and omits it
+/// from listings.
+fn create_temporary(fs: &dyn Fs, target: &Path) -> io::Result<(Box<dyn model::env::File>, PathBuf)> {
     let mut number = 1;
     loop {
-        let mut unnamed = target.as_os_str().to_owned();
-        unnamed.push(format!("#{number}"));
-        match in_folder(fs, target, || fs.create(Path::new(&unnamed))) {
-            // Another upload of it, perhaps one that a crash cut short.
+        let mut temporary = target.as_os_str().to_owned();
+        temporary.push(format!("#{number}"));
+        match with_parent_dir(fs, target, || fs.create(Path::new(&temporary))) {
+            // Taken by another upload, possibly one interrupted by a crash.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
-            file => return Ok((file?, unnamed.into())),
+            file => return Ok((file?, temporary.into())),
         }
     }
 }
 
-/// Does something in the folder of `target`, which is made if it is missing.
-fn in_folder<T>(fs: &dyn Fs, target: &Path, work: impl Fn() -> io::Result<T>) -> io::Result<T> {
+/// Runs `work`, creating the parent directory of `target` and retrying if it is missing.
+fn with_parent_dir<T>(fs: &dyn Fs, target: &Path, work: impl Fn() -> io::Result<T>) -> io::Result<T> {
     match (work(), target.parent()) {
         (Err(error), Some(parent)) if error.kind() == io::ErrorKind::NotFound => {
             fs.create_dir(parent)?;
@@ -185,17 +189,17 @@ fn in_folder<T>(fs: &dyn Fs, target: &Path, work: impl Fn() -> io::Result<T>) ->
     }
 }
 
-/// Gives a file its name when its content is durable.
-fn name(fs: &dyn Fs, unnamed: &Path, target: &Path, is_synced: bool) -> io::Result<()> {
+/// Fsyncs the temporary file unless `is_synced`, then renames it to `target`.
+fn sync_and_rename(fs: &dyn Fs, temporary: &Path, target: &Path, is_synced: bool) -> io::Result<()> {
     if !is_synced {
-        fs.open_append(unnamed)?.sync()?;
+        fs.open_append(temporary)?.sync()?;
     }
-    fs.rename(unnamed, target)
+    fs.rename(temporary, target)
 }
 
-/// Makes names below `folder` durable, from the inside out. A folder on the way may have been made by a process that did not live to
-/// sync its name, so none is left out.
-fn sync_names<'a>(fs: &dyn Fs, folder: &Path, targets: impl Iterator<Item = &'a Path>) -> io::Result<()> {
+/// Fsyncs every directory from the targets' parents up to `folder`, deepest first. None is skipped, because a process
+/// may have created one and crashed before syncing it.
+fn sync_parents<'a>(fs: &dyn Fs, folder: &Path, targets: impl Iterator<Item = &'a Path>) -> io::Result<()> {
     let above = |target: &'a Path| target.ancestors().skip(1).take_while(|above| above.starts_with(folder));
     let folders: BTreeSet<&Path> = targets.flat_map(above).collect();
     folders.into_iter().rev().try_for_each(|folder| fs.sync_dir(folder))

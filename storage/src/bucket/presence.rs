@@ -1,4 +1,4 @@
-//! Whether blocks are in a bucket: as they were uploaded, or in what a compactor made of them.
+//! Checks that blocks are in a bucket, either as uploaded or as sources of a compacted block.
 
 use super::{BucketError, block_object, list_blocks, read_meta, removed_blocks, upload::size_in_bucket};
 use crate::block::META_FILE;
@@ -7,20 +7,20 @@ use object_store::ObjectStore;
 use std::collections::BTreeSet;
 use ulid::Ulid;
 
-/// So many requests are under way at once.
-const TOGETHER: usize = 64;
+/// Maximum number of concurrent requests.
+const REQUESTS_IN_FLIGHT: usize = 64;
 
-/// Which of `blocks` the bucket lacks: a small request for each. Only when some are not there the bucket is listed and younger blocks are
-/// asked what they were made of, since a compactor deletes blocks when it has put their samples into larger ones.
-/// A block that retention or a deletion request removed is not missing either.
+/// Returns the `blocks` that are missing from the bucket, using one HEAD request each. If any is absent, lists the
+/// bucket and checks the sources of newer blocks, since compaction deletes its inputs. Blocks removed by retention or a
+/// deletion request do not count as missing either.
 pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) -> Result<BTreeSet<Ulid>, BucketError> {
-    let looks = blocks.iter().copied().map(|ulid| async move {
-        // The description goes there last.
+    let checks = blocks.iter().copied().map(|ulid| async move {
+        // `meta.json` is uploaded last.
         let found = size_in_bucket(store, &block_object(ulid, META_FILE)).await?;
         Ok::<_, BucketError>((ulid, found.is_some()))
     });
-    let looked: Vec<_> = stream::iter(looks).buffer_unordered(TOGETHER).try_collect().await?;
-    let absent = looked.into_iter().filter(|(_, is_there)| !is_there);
+    let checked: Vec<_> = stream::iter(checks).buffer_unordered(REQUESTS_IN_FLIGHT).try_collect().await?;
+    let absent = checked.into_iter().filter(|(_, exists)| !exists);
     let mut missing: BTreeSet<Ulid> = absent.map(|(ulid, _)| ulid).collect();
     let Some(oldest) = missing.first().map(Ulid::timestamp_ms) else {
         return Ok(missing);
@@ -28,7 +28,7 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
     let mut listed = list_blocks(store).await?;
     listed.retain(|ulid, other| other.is_complete() && ulid.timestamp_ms() >= oldest && !blocks.contains(ulid));
     let metas = listed.into_keys().map(|ulid| read_meta(store, ulid));
-    let mut metas = stream::iter(metas).buffer_unordered(TOGETHER);
+    let mut metas = stream::iter(metas).buffer_unordered(REQUESTS_IN_FLIGHT);
     while let Some(meta) = metas.next().await {
         match meta {
             Ok(meta) => {
@@ -36,7 +36,7 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
                     missing.remove(source);
                 }
             }
-            // It went meanwhile, or is no block that anybody could read.
+            // The block was deleted since the listing, or is unreadable.
             Err(
                 BucketError::Invalid { .. }
                 | BucketError::Store {
@@ -62,7 +62,7 @@ mod tests {
     use object_store::{ObjectStoreExt as _, PutPayload, memory::InMemory};
 
     #[test]
-    fn a_block_is_missing_when_neither_it_nor_what_it_became_is_there() {
+    fn block_is_missing_only_if_absent_and_not_compacted() {
         let store = InMemory::new();
         let [there, compacted, gone, larger] = [5, 6, 7, 8].map(|at| Ulid::from_parts(at, 1));
         let mut successor = BlockMeta::new(larger, 0, 10);
@@ -71,13 +71,13 @@ mod tests {
             let path = block_object(meta.ulid, META_FILE);
             block_on(store.put(&path, PutPayload::from(meta.to_json()))).unwrap();
         }
-        // Half a block is none, and says nothing about others.
+        // A partial block counts as missing, and an invalid `meta.json` is ignored.
         block_on(store.put(&block_object(gone, "index"), PutPayload::from_static(b"x"))).unwrap();
         let damaged = block_object(Ulid::from_parts(9, 1), META_FILE);
         block_on(store.put(&damaged, PutPayload::from_static(b"x"))).unwrap();
-        let asked = BTreeSet::from([there, compacted, gone]);
+        let expected = BTreeSet::from([there, compacted, gone]);
         assert_eq!(
-            block_on(missing_blocks(&store, &asked)).unwrap(),
+            block_on(missing_blocks(&store, &expected)).unwrap(),
             BTreeSet::from([gone])
         );
     }

@@ -9,40 +9,40 @@ use model::{
 use serde::Deserialize;
 use std::sync::Arc;
 
-/// A rule as it is written in YAML.
+/// A selector rule as configured in YAML.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SelectorRule {
     /// Labels whose values are joined.
     #[serde(default)]
     pub source_labels: Vec<String>,
-    /// What stands between them; `;` by default.
+    /// The separator between the values; `;` by default.
     #[serde(default = "semicolon")]
     pub separator: String,
     /// An anchored expression; by default it matches everything.
     #[serde(default = "anything")]
     pub regex: String,
-    /// Of `hashmod`.
+    /// The modulus for `hashmod`.
     #[serde(default)]
     pub modulus: u64,
-    /// Of `hashmod`, `keepequal` and `dropequal`.
+    /// The label that `hashmod` sets, or that `keepequal` and `dropequal` compare with.
     #[serde(default)]
     pub target_label: String,
-    /// What to do.
+    /// The rule's action.
     pub action: SelectorAction,
 }
 
-/// What a rule does.
+/// The action of a selector rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SelectorAction {
-    /// Only blocks that match are minded.
+    /// Keeps only the blocks that match.
     Keep,
-    /// Blocks that match are not minded.
+    /// Drops the blocks that match.
     Drop,
-    /// Only blocks whose joined value is that of the target label.
+    /// Keeps only blocks whose joined value equals the target label's value.
     KeepEqual,
-    /// Only blocks whose joined value is not that of the target label.
+    /// Drops blocks whose joined value equals the target label's value.
     DropEqual,
     /// Sets the target label to the hash of the joined value, modulo the modulus.
     HashMod,
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_choose_by_labels() {
+    fn rules_select_blocks_by_external_labels() {
         for (json, chosen) in [
             ("[]", [true, true]),
             (
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_disjoint_and_together_everything() {
+    fn hashmod_shards_partition_the_blocks() {
         let shard = |number: u32| {
             rules(&format!(
                 r#"[{{"source_labels": ["__block_id"], "modulus": 3, "target_label": "shard", "action": "hashmod"}},
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_rule_errors_name_the_problem() {
         for (json, part) in [
             (r#"[{"action": "hashmod", "target_label": "x"}]"#, "modulus"),
             (r#"[{"action": "hashmod", "modulus": 2}]"#, "target_label"),

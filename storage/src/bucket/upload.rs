@@ -1,4 +1,5 @@
-//! Uploading a local block: never half visible, never an object twice, and verified before anybody is told of it.
+//! Uploads local blocks. Each object is verified before the block becomes visible, and a retry skips objects that are
+//! already uploaded.
 
 use super::{BucketError, LocalFile, StoredBytes, block_object};
 use crate::block::{Block, BlockError, BlockFile, BlockMeta, META_FILE};
@@ -17,48 +18,48 @@ use std::{
 
 /// Files above this size are uploaded in parts.
 const SINGLE_PUT_BYTES_MAX: usize = 16 << 20;
-/// Size of a part. S3 takes at most 10,000 of them, so this reaches 160 GiB.
+/// Size of a multipart upload part. S3 allows 10,000 parts, so objects can reach about 156 GiB.
 const PART_BYTES: usize = 16 << 20;
 /// Parts in flight at once: bounds memory to four parts.
 const PARTS_IN_FLIGHT: usize = 4;
 
-/// What an upload did.
+/// The result of a block upload.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Uploaded {
-    /// The description as it is in the bucket.
+    /// The block's metadata as stored in the bucket.
     pub meta: BlockMeta,
-    /// Objects that were uploaded.
+    /// Number of objects uploaded.
     pub objects: usize,
-    /// Objects that an earlier attempt had uploaded.
+    /// Number of objects skipped because an earlier attempt uploaded them.
     pub objects_present: usize,
-    /// Bytes that were uploaded.
+    /// Number of bytes uploaded.
     pub bytes: u64,
 }
 
-/// Why a block could not be uploaded. What is in the bucket by then stays invisible, and the next attempt goes on from there.
+/// An error uploading a block. A partial upload stays invisible to readers, and the next attempt resumes it.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
     /// A local file could not be read.
     #[error("read local block: {0}")]
     Local(#[from] io::Error),
-    /// The local block is damaged, or lacks what a bucket needs.
+    /// The local block is damaged or incomplete.
     #[error("local block: {0}")]
     Block(#[from] BlockError),
-    /// The block must carry external labels, which say whose it is.
+    /// The block has no external labels to identify its tenant and stream.
     #[error("block {0} has no external labels, which uploads require")]
     NoLabels(ulid::Ulid),
-    /// The block has deletions, and a bucket knows no tombstones: uploaded as it is, deleted samples would come back.
+    /// The block has tombstones. Buckets do not store them, so uploading it would restore the deleted samples.
     #[error("block {0} has tombstones, which a bucket cannot store; compact it first")]
     Deletions(ulid::Ulid),
-    /// The bucket has a complete block of this id with other files, and keeps it.
+    /// The bucket has a complete block with this ID but different files. That block is kept.
     #[error("the bucket already has a block {} with different content", .0.ulid)]
     Another(Box<BlockMeta>),
-    /// The bucket refused or did not answer.
+    /// A bucket operation failed.
     #[error(transparent)]
     Bucket(#[from] BucketError),
 }
 
-/// Uploads the block in the local folder `dir` as [`upload_open_block`] does; something of it may be in the bucket.
+/// Opens the block in `dir` and uploads it with [`upload_open_block`], resuming any earlier attempt.
 pub async fn upload_block(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
@@ -69,10 +70,11 @@ pub async fn upload_block(
     upload_open_block(store, fs, dir, &block, false, now).await
 }
 
-/// Uploads an open block that lies in the local folder `dir`: chunks, then index, then the description. Each object is verified by its
-/// size; those that are there already with the right size are not sent again. With `is_new` nobody looks for them, since nothing of the block
-/// was sent before; if something was, it is replaced. A complete block of other content is never touched: readers know it, and keep parts of
-/// it. `now` becomes the upload time.
+/// Uploads the open block stored in `dir`: chunks, then the index, then `meta.json`. `now` becomes the upload time.
+///
+/// Each object is verified by size, and objects already present with the right size are skipped. A complete block with
+/// different content is never overwritten, since readers cache parts of it. `is_new` declares that nothing was uploaded
+/// before: the existence checks are skipped and any existing objects are overwritten.
 pub async fn upload_open_block(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
@@ -81,12 +83,12 @@ pub async fn upload_open_block(
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    upload_described(
+    upload_with_meta(
         store,
         fs,
         dir,
         block,
-        describe(block, block.meta().clone(), now)?,
+        meta_for_upload(block, block.meta().clone(), now)?,
         is_new,
     )
     .await
@@ -129,7 +131,7 @@ pub async fn upload_open_block_as(
     let mut meta = block.meta().clone();
     let thanos = meta.thanos.get_or_insert_default();
     (thanos.version, thanos.labels, thanos.source) = (1, labels, source.to_owned());
-    upload_described(store, fs, dir, block, describe(block, meta, now)?, is_new).await
+    upload_with_meta(store, fs, dir, block, meta_for_upload(block, meta, now)?, is_new).await
 }
 
 /// Uploads the chunks and index of a new block. It stays invisible until the result is passed to [`publish_meta`].
@@ -140,7 +142,7 @@ pub(crate) async fn upload_data(
     now: Timestamp,
 ) -> Result<BlockMeta, UploadError> {
     let block = Block::open(fs, dir)?;
-    let mut uploaded = Uploaded::nothing(describe(&block, block.meta().clone(), now)?);
+    let mut uploaded = Uploaded::nothing(meta_for_upload(&block, block.meta().clone(), now)?);
     uploaded.send_data(store, fs, dir, &block, true).await?;
     Ok(uploaded.meta)
 }
@@ -150,7 +152,7 @@ pub(crate) async fn publish_meta(store: &dyn ObjectStore, meta: &BlockMeta) -> R
     Uploaded::nothing(meta.clone()).send_meta(store).await
 }
 
-async fn upload_described(
+async fn upload_with_meta(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
     dir: &Path,
@@ -159,7 +161,7 @@ async fn upload_described(
     is_new: bool,
 ) -> Result<Uploaded, UploadError> {
     let ulid = meta.ulid;
-    // A description that is there already is of an upload that came to its end.
+    // An existing `meta.json` means that an earlier upload completed.
     let present = match is_new {
         true => None,
         false => meta_in_bucket(store, ulid).await?,
@@ -171,7 +173,7 @@ async fn upload_described(
     }
     let mut uploaded = Uploaded::nothing(meta);
     uploaded.send_data(store, fs, dir, block, is_new).await?;
-    // Only now may anybody see the block.
+    // Writing `meta.json` makes the block visible, so it comes last.
     if let Some(meta) = present {
         uploaded.meta = meta;
         uploaded.objects_present += 1;
@@ -181,8 +183,8 @@ async fn upload_described(
     Ok(uploaded)
 }
 
-/// The description that a block gets in a bucket.
-fn describe(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockMeta, UploadError> {
+/// Returns `meta` with the file list and upload time filled in. Rejects blocks that cannot be uploaded.
+fn meta_for_upload(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockMeta, UploadError> {
     if !block.tombstones().is_empty() {
         return Err(UploadError::Deletions(meta.ulid));
     }
@@ -205,7 +207,7 @@ fn describe(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockM
     Ok(meta)
 }
 
-/// The files that a description names, but itself, with their sizes.
+/// Returns the sizes of the files listed in `meta`, except `meta.json`.
 fn sizes(meta: &BlockMeta) -> BTreeMap<&str, u64> {
     let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
     let others = files.filter(|file| file.rel_path != META_FILE);
@@ -255,8 +257,8 @@ impl Uploaded {
         content: Content<'_>,
     ) -> Result<(), UploadError> {
         let size = content.bytes.len() as u64;
-        let answer = put(store, path, content).await?;
-        let found = match answer.extensions.get::<StoredBytes>() {
+        let response = put(store, path, content).await?;
+        let found = match response.extensions.get::<StoredBytes>() {
             Some(StoredBytes(size)) => Some(*size),
             None => size_in_bucket(store, path).await?,
         };
@@ -274,15 +276,16 @@ impl Uploaded {
     }
 }
 
-/// What is sent.
+/// The content of an object to upload.
 struct Content<'a> {
     bytes: Bytes,
-    /// The file that it lies in.
+    /// The local file that holds the content, if any.
     file: Option<(&'a dyn Fs, PathBuf)>,
 }
 
 impl Content<'_> {
-    /// A part of it. A file is mapped anew for each part: of one mapping everything that was sent would stay in memory until the end.
+    /// Returns a byte range of the content. A file is remapped for each part, because one mapping would keep all
+    /// uploaded pages resident until the end.
     fn part(&self, range: Range<usize>) -> io::Result<Bytes> {
         let whole = match &self.file {
             Some((fs, path)) => Bytes::from_owner(fs.map(path)?),
@@ -297,7 +300,7 @@ impl Content<'_> {
         Ok(whole.slice(range))
     }
 
-    /// Says which file it is, for a bucket that can make use of that.
+    /// Returns put extensions that name the source file, so that a directory bucket can hard-link it.
     fn origin(&self) -> Extensions {
         let mut extensions = Extensions::default();
         if let Some((_, path)) = &self.file {
@@ -308,7 +311,7 @@ impl Content<'_> {
 }
 
 async fn put(store: &dyn ObjectStore, path: &ObjectPath, content: Content<'_>) -> Result<PutResult, UploadError> {
-    let told = || BucketError::store(format!("upload {path}"));
+    let upload_error = || BucketError::store(format!("upload {path}"));
     let size = content.bytes.len();
     if size <= SINGLE_PUT_BYTES_MAX {
         let options = PutOptions {
@@ -318,35 +321,35 @@ async fn put(store: &dyn ObjectStore, path: &ObjectPath, content: Content<'_>) -
         return Ok(store
             .put_opts(path, content.bytes.into(), options)
             .await
-            .map_err(told())?);
+            .map_err(upload_error())?);
     }
     let options = PutMultipartOptions {
         extensions: content.origin(),
         ..PutMultipartOptions::default()
     };
-    let begun = store.put_multipart_opts(path, options).await.map_err(told())?;
-    let mut upload = WriteMultipart::new_with_chunk_size(begun, PART_BYTES);
+    let multipart = store.put_multipart_opts(path, options).await.map_err(upload_error())?;
+    let mut upload = WriteMultipart::new_with_chunk_size(multipart, PART_BYTES);
     let mut begin = 0;
     while begin < size {
         let end = size.min(begin + PART_BYTES);
         let sent = match upload.wait_for_capacity(PARTS_IN_FLIGHT).await {
             Ok(()) => content.part(begin..end).map_err(UploadError::from),
-            Err(error) => Err(told()(error).into()),
+            Err(error) => Err(upload_error()(error).into()),
         };
         match sent {
             Ok(part) => upload.put(part),
             Err(error) => {
-                // Parts that stay behind would be paid for.
+                // Abandoned parts would be billed as storage.
                 let _ = upload.abort().await;
                 return Err(error);
             }
         }
         begin = end;
     }
-    Ok(upload.finish().await.map_err(told())?)
+    Ok(upload.finish().await.map_err(upload_error())?)
 }
 
-/// The size of an object; `None` when there is none.
+/// Returns an object's size, or `None` if it does not exist.
 pub(super) async fn size_in_bucket(store: &dyn ObjectStore, path: &ObjectPath) -> Result<Option<u64>, BucketError> {
     match store.head(path).await {
         Ok(object) => Ok(Some(object.size)),
@@ -355,7 +358,7 @@ pub(super) async fn size_in_bucket(store: &dyn ObjectStore, path: &ObjectPath) -
     }
 }
 
-/// The description in the bucket, if there is one that can be read.
+/// Returns the block's `meta.json` from the bucket, or `None` if it is missing or invalid.
 async fn meta_in_bucket(store: &dyn ObjectStore, ulid: ulid::Ulid) -> Result<Option<BlockMeta>, BucketError> {
     match super::read_meta(store, ulid).await {
         Ok(meta) => Ok(Some(meta)),
@@ -380,7 +383,7 @@ mod tests {
     use std::sync::Arc;
     use ulid::Ulid;
 
-    /// Writes a block with so many samples into a folder of its own.
+    /// Writes a block with `samples` samples into a new directory.
     fn write(fs: &MemoryFs, folder: &str, ulid: Ulid, samples: i64) -> PathBuf {
         let folder = Path::new(folder);
         fs.create_dir(folder).unwrap();
@@ -396,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_block_is_mended_and_never_replaced() {
+    fn reupload_repairs_a_complete_block_but_never_replaces_it() {
         let (fs, store, ulid) = (MemoryFs::new(), InMemory::new(), Ulid::from_parts(1, 7));
         let [first, second] = [("/a", 5), ("/b", 50)].map(|(folder, samples)| write(&fs, folder, ulid, samples));
         let uploaded = block_on(upload_block(&store, &fs, &first, 1)).unwrap();

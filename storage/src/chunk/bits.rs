@@ -1,18 +1,18 @@
-//! Streams of bits, most significant bit first, and the prefix-coded integers of the histogram and XOR2 chunks.
+//! Bit streams, most significant bit first, and the prefix-coded (varbit) integers of histogram and XOR2 chunks.
 //!
-//! Chunk codecs are the only callers. A reader never reads beyond its bytes: what is missing is an error, not a zero.
+//! Only the chunk codecs use this module. Reading past the end is an error rather than zero bits.
 
 use super::ChunkError;
 pub(crate) use crate::cursor::{put_uvarint, put_varint, zigzag};
 
-/// Reads bits through a window of 64, filled eight bytes at a time.
+/// Reads bits through a 64-bit window that is refilled with eight-byte loads.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BitReader<'a> {
-    /// Bytes that the window does not count as its own yet.
+    /// Bytes not yet counted in `valid`.
     rest: &'a [u8],
-    /// The next bits, left-aligned. Bits behind `valid` are either zero or equal to those of `rest`.
+    /// The next bits, left-aligned. Bits past `valid` are either zero or a copy of the start of `rest`.
     window: u64,
-    /// How many bits of the window count, at most 63.
+    /// Number of valid bits in the window, at most 63.
     valid: u32,
 }
 
@@ -30,7 +30,7 @@ impl<'a> BitReader<'a> {
         self.rest.len() * 8 + self.valid as usize
     }
 
-    /// Fills the window to at least 56 bits, or with all that is left.
+    /// Refills the window to at least 56 bits, or with all remaining input.
     #[inline(always)]
     pub(super) fn refill(&mut self) {
         if let Some(word) = self.rest.first_chunk::<8>() {
@@ -43,7 +43,7 @@ impl<'a> BitReader<'a> {
         }
     }
 
-    /// Takes and gives the reader as a value, so that the hot loops keep theirs in registers.
+    /// Refills from the last few bytes. Takes `self` by value so that hot loops can keep the reader in registers.
     #[cold]
     #[inline(never)]
     fn refilled_at_the_end(mut self) -> Self {
@@ -58,7 +58,7 @@ impl<'a> BitReader<'a> {
         self
     }
 
-    /// Fills the window when fewer than `bits` are in it; fewer than `bits` may still be there at the end.
+    /// Refills the window if it has fewer than `bits` bits. Near the end of the input it may still have fewer.
     #[inline(always)]
     pub(super) fn prepare(&mut self, bits: u32) {
         if self.valid < bits {
@@ -72,7 +72,7 @@ impl<'a> BitReader<'a> {
         self.window
     }
 
-    /// Drops up to 56 bits that were looked at.
+    /// Consumes up to 56 peeked bits.
     #[inline(always)]
     pub(super) fn consume(&mut self, bits: u32) -> Result<(), ChunkError> {
         if bits > self.valid {
@@ -83,13 +83,13 @@ impl<'a> BitReader<'a> {
         Ok(())
     }
 
-    /// The next 1 to 64 bits as a number.
+    /// Reads 1 to 64 bits as an unsigned integer.
     #[inline(always)]
     pub(super) fn read(&mut self, bits: u32) -> Result<u64, ChunkError> {
         if bits <= 56 {
             return self.read_narrow(bits);
         }
-        // More than a window is sure to hold: in two parts.
+        // A refill guarantees only 56 bits, so read in two parts.
         let high = self.read_narrow(bits - 32)?;
         Ok(high << 32 | self.read_narrow(32)?)
     }
@@ -102,13 +102,13 @@ impl<'a> BitReader<'a> {
         Ok(value)
     }
 
-    /// The next bit.
+    /// Reads one bit.
     #[inline(always)]
     pub(super) fn read_bit(&mut self) -> Result<bool, ChunkError> {
         Ok(self.read(1)? == 1)
     }
 
-    /// A variable-length unsigned number of whole bytes (LEB128), which need not begin at a byte border.
+    /// Reads an unsigned LEB128 varint, which need not be byte-aligned.
     pub(super) fn read_uvarint(&mut self) -> Result<u64, ChunkError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
@@ -124,13 +124,13 @@ impl<'a> BitReader<'a> {
         Err(ChunkError::Malformed("a variable-length number has more than 64 bits"))
     }
 
-    /// A signed number of whole bytes: zig-zag over [`Self::read_uvarint`].
+    /// Reads a zigzag-encoded signed varint.
     pub(super) fn read_varint(&mut self) -> Result<i64, ChunkError> {
         let zigzag = self.read_uvarint()?;
         Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
 
-    /// Reads the prefix of ones of a bit-coded number and gives the width that it stands for; 0 for the number zero.
+    /// Reads the unary prefix of a varbit integer and returns its payload width, which is 0 for the value zero.
     #[inline(always)]
     fn read_width(&mut self) -> Result<u32, ChunkError> {
         self.prepare(8);
@@ -139,7 +139,7 @@ impl<'a> BitReader<'a> {
         Ok(WIDTHS[ones as usize])
     }
 
-    /// A signed bit-coded number.
+    /// Reads a signed varbit integer.
     #[inline(always)]
     pub(super) fn read_varbit_int(&mut self) -> Result<i64, ChunkError> {
         match self.read_width()? {
@@ -148,7 +148,7 @@ impl<'a> BitReader<'a> {
         }
     }
 
-    /// An unsigned bit-coded number.
+    /// Reads an unsigned varbit integer.
     #[inline(always)]
     pub(super) fn read_varbit_uint(&mut self) -> Result<u64, ChunkError> {
         match self.read_width()? {
@@ -158,10 +158,11 @@ impl<'a> BitReader<'a> {
     }
 }
 
-/// Payload widths of bit-coded numbers by the count of ones before them.
+/// Payload width of a varbit integer, indexed by the number of ones in its prefix.
 const WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
 
-/// Turns `width` bits into a number between -(2^(width-1)-1) and 2^(width-1): unlike two's complement the middle is positive.
+/// Decodes `width` bits as an integer from -(2^(width-1) - 1) to 2^(width-1). Unlike in two's complement, the pattern
+/// `10…0` is positive.
 #[inline(always)]
 pub(super) fn from_asymmetric(bits: u64, width: u32) -> i64 {
     if width == 64 {
@@ -174,14 +175,14 @@ pub(super) fn from_asymmetric(bits: u64, width: u32) -> i64 {
     }
 }
 
-/// Whether `number` fits into `width` bits as [`from_asymmetric`] reads them; widths below 64.
+/// Returns whether `number` is in the range of [`from_asymmetric`]. `width` must be below 64.
 #[inline(always)]
 pub(super) fn fits_asymmetric(number: i64, width: u32) -> bool {
     let half = 1i64 << (width - 1);
     -half < number && number <= half
 }
 
-/// Writes bits at the end of a growing buffer.
+/// Appends bits to a growable buffer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BitWriter {
     bytes: Vec<u8>,
@@ -190,17 +191,17 @@ pub(super) struct BitWriter {
 }
 
 impl BitWriter {
-    /// Starts behind `bytes`, at a byte border.
+    /// Creates a writer that appends to `bytes`, starting at a byte boundary.
     pub(super) fn new(bytes: Vec<u8>) -> Self {
         Self { bytes, free: 0 }
     }
 
-    /// What was written; unused bits of the last byte are zero.
+    /// Returns the bytes written. Unused bits of the last byte are zero.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// What was written, for changing a fixed-width header in place.
+    /// Returns the bytes written, for updating a fixed-width header in place.
     pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
@@ -227,7 +228,7 @@ impl BitWriter {
         }
     }
 
-    /// Writes a float bit by bit.
+    /// Writes the 64 raw bits of a float.
     pub(super) fn write_float(&mut self, value: f64) {
         self.write(value.to_bits(), 64);
     }
@@ -252,7 +253,7 @@ impl BitWriter {
 
     fn write_prefixed(&mut self, payload: u64, ones: usize) {
         let prefix = (1u64 << ones) - 1;
-        // Eight ones need no zero behind them: no longer prefix exists.
+        // The longest prefix, eight ones, needs no terminating zero.
         if ones == 8 {
             self.write(prefix, 8)
         } else {
@@ -268,7 +269,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_bit_is_read_back_and_the_end_is_an_error() {
+    fn all_widths_round_trip_and_reading_past_the_end_fails() {
         let mut writer = BitWriter::default();
         for width in 1..=64u32 {
             writer.write(u64::MAX / 3, width);
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn widths_change_at_the_asymmetric_borders() {
+    fn varbit_width_changes_at_the_asymmetric_boundaries() {
         // (number, bits used): 3 payload bits hold -3 to 4, 6 hold -31 to 32.
         for (number, bits) in [
             (0, 1),
@@ -312,7 +313,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_survive(numbers in proptest::collection::vec((any::<i64>(), 0u32..64), 0..50)) {
+        fn varbit_and_varint_integers_round_trip(numbers in proptest::collection::vec((any::<i64>(), 0u32..64), 0..50)) {
             let mut writer = BitWriter::default();
             for &(number, shift) in &numbers {
                 writer.write_varbit_int(number >> shift);

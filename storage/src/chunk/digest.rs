@@ -18,7 +18,7 @@ const FRAMING_BYTES: usize = 24;
 pub struct Outline {
     /// From its first to its last sample.
     pub range: TimeRange,
-    /// Its encoding byte.
+    /// The chunk's encoding byte.
     pub encoding: u8,
     /// The number of its samples.
     pub samples: u16,

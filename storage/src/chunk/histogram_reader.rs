@@ -1,6 +1,6 @@
-//! Reading chunks of native histograms: integer and float, with and without start timestamps.
+//! Decodes native histogram chunks: integer and float, with and without start timestamps.
 //!
-//! A chunk never holds a counter reset, so every histogram but the first knows that there was none before it.
+//! A chunk never contains a counter reset, so every counter histogram after the first gets the hint `NotReset`.
 
 use super::{
     ChunkError, ENCODING_FLOAT_HISTOGRAM, ENCODING_FLOAT_HISTOGRAM_START, ENCODING_HISTOGRAM, ENCODING_HISTOGRAM_START,
@@ -15,10 +15,11 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Count and flags.
+/// Header size: the sample count and a flags byte.
 const HEADER_BYTES: usize = 3;
 
-/// What the header knows about a reset between the chunk before and this one; the top bits of its byte.
+/// The counter reset header: whether a reset lies between the previous chunk and this one. Stored in the top two bits
+/// of a header byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResetHeader {
     Unknown = 0b00,
@@ -28,7 +29,7 @@ pub(super) enum ResetHeader {
 }
 
 impl ResetHeader {
-    /// Takes the two top bits of a byte.
+    /// Decodes the top two bits of `byte`.
     fn of(byte: u8) -> Self {
         match byte >> 6 {
             0b00 => Self::Unknown,
@@ -38,8 +39,8 @@ impl ResetHeader {
         }
     }
 
-    /// What is known about sample `index` of the chunk. What there was before the first one is not passed on: since then, the chunk before
-    /// may have been dropped, or samples may have come that were late.
+    /// Returns the reset hint of sample `index`. The header is not trusted for the first sample: since it was written,
+    /// the previous chunk may have been dropped or out-of-order samples inserted.
     fn hint(self, index: u16) -> ResetHint {
         match self {
             Self::Gauge => ResetHint::Gauge,
@@ -49,7 +50,7 @@ impl ResetHeader {
     }
 }
 
-/// Decodes the histograms of a chunk that lie in `range`. Time must ascend.
+/// Decodes the chunk's histograms in `range`. Fails if timestamps do not increase.
 pub(super) fn decode(encoding: u8, chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     let (&[first, second, third], body) = chunk.split_first_chunk::<HEADER_BYTES>().ok_or(ChunkError::Truncated)?;
     let count = u16::from_be_bytes([first, second]);
@@ -78,13 +79,13 @@ pub(super) fn decode(encoding: u8, chunk: &[u8], range: TimeRange, out: &mut Sam
     }
 }
 
-/// What a chunk without start timestamps knows about a reset before it, and its layout.
+/// Reads the counter reset header and the layout of a chunk without start timestamps.
 pub(super) fn read_layout(chunk: &[u8]) -> Result<(ResetHeader, Layout), ChunkError> {
     let (&[_, _, flags], body) = chunk.split_first_chunk::<HEADER_BYTES>().ok_or(ChunkError::Truncated)?;
     Ok((ResetHeader::of(flags), Layout::read(&mut BitReader::new(body))?))
 }
 
-/// What integer and float chunks have in common.
+/// The decoding state shared by integer and float chunks.
 struct Frame<'a> {
     bits: BitReader<'a>,
     starts: StartReader,
@@ -92,14 +93,14 @@ struct Frame<'a> {
     count: u16,
 }
 
-/// The numbers of the histogram read last.
+/// The counts, sum and buckets of the last decoded histogram.
 trait State {
-    /// Reads the numbers of the first sample behind its timestamp.
+    /// Reads the fields that follow the first sample's timestamp.
     fn read_first(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError>;
-    /// Reads the numbers of a later sample behind its timestamp.
+    /// Reads the fields that follow a later sample's timestamp.
     fn read_next(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError>;
     fn sum(&self) -> f64;
-    /// The histogram of what was read.
+    /// Builds a histogram from the current state.
     fn histogram(&self, layout: &Layout) -> Histogram;
 }
 
@@ -145,7 +146,7 @@ impl Frame<'_> {
     }
 }
 
-/// A float written as XOR against the one before, with a window of its own.
+/// An XOR-encoded float with its own window of significant bits.
 #[derive(Debug, Clone, Copy, Default)]
 struct XorField {
     value: u64,
@@ -183,14 +184,14 @@ impl XorField {
     }
 }
 
-/// An integer with the difference to the one before it, written as difference of differences.
+/// A delta-of-delta encoded integer with its last delta.
 #[derive(Debug, Clone, Copy, Default)]
-struct Counted {
+struct DeltaField {
     value: i64,
     delta: i64,
 }
 
-impl Counted {
+impl DeltaField {
     fn read_next(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError> {
         self.delta = self.delta.wrapping_add(bits.read_varbit_int()?);
         self.value = self.value.wrapping_add(self.delta);
@@ -199,21 +200,21 @@ impl Counted {
 }
 
 struct IntegerState {
-    count: Counted,
-    zero_count: Counted,
+    count: DeltaField,
+    zero_count: DeltaField,
     sum: XorField,
-    /// Buckets of both sides, each as difference to the bucket below it.
-    buckets: Vec<Counted>,
+    /// Positive then negative buckets, each as a delta from the preceding bucket.
+    buckets: Vec<DeltaField>,
     positive_len: usize,
 }
 
 impl IntegerState {
     fn new(layout: &Layout) -> Self {
         Self {
-            count: Counted::default(),
-            zero_count: Counted::default(),
+            count: DeltaField::default(),
+            zero_count: DeltaField::default(),
             sum: XorField::default(),
-            buckets: vec![Counted::default(); layout.positive_len() + layout.negative_len()],
+            buckets: vec![DeltaField::default(); layout.positive_len() + layout.negative_len()],
             positive_len: layout.positive_len(),
         }
     }
@@ -263,15 +264,15 @@ impl State for IntegerState {
             sum: self.sum(),
             positive_buckets: absolute(positive),
             negative_buckets: absolute(negative),
-            ..outline(layout)
+            ..empty_histogram(layout)
         }
     }
 }
 
-/// Adds up differences from bucket to bucket.
-fn absolute(deltas: &[Counted]) -> Vec<f64> {
+/// Converts bucket deltas to absolute counts.
+fn absolute(deltas: &[DeltaField]) -> Vec<f64> {
     let mut count = 0i64;
-    let mut next = |bucket: &Counted| {
+    let mut next = |bucket: &DeltaField| {
         count = count.wrapping_add(bucket.value);
         count as f64
     };
@@ -339,13 +340,13 @@ impl State for FloatState {
             sum: self.sum(),
             positive_buckets: positive.iter().map(XorField::float).collect(),
             negative_buckets: negative.iter().map(XorField::float).collect(),
-            ..outline(layout)
+            ..empty_histogram(layout)
         }
     }
 }
 
-/// A histogram of the layout without numbers.
-fn outline(layout: &Layout) -> Histogram {
+/// Returns a histogram with the given layout and no counts.
+fn empty_histogram(layout: &Layout) -> Histogram {
     Histogram {
         schema: layout.schema,
         zero_threshold: layout.zero_threshold,

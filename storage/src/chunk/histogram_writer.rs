@@ -1,8 +1,8 @@
-//! Writing chunks of native histograms, byte for byte like Prometheus.
+//! Encodes native histogram chunks, byte for byte like Prometheus.
 //!
-//! The head keeps one [`HistogramChunk`] for each series with histograms, asks it to take each sample, and begins another when it
-//! refuses. A chunk never holds a counter reset, and all its histograms share one layout: a sample with fewer buckets is widened,
-//! one with more has the whole chunk written anew in the wider layout.
+//! The head appends each histogram to the series' open [`HistogramChunk`] and starts a new one if the append is
+//! rejected. A chunk never contains a counter reset, and its histograms share one layout: a sample with fewer buckets
+//! is padded, and one with more causes the chunk to be re-encoded with a wider layout.
 
 use super::{
     ChunkError, ENCODING_FLOAT_HISTOGRAM, ENCODING_HISTOGRAM,
@@ -18,16 +18,16 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// Count and flags.
+/// Header size: the sample count and a flags byte.
 const HEADER_BYTES: usize = 3;
 
-/// Marks that no window of meaningful bits was written yet.
+/// Sentinel: no window of significant bits has been written yet.
 const NO_WINDOW: u32 = u32::MAX;
 
-/// Bytes that a histogram chunk aims at, as in Prometheus.
+/// Target size of a histogram chunk in bytes, as in Prometheus.
 pub const HISTOGRAM_CHUNK_BYTES: usize = 1024;
 
-/// A chunk of fewer histograms does not end because of its size.
+/// A chunk with fewer histograms than this may grow to twice the target size.
 pub const HISTOGRAM_CHUNK_SAMPLES_MIN: u16 = 10;
 
 /// An open chunk of native histograms.
@@ -48,7 +48,7 @@ pub struct HistogramChunk {
     sum: Number,
 }
 
-/// The buckets of one side: which there are, and what was written of them last.
+/// The positive or negative buckets: their indexes and their encoder state.
 #[derive(Debug, Clone, Default)]
 struct Side {
     indices: Vec<i64>,
@@ -57,14 +57,14 @@ struct Side {
     written: Vec<Number>,
 }
 
-/// A number of the histogram as it was written last; integers and floats use different parts.
+/// The encoder state of one histogram field. Integer and float encodings use different members.
 #[derive(Debug, Clone, Copy)]
 struct Number {
     integer: i64,
     /// Difference of the last two integers.
     delta: i64,
     float: f64,
-    /// Window of meaningful bits of floats.
+    /// Leading and trailing zero bits around the XOR window, for floats.
     leading: u32,
     trailing: u32,
 }
@@ -81,26 +81,26 @@ impl Default for Number {
     }
 }
 
-/// How a histogram relates to the chunk so far.
+/// Whether a histogram can be appended to the current chunk.
 enum Fit {
-    /// It can be written after these changes of layout.
+    /// It can be appended after these layout changes.
     Fits(Widening),
-    /// It needs a chunk of its own, which knows this about a reset.
-    Apart(ResetHeader),
+    /// It needs a new chunk with this counter reset header.
+    NewChunk(ResetHeader),
 }
 
-/// What must change so that chunk and sample have the same buckets.
+/// The changes needed to give the chunk and a sample the same buckets.
 #[derive(Default)]
 struct Widening {
-    /// The chunk lacks buckets: its layout must become this.
+    /// The chunk's new positive and negative spans, if it lacks buckets.
     chunk: Option<(Vec<Span>, Vec<Span>)>,
-    /// The sample lacks buckets.
+    /// Whether the sample must be padded with empty buckets.
     sample: bool,
 }
 
 impl HistogramChunk {
-    /// Begins a chunk with a first histogram. `previous` is the chunk before of the same series, if it is known: it tells whether
-    /// the counter was reset in between.
+    /// Starts a chunk with its first histogram. `previous`, the series' preceding chunk if known, is used to detect a
+    /// counter reset.
     pub fn begin(at: Timestamp, histogram: &Histogram, previous: Option<&HistogramChunk>) -> Self {
         let reset = match histogram.reset_hint {
             ResetHint::Gauge => ResetHeader::Gauge,
@@ -110,7 +110,7 @@ impl HistogramChunk {
                     .filter(|previous| previous.integer == histogram.integer)
                     .map(|p| p.fit(histogram))
                 {
-                    Some(Fit::Apart(reset)) => reset,
+                    Some(Fit::NewChunk(reset)) => reset,
                     Some(Fit::Fits(_)) => ResetHeader::NotReset,
                     None => ResetHeader::Unknown,
                 }
@@ -126,7 +126,7 @@ impl HistogramChunk {
         chunk
     }
 
-    /// Takes up an encoded chunk behind its last sample.
+    /// Reopens an encoded chunk for appending.
     pub fn resume(encoding: u8, data: &[u8]) -> Result<Self, ChunkError> {
         let integer = match encoding {
             ENCODING_HISTOGRAM => true,
@@ -175,8 +175,8 @@ impl HistogramChunk {
         }
     }
 
-    /// Appends a histogram that comes later than the last. `false` when it cannot be in this chunk (nothing has changed then):
-    /// begin another one.
+    /// Appends a histogram, which must be newer than the last. Returns `false` and changes nothing if it needs a new
+    /// chunk.
     pub fn append(&mut self, at: Timestamp, histogram: &Histogram) -> bool {
         if histogram.integer != self.integer || self.samples == u16::MAX {
             return false;
@@ -219,7 +219,7 @@ impl HistogramChunk {
         }
     }
 
-    /// The bytes so far; they are a chunk at any time.
+    /// Returns the encoded bytes, which always form a valid chunk.
     pub fn data(&self) -> &[u8] {
         self.out.bytes()
     }
@@ -239,14 +239,14 @@ impl HistogramChunk {
         self.at
     }
 
-    /// Whether the chunk is as large as chunks should become.
+    /// Returns whether the chunk has reached its target size.
     pub fn is_full(&self) -> bool {
         let len = self.data().len();
         (len >= HISTOGRAM_CHUNK_BYTES && self.samples >= HISTOGRAM_CHUNK_SAMPLES_MIN)
             || len >= 2 * HISTOGRAM_CHUNK_BYTES
     }
 
-    /// The sealed chunk.
+    /// Seals the chunk.
     pub fn finish(self) -> Chunk {
         let encoding = self.encoding();
         let data = Bytes::from(self.out.into_bytes());
@@ -258,32 +258,32 @@ impl HistogramChunk {
         }
     }
 
-    /// Whether and how a histogram of the same kind can follow.
+    /// Determines whether and how `next`, of the same integer or float kind, can be appended.
     fn fit(&self, next: &Histogram) -> Fit {
         let gauge = self.reset == ResetHeader::Gauge;
         if gauge != (next.reset_hint == ResetHint::Gauge) {
-            return Fit::Apart(ResetHeader::Unknown);
+            return Fit::NewChunk(ResetHeader::Unknown);
         }
         if next.reset_hint == ResetHint::Reset {
-            return Fit::Apart(ResetHeader::Reset);
+            return Fit::NewChunk(ResetHeader::Reset);
         }
         if is_stale(next.sum) {
             return Fit::Fits(Widening::default());
         }
         if is_stale(self.sum.float) {
-            return Fit::Apart(ResetHeader::Unknown);
+            return Fit::NewChunk(ResetHeader::Unknown);
         }
         if !gauge && next.count < self.count.float {
-            return Fit::Apart(ResetHeader::Reset);
+            return Fit::NewChunk(ResetHeader::Reset);
         }
         if next.schema != self.layout.schema || next.zero_threshold != self.layout.zero_threshold {
-            return Fit::Apart(ResetHeader::Unknown);
+            return Fit::NewChunk(ResetHeader::Unknown);
         }
         if Layout::of(next).custom_values != self.layout.custom_values {
-            return Fit::Apart(ResetHeader::Reset);
+            return Fit::NewChunk(ResetHeader::Reset);
         }
         if !gauge && next.zero_count < self.zero_count.float {
-            return Fit::Apart(ResetHeader::Reset);
+            return Fit::NewChunk(ResetHeader::Reset);
         }
         let positive = self
             .positive
@@ -293,11 +293,11 @@ impl HistogramChunk {
             .compare(&next.negative_spans, &next.negative_buckets, gauge);
         match (positive, negative) {
             (Some(positive), Some(negative)) => Fit::Fits(Widening::new(positive, negative, next)),
-            _ => Fit::Apart(ResetHeader::Reset),
+            _ => Fit::NewChunk(ResetHeader::Reset),
         }
     }
 
-    /// Writes the chunk anew with more buckets.
+    /// Re-encodes the chunk with the wider spans.
     fn widen(&mut self, positive: Vec<Span>, negative: Vec<Span>) {
         let mut samples = SampleBuffer::default();
         histogram_reader::decode(self.encoding(), self.data(), TimeRange::ALL, &mut samples)
@@ -320,7 +320,7 @@ impl HistogramChunk {
         *self = wider;
     }
 
-    /// Writes a sample that has the buckets of the layout.
+    /// Encodes a sample whose buckets match the chunk's layout.
     fn write(&mut self, at: Timestamp, histogram: &Histogram) {
         let first = self.samples == 0;
         let stale = is_stale(histogram.sum);
@@ -358,7 +358,7 @@ impl HistogramChunk {
 }
 
 impl Number {
-    /// A count, as difference of differences. A stale sample has none, and says so by no change of pace.
+    /// Writes a count as a delta of deltas. A stale marker has no count and writes 0.
     fn write_count(&mut self, out: &mut BitWriter, count: f64, first: bool, stale: bool) {
         self.float = count;
         let count = count as u64 as i64;
@@ -372,7 +372,7 @@ impl Number {
         self.integer = count;
     }
 
-    /// A bucket as difference to the bucket below it, that as difference of differences.
+    /// Writes `step`, a bucket's difference from the preceding bucket, as a delta of deltas over time.
     fn write_bucket(&mut self, out: &mut BitWriter, step: i64, first: bool) {
         if first {
             out.write_varbit_int(step);
@@ -384,7 +384,7 @@ impl Number {
         self.integer = step;
     }
 
-    /// A float as XOR against the one before.
+    /// Writes a float XORed with its previous value.
     fn write_float(&mut self, out: &mut BitWriter, value: f64, first: bool) {
         let xor = value.to_bits() ^ self.float.to_bits();
         self.float = value;
@@ -415,12 +415,12 @@ struct Comparison {
     chunk_lacks: bool,
     /// The chunk has buckets that the sample lacks.
     sample_lacks: bool,
-    /// All buckets of both.
+    /// The union of both sets of bucket indexes.
     union: Vec<i64>,
 }
 
 impl Side {
-    /// Compares buckets; `None` when one has become smaller, which for a counter is a reset.
+    /// Compares a sample's buckets with the chunk's. Returns `None` if a counter's bucket decreased, which is a reset.
     fn compare(&self, spans: &[Span], counts: &[f64], gauge: bool) -> Option<Comparison> {
         let next = indices(spans);
         let (mut chunk_lacks, mut sample_lacks) = (false, false);
@@ -453,7 +453,8 @@ impl Side {
 
     fn write(&mut self, out: &mut BitWriter, counts: &[f64], integer: bool, first: bool) {
         let mut below = 0i64;
-        // A histogram with fewer counts than its spans name was refused long before; it must not tear the chunk all the same.
+        // Validation rejects histograms with fewer counts than their spans declare. Pad anyway, so that one cannot
+        // corrupt the chunk.
         let counts = counts.iter().copied().chain(std::iter::repeat(0.0));
         for ((written, held), count) in self.written.iter_mut().zip(&mut self.counts).zip(counts) {
             *held = count;
@@ -474,7 +475,7 @@ impl Widening {
         if !positive.chunk_lacks && !negative.chunk_lacks {
             return Self { chunk: None, sample };
         }
-        // The layout is the sample's own where that has all buckets.
+        // Use the sample's own spans if they cover all buckets.
         let spans = |side: &Comparison, own: &[Span]| {
             if side.sample_lacks {
                 spans(&side.union)
@@ -491,7 +492,7 @@ impl Widening {
     }
 }
 
-/// The bucket indices that `spans` name, ascending.
+/// Expands `spans` to ascending bucket indexes.
 fn indices(spans: &[Span]) -> Vec<i64> {
     let mut indices = Vec::new();
     let mut next = 0i64;
@@ -503,7 +504,7 @@ fn indices(spans: &[Span]) -> Vec<i64> {
     indices
 }
 
-/// The fewest spans that name `indices`.
+/// Returns the fewest spans that cover exactly `indices`.
 fn spans(indices: &[i64]) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     let mut end = 0;
@@ -520,7 +521,7 @@ fn spans(indices: &[i64]) -> Vec<Span> {
     spans
 }
 
-/// Puts counts into a wider set of buckets; new ones are empty.
+/// Maps `counts` onto the wider bucket set `to`, filling new buckets with zero.
 fn spread(from: &[Span], counts: &[f64], to: &[i64]) -> Vec<f64> {
     let mut have = indices(from).into_iter().zip(counts.iter().copied()).peekable();
     let count = |&index: &i64| have.next_if(|(held, _)| *held == index).map_or(0.0, |(_, count)| count);

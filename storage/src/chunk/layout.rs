@@ -1,4 +1,5 @@
-//! What all histograms of a chunk share, written once in front of them: zero threshold, schema, spans, custom bounds.
+//! The layout shared by all histograms of a chunk and written once before them: zero threshold, schema, spans and
+//! custom bounds.
 
 use super::{
     ChunkError,
@@ -16,14 +17,15 @@ pub(super) struct Layout {
     pub(super) custom_values: Vec<f64>,
 }
 
-/// Stands for a threshold that is written in full.
+/// Marker byte for a zero threshold that follows as a full float.
 const THRESHOLD_IN_FULL: u64 = 255;
 
-/// Custom bounds of whole thousandths up to this many take at most four bytes; others are written in full.
+/// Custom bounds that are whole thousandths up to this count take at most four bytes; others are written as full
+/// floats.
 const THOUSANDTHS_MAX: f64 = 33_554_430.0;
 
 impl Layout {
-    /// The layout that `histogram` dictates when it is the first of a chunk.
+    /// Returns the layout of a chunk that starts with `histogram`.
     pub(super) fn of(histogram: &Histogram) -> Self {
         Self {
             schema: histogram.schema,
@@ -38,12 +40,12 @@ impl Layout {
         }
     }
 
-    /// Buckets of the positive side.
+    /// Returns the number of positive buckets.
     pub(super) fn positive_len(&self) -> usize {
         bucket_count(&self.positive_spans)
     }
 
-    /// Buckets of the negative side.
+    /// Returns the number of negative buckets.
     pub(super) fn negative_len(&self) -> usize {
         bucket_count(&self.negative_spans)
     }
@@ -87,12 +89,13 @@ impl Layout {
     }
 }
 
-/// Buckets that `spans` name.
+/// Returns the number of buckets in `spans`.
 pub(super) fn bucket_count(spans: &[Span]) -> usize {
     spans.iter().map(|span| span.length as usize).sum()
 }
 
-/// A byte: 0 for 0.0, else the exponent of a power of two from 2^-243 to 2^10 plus 243 + 1, or a mark and the float in full.
+/// Reads the zero threshold. Its first byte is 0 for 0.0, `n + 244` for 2^n with n from -243 to 10, or
+/// `THRESHOLD_IN_FULL` followed by the float.
 fn read_threshold(bits: &mut BitReader<'_>) -> Result<f64, ChunkError> {
     match bits.read(8)? {
         0 => Ok(0.0),
@@ -113,7 +116,7 @@ fn write_threshold(out: &mut BitWriter, threshold: f64) {
     }
 }
 
-/// Two to the power of `power`, which a normal float can hold; other powers give some other float.
+/// Returns 2^`power`. The result is unspecified outside the range of normal floats.
 fn power_of_two(power: i64) -> f64 {
     f64::from_bits(((power + 1023) as u64) << 52)
 }
@@ -135,7 +138,7 @@ fn read_spans(bits: &mut BitReader<'_>) -> Result<Vec<Span>, ChunkError> {
         if index > 0 && offset < 0 {
             return Err(ChunkError::Malformed("spans overlap"));
         }
-        // Bucket indices are 32 bits wide everywhere, and both sums stay far below 64.
+        // Bucket indexes must fit in `i32`. The sum cannot overflow `i64`.
         position += i64::from(offset) + i64::from(length);
         if i32::try_from(position).is_err() {
             return Err(ChunkError::Malformed("a span is out of bounds"));
@@ -148,7 +151,7 @@ fn read_spans(bits: &mut BitReader<'_>) -> Result<Vec<Span>, ChunkError> {
 fn write_spans(out: &mut BitWriter, spans: &[Span]) {
     out.write_varbit_uint(spans.len() as u64);
     for span in spans {
-        // Length first; the wire formats have it the other way round.
+        // Length comes first, unlike in the wire formats.
         out.write_varbit_uint(u64::from(span.length));
         out.write_varbit_int(i64::from(span.offset));
     }
@@ -174,7 +177,7 @@ fn write_bounds(out: &mut BitWriter, bounds: &[f64]) {
     out.write_varbit_uint(bounds.len() as u64);
     for &bound in bounds {
         let thousandths = bound * 1000.0;
-        // The written number must give back the very same float.
+        // Use the short form only if it decodes to exactly the same float.
         if (0.0..=THOUSANDTHS_MAX).contains(&thousandths) && thousandths.round() / 1000.0 == bound {
             out.write_varbit_uint(thousandths.round() as u64 + 1);
         } else {
@@ -189,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_come_back_and_powers_of_two_take_a_byte() {
+    fn zero_thresholds_round_trip_and_powers_of_two_take_one_byte() {
         let small = [0.0, 2f64.powi(-128), 1.0, 0.5, 2f64.powi(-243), 1024.0];
         let large = [
             2048.0,
@@ -214,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_comes_back() {
+    fn layout_round_trips() {
         let layout = Layout {
             schema: CUSTOM_BUCKETS_SCHEMA,
             zero_threshold: 0.0,
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_promise_too_much_are_refused() {
+    fn oversized_spans_are_rejected() {
         for (length, offset) in [
             (u64::from(u32::MAX), 0),
             (1 << 40, 0),

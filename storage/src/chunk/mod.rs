@@ -1,7 +1,7 @@
-//! Chunks: up to a few hundred samples of one series, packed into bits.
+//! Chunks: up to a few hundred bit-packed samples of one series.
 //!
-//! The head appends to open chunks, blocks and StoreAPI carry sealed ones, readers decode them into columns. What is written
-//! equals Prometheus byte for byte; every encoding that Prometheus 3.14 knows is read.
+//! The head appends to open chunks, blocks and the StoreAPI carry sealed ones, and readers decode them into columns.
+//! Encoded samples match Prometheus byte for byte, and every encoding of Prometheus 3.14 can be read.
 
 mod bits;
 mod histogram_reader;
@@ -36,7 +36,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// Floats: Gorilla with millisecond steps. What everybody writes.
+/// Floats in Gorilla encoding with millisecond timestamps; the default encoding.
 pub const ENCODING_XOR: u8 = 1;
 /// Integer native histograms.
 pub const ENCODING_HISTOGRAM: u8 = 2;
@@ -49,29 +49,29 @@ pub const ENCODING_HISTOGRAM_START: u8 = 5;
 /// Float native histograms with start timestamps.
 pub const ENCODING_FLOAT_HISTOGRAM_START: u8 = 6;
 
-/// Samples that a chunk aims at, as in Prometheus.
+/// Target number of samples per chunk, as in Prometheus.
 pub const CHUNK_SAMPLES: usize = 120;
 
-/// Why a chunk cannot be decoded.
+/// An error decoding a chunk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The bytes end inside a sample.
+    /// The data ends inside a sample.
     #[error("chunk ends before its last sample")]
     Truncated,
-    /// The encoding byte is none that is known.
+    /// The encoding byte is unknown.
     #[error("unknown chunk encoding {0}")]
     Encoding(u8),
-    /// The bytes contradict themselves.
+    /// The data is inconsistent.
     #[error("malformed chunk: {0}")]
     Malformed(&'static str),
-    /// Timestamps do not ascend.
+    /// Timestamps do not increase.
     #[error("timestamps in the chunk do not ascend")]
     Order,
 }
 
-/// Decodes the samples of a chunk that lie in `range` and adds them behind those in `out`.
+/// Decodes the chunk's samples in `range` and appends them to `out`.
 ///
-/// After an error `out` may hold the samples before the damage.
+/// After an error, `out` may hold the samples that precede the corruption.
 pub fn decode(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     match trailer::is_marked(data) {
         true => decode_with_trailer(encoding, data, range, out),
@@ -120,7 +120,7 @@ pub fn sample_count(encoding: u8, data: &[u8]) -> Result<u16, ChunkError> {
     }
 }
 
-/// The checksum of a chunk as it stands behind it in a block.
+/// Returns the CRC32C that follows a chunk in a segment file.
 pub fn checksum(encoding: u8, data: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[encoding]), data)
 }
@@ -133,8 +133,8 @@ pub fn is_histogram(encoding: u8) -> bool {
     )
 }
 
-/// Packs ascending floats into one XOR chunk. There must be as many values as timestamps, at least one, and at most
-/// [`XOR_SAMPLES_MAX`]; a chunk of [`CHUNK_SAMPLES`] is what readers expect.
+/// Encodes floats with ascending timestamps as one XOR chunk. The slices must have equal lengths, from 1 to
+/// [`XOR_SAMPLES_MAX`]; the usual size is [`CHUNK_SAMPLES`].
 pub fn encode_floats(timestamps: &[Timestamp], values: &[f64]) -> Chunk {
     assert_eq!(timestamps.len(), values.len(), "each timestamp needs a value");
     let (Some(&min_time), Some(&max_time)) = (timestamps.first(), timestamps.last()) else {
@@ -153,7 +153,8 @@ pub fn encode_floats(timestamps: &[Timestamp], values: &[f64]) -> Chunk {
     }
 }
 
-/// Packs ascending samples into chunks of the usual size, ascending by time, floats and histograms as they alternate.
+/// Encodes ascending samples as time-ordered chunks of the usual size, starting a new chunk wherever floats and
+/// histograms alternate.
 pub fn encode_samples(samples: &SampleBuffer) -> Vec<Chunk> {
     let mut chunks = Vec::new();
     let (mut floats, mut histograms) = (0, 0);
@@ -163,7 +164,7 @@ pub fn encode_samples(samples: &SampleBuffer) -> Vec<Chunk> {
         match (next_float, next_histogram) {
             (None, None) => return chunks,
             (Some(float), histogram) if histogram.is_none_or(|histogram| float < histogram) => {
-                // A chunk must not reach over a histogram: chunks of a series do not overlap.
+                // End the chunk before the next histogram: chunks of a series must not overlap.
                 let until = histogram.unwrap_or(i64::MAX);
                 let run = samples.timestamps[floats..].iter().take(CHUNK_SAMPLES);
                 let end = floats + run.take_while(|&&at| at < until || histogram.is_none()).count();
@@ -187,7 +188,7 @@ pub fn encode_samples(samples: &SampleBuffer) -> Vec<Chunk> {
     }
 }
 
-/// Packs histograms without floats between them.
+/// Encodes a run of histograms that has no floats in between.
 fn encode_histograms(samples: &[HistogramSample], chunks: &mut Vec<Chunk>) {
     let (mut open, first) = (None::<HistogramChunk>, chunks.len());
     for sample in samples {

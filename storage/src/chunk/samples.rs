@@ -1,4 +1,4 @@
-//! Chunks at hand as the samples of a series.
+//! Implements `Samples` for chunks that are already in memory.
 
 use super::{
     ChunkError, ENCODING_XOR,
@@ -18,10 +18,10 @@ use model::{
 use smallvec::SmallVec;
 use std::{cell::RefCell, sync::Arc};
 
-/// The chunks of a series. A question about the last hour mostly finds two.
+/// The chunks of a series. Two are stored inline, the usual number for a query over the last hour.
 pub type Chunks = SmallVec<[Chunk; 2]>;
 
-/// Bytes that a processor fetches at a time.
+/// Size of a CPU cache line in bytes.
 const CACHE_LINE: usize = 64;
 
 /// How many chunks ahead of the decoder are fetched into the processor's cache.
@@ -31,7 +31,7 @@ fn prefetch_chunk(chunk: &Chunk) {
     chunk.data.iter().step_by(CACHE_LINE).for_each(prefetch);
 }
 
-/// The samples of a series whose chunks are already here: fetched from a bucket, or come over the wire.
+/// The samples of a series whose chunks are in memory, such as after a bucket fetch or a StoreAPI response.
 #[derive(Debug, Clone)]
 pub struct ChunkSamples {
     chunks: Chunks,
@@ -42,8 +42,8 @@ pub struct ChunkSamples {
 }
 
 impl ChunkSamples {
-    /// Takes chunks in any order, overlapping or not. Those that overlap are of replicas: where they have different samples, most of them
-    /// decide. `origin` says in words where they came from.
+    /// Accepts chunks in any order. Overlapping chunks are treated as replicas, and conflicting samples are resolved by
+    /// majority. `origin` describes the source for error messages.
     pub fn new(chunks: impl Into<Chunks>, origin: Arc<str>) -> Self {
         let mut chunks = chunks.into();
         chunks.sort_by_key(|chunk| chunk.min_time);

@@ -14,7 +14,7 @@ pub(super) const CHUNKS_MIN: usize = 6;
 const SAMPLE_BITS_MIN: usize = 6;
 
 thread_local! {
-    static SPARE: Cell<Option<Box<Lanes>>> = const { Cell::new(None) };
+    static FREE_LANES: Cell<Option<Box<Lanes>>> = const { Cell::new(None) };
 }
 
 pub(super) struct SeriesDecoder<'a> {
@@ -30,7 +30,7 @@ impl<'a> SeriesDecoder<'a> {
         Self {
             chunks,
             range,
-            lanes: SPARE.take().or_else(Lanes::new),
+            lanes: FREE_LANES.take().or_else(Lanes::new),
             group: (0..0, false),
         }
     }
@@ -67,7 +67,7 @@ impl<'a> SeriesDecoder<'a> {
 
 impl Drop for SeriesDecoder<'_> {
     fn drop(&mut self) {
-        SPARE.set(self.lanes.take());
+        FREE_LANES.set(self.lanes.take());
     }
 }
 

@@ -1,20 +1,21 @@
-//! Start timestamps inside chunks: a header byte, and numbers behind the samples.
+//! Start timestamps in XOR2 and histogram chunks: a header byte, and an integer after each affected sample.
 //!
-//! The XOR2 and the histogram chunks with start timestamps share this. The header's top bit says that the first sample's start
-//! is known; the other seven are the number of the first sample whose start differs from the one before, 0 when none does.
-//! From that sample on each is followed by how the distance of its start to the previous sample's timestamp changed.
+//! The header's top bit is set if the first sample's start is known. The other seven bits are the index of the first
+//! sample whose start differs from the previous one, or 0 if none does. From that sample on, each is followed by the
+//! change in the offset between the previous sample's timestamp and its own start.
 
 use super::{ChunkError, bits::BitReader};
 use model::time::Timestamp;
 
-/// The sample count in the first two bytes of histogram chunks with start timestamps; the two bits above tell of resets.
+/// Masks the sample count in the first two bytes of a histogram chunk with start timestamps. The top two bits are the
+/// counter reset header.
 pub(super) const COUNT_MASK: u16 = 0x3fff;
 
-/// Follows the start timestamps of a chunk.
+/// Decodes the start timestamps of a chunk.
 #[derive(Debug)]
 pub(super) struct StartReader {
     first_known: bool,
-    /// Number of the first sample with a change, 0 for none.
+    /// Index of the first sample whose start changes; 0 if none does.
     change: u16,
     /// Start of the sample read last, 0 when unknown.
     start: Timestamp,
@@ -23,7 +24,7 @@ pub(super) struct StartReader {
 }
 
 impl StartReader {
-    /// Takes the header byte apart.
+    /// Creates a reader from the header byte.
     pub(super) fn new(header: u8) -> Self {
         Self {
             first_known: header & 0x80 != 0,
@@ -33,12 +34,12 @@ impl StartReader {
         }
     }
 
-    /// A reader for chunks without starts: all are unknown.
+    /// Creates a reader for a chunk without start timestamps; all starts are unknown.
     pub(super) fn absent() -> Self {
         Self::new(0)
     }
 
-    /// The start of sample `index` at time `at`, which follows a sample at `previous`.
+    /// Reads the start of sample `index`, whose timestamp is `at` and whose predecessor's is `previous`.
     pub(super) fn read(
         &mut self,
         bits: &mut BitReader<'_>,

@@ -1,4 +1,4 @@
-//! Histogram chunks: what is written comes back, rules of cutting hold, damage is an error.
+//! Tests of histogram chunks: round trips, the rules for cutting chunks, and corrupt input.
 
 use super::*;
 use crate::chunk::bits::BitWriter;
@@ -46,7 +46,7 @@ fn decoded(chunk: &HistogramChunk) -> Vec<HistogramSample> {
     out.histograms
 }
 
-/// Non-empty buckets by index, which is what widening must keep.
+/// Returns the non-empty buckets by index, which widening must preserve.
 fn filled(spans: &[Span], counts: &[f64]) -> Vec<(i64, u64)> {
     let mut indices = Vec::new();
     let mut next = 0i64;
@@ -90,7 +90,7 @@ fn assert_same(read: &Histogram, written: &Histogram) {
 }
 
 #[test]
-fn buckets_that_appear_widen_the_chunk_and_missing_empty_ones_the_sample() {
+fn new_buckets_widen_the_chunk_and_missing_ones_pad_the_sample() {
     for integer in [true, false] {
         let steps: [&[(i32, f64)]; 4] = [
             &[(0, 1.0), (5, 2.0)],
@@ -127,7 +127,7 @@ fn buckets_that_appear_widen_the_chunk_and_missing_empty_ones_the_sample() {
 }
 
 #[test]
-fn a_chunk_ends_where_prometheus_ends_it() {
+fn histogram_chunks_are_cut_as_in_prometheus() {
     let base = with_buckets(true, &[(0, 5.0), (3, 5.0)]);
     let change = |change: &dyn Fn(&mut Histogram)| {
         let mut histogram = base.clone();
@@ -140,7 +140,7 @@ fn a_chunk_ends_where_prometheus_ends_it() {
         integer: true,
         ..Histogram::default()
     };
-    // Histogram before, histogram after, whether it fits, and what a chunk that begins with it knows.
+    // (first histogram, next histogram, whether it fits, reset header of a chunk that starts with it)
     let cases = [
         (base.clone(), base.clone(), true, ResetHint::Unknown),
         (base.clone(), change(&|h| h.count = 10.0), false, ResetHint::Reset),
@@ -205,7 +205,7 @@ fn a_chunk_ends_where_prometheus_ends_it() {
 
 #[test]
 fn start_timestamps_of_histograms_are_read() {
-    // The plain chunk of two samples, with the header changed and start timestamps put behind each sample.
+    // Build a two-sample chunk by hand, with a start timestamp after each sample.
     let histogram = with_buckets(false, &[(0, 1.0)]);
     let mut out = BitWriter::new(vec![0b1000_0000, 2, 0x80 | 1]);
     layout::Layout::of(&histogram).write(&mut out);
@@ -249,7 +249,7 @@ fn unknown_encodings_and_empty_data_are_errors() {
     }
 }
 
-/// Valid histograms of one series, some with resets, new buckets and stale markers between them.
+/// Generates valid histograms of one series, with some resets, new buckets and stale markers.
 fn any_histograms() -> impl Strategy<Value = Vec<Histogram>> {
     let buckets = || proptest::collection::btree_map(-20i32..20, 0u32..1_000_000, 0..12);
     let one = (buckets(), buckets(), 0u32..1000, any::<f64>(), 0usize..12, 0i32..3);
@@ -288,7 +288,7 @@ fn any_histograms() -> impl Strategy<Value = Vec<Histogram>> {
     })
 }
 
-/// The same histograms adding up, so that many fit into one chunk.
+/// Returns running totals of the histograms, which have no resets and so share chunks.
 fn accumulated(histograms: Vec<Histogram>) -> Vec<Histogram> {
     let mut positive = std::collections::BTreeMap::new();
     let (mut zero, mut out) = (0.0, Vec::new());
@@ -327,7 +327,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn histograms_come_back_from_their_chunks(histograms in any_histograms(), add_up in any::<bool>()) {
+    fn histograms_round_trip_through_chunks(histograms in any_histograms(), add_up in any::<bool>()) {
         let histograms = if add_up { accumulated(histograms) } else { histograms };
         let samples = samples_of(&histograms);
         let chunks = encode_samples(&samples);
@@ -366,16 +366,16 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), encoding in 0u8..8) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), encoding in 0u8..8) {
         let mut out = SampleBuffer::default();
         let _ = decode(encoding, &bytes, TimeRange::ALL, &mut out);
-        // What comes out is bounded by what went in.
+        // The output size is bounded by the input size.
         prop_assert!(out.len() <= bytes.len() * 8);
     }
 }
 
 #[test]
-fn floats_and_histograms_that_alternate_get_chunks_that_do_not_overlap() {
+fn interleaved_floats_and_histograms_get_disjoint_chunks() {
     let mut samples = samples_of(&vec![with_buckets(true, &[(0, 5.0)]); 40]);
     let first = samples.histograms[0].at;
     for index in 0..300 {

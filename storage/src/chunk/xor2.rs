@@ -1,7 +1,7 @@
-//! The XOR2 chunk, read only: floats with start timestamps, where an unchanged sample costs one bit.
+//! Decodes XOR2 chunks: floats with start timestamps, where an unchanged sample takes one bit.
 //!
-//! Prometheus writes it when told to. Differences of differences are in two's complement here, unlike in the XOR chunk, and
-//! stale markers have a code of their own that leaves the value to compare with alone.
+//! Prometheus writes them when configured to; Narthex only reads them. Unlike in XOR chunks, deltas of deltas are in
+//! two's complement, and stale markers have their own code that leaves the XOR baseline unchanged.
 
 use super::{ChunkError, bits::BitReader, start::StartReader};
 use model::{
@@ -9,7 +9,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// Count and start header.
+/// Header size: the sample count and the start timestamp header.
 const HEADER_BYTES: usize = 3;
 
 struct Reader<'a> {
@@ -17,7 +17,7 @@ struct Reader<'a> {
     starts: StartReader,
     at: Timestamp,
     delta: i64,
-    /// Bits of the last value that was no stale marker.
+    /// Bits of the last value that was not a stale marker.
     value: u64,
     /// Whether the current sample is a stale marker.
     stale: bool,
@@ -27,7 +27,7 @@ struct Reader<'a> {
     total: u16,
 }
 
-/// Decodes the samples of a chunk that lie in `range`. Time must ascend.
+/// Decodes the chunk's samples in `range`. Fails if timestamps do not increase.
 pub(super) fn decode(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     let (&[high, low, starts], body) = chunk.split_first_chunk::<HEADER_BYTES>().ok_or(ChunkError::Truncated)?;
     let mut reader = Reader {
@@ -61,7 +61,7 @@ pub(super) fn decode(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> 
 }
 
 impl Reader<'_> {
-    /// Reads one sample and gives its start.
+    /// Reads one sample and returns its start timestamp.
     fn next(&mut self) -> Result<Timestamp, ChunkError> {
         let previous = self.at;
         match self.read {
@@ -86,7 +86,7 @@ impl Reader<'_> {
         Ok(start)
     }
 
-    /// The joint code of time and value from the third sample on.
+    /// Reads the combined timestamp and value code, used from the third sample on.
     fn read_joint(&mut self) -> Result<(), ChunkError> {
         self.bits.prepare(5);
         let ones = self.bits.peek().leading_ones().min(5);
@@ -113,7 +113,7 @@ impl Reader<'_> {
         self.read_value()
     }
 
-    /// The value's own code, used where the time changed its pace.
+    /// Reads the separate value code, used for the second sample and after a nonzero delta of deltas.
     fn read_value(&mut self) -> Result<(), ChunkError> {
         self.bits.prepare(3);
         let ones = self.bits.peek().leading_ones().min(3);
@@ -152,9 +152,9 @@ mod tests {
         bytes.iter().for_each(|&byte| out.write(u64::from(byte), 8));
     }
 
-    /// A chunk written field by field, with every code of the format in it.
+    /// Builds a chunk field by field that exercises the format's codes, and returns it with its samples.
     fn sample_chunk() -> (Vec<u8>, Vec<(i64, u64, i64)>) {
-        // Five samples and on; the first start is known, the first change is at sample 3.
+        // Seven samples; the first start is known, and the start first changes at sample 3.
         let mut out = BitWriter::new(vec![0, 7, 0x80 | 3]);
         let mut bytes = Vec::new();
         put_varint(&mut bytes, 100_000);
@@ -176,7 +176,7 @@ mod tests {
         out.write(xor >> trailing, significant);
         // 2: nothing changed.
         out.write(0, 1);
-        // 3: a stale marker at the same pace; the start becomes 120000, that is 10000 after sample 2 at 130000.
+        // 3: a stale marker at the same interval; the start becomes 120000, 10000 before sample 2 at 130000.
         out.write(0b11111, 5);
         out.write_varbit_int(130_000 - 120_000);
         // 4: a delta shorter by 4096, the lowest of 13 bits; the value is back at 3.0; the same start: distance grows by 15000.
@@ -190,7 +190,7 @@ mod tests {
         out.write(0b10, 2);
         out.write(xor >> trailing, significant);
         out.write_varbit_int(15_000 - 4096);
-        // 6: same pace, 3.0 in the same window.
+        // 6: same interval, 3.0 in the same window.
         out.write(0b10, 2);
         out.write(0, 1);
         out.write(xor >> trailing, significant);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn every_code_is_read() {
+    fn decodes_every_control_code() {
         let (chunk, expected) = sample_chunk();
         let mut out = SampleBuffer::default();
         decode(&chunk, TimeRange::ALL, &mut out).unwrap();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_never_panics() {
+    fn truncation_is_an_error_and_bit_flips_never_panic() {
         let (chunk, _) = sample_chunk();
         for end in 0..chunk.len() {
             assert!(

@@ -1,9 +1,9 @@
-//! Whole XOR chunks into columns: what a query spends most of its time on.
+//! Decodes whole XOR chunks into columns. This is the hottest path of a query.
 //!
-//! The bits are taken by their position, eight bytes at a time, from a page of fixed size that the chunk is copied to: there every place
-//! that a position can name exists. So next to nothing is checked on the way. A chunk in which something is wrong, or so odd that it might
-//! be, goes sample by sample through [`XorReader`] instead, which says what it is. A run of samples that keep their distance and their value,
-//! two zero bits each, is found as a whole. Jittered timestamps are decoded without a branch on each interval.
+//! The chunk is copied into a fixed-size page and read by bit position, eight bytes at a time. Every position maps into
+//! the page, so the loop needs almost no checks. Corrupt or unusual chunks fall back to [`XorReader`], which reports
+//! the exact error. A run of samples with unchanged interval and value (two zero bits each) is decoded at once.
+//! Jittered timestamps are decoded without a branch on each interval.
 
 use super::{
     ChunkError,
@@ -18,19 +18,19 @@ use model::{
 };
 use std::cell::RefCell;
 
-/// Bytes of a page; a power of two, so that a position becomes a place in it by cutting bits off. Most chunks fit into one.
+/// Page size in bytes; a power of two, so that masking maps any position into the page. Most chunks fit in one page.
 const PAGE_BYTES: usize = 1024;
 
-/// Bits of the largest sample: a distance (4 + 64) and a value in a new window (13 + 64).
+/// Maximum size of a sample in bits: a delta of deltas (4 + 64) and a value with a new window (13 + 64).
 const SAMPLE_BITS_MAX: usize = 145;
 
-/// A sample that begins in front of this bit of a page does not reach beyond the page.
+/// A sample that starts before this bit position ends within the page.
 const PAGE_BITS: usize = PAGE_BYTES * 8 - SAMPLE_BITS_MAX;
 
-/// Bits that are sure to be in a window of eight bytes, whatever bit it begins at.
+/// Number of valid bits in an eight-byte load at any bit offset.
 const WINDOW_BITS: u32 = 57;
 
-/// Distances and times within these bounds never add up to an overflow, so that times ascend as long as distances are positive.
+/// Deltas and timestamps within these bounds cannot overflow, so positive deltas imply increasing timestamps.
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
 
@@ -40,31 +40,31 @@ const SHORT_RUN: usize = 8;
 /// Jittered samples are checked, and compared with the end of the range, in batches of this size.
 const BATCH: usize = 32;
 
-/// Bytes of a chunk, with some more so that nine of them can be taken anywhere.
+/// A page of chunk data, padded so that nine bytes can be loaded at any offset.
 type Page = [u8; PAGE_BYTES + 9];
 
 thread_local! {
-    /// The page of each thread. Behind the end of a chunk stands what another one left. Samples that are read from there end behind the data,
-    /// which is noticed, and the chunk is then read sample by sample.
+    /// The per-thread page. Bytes past the end of a chunk are left over from earlier chunks. Reading into them is
+    /// detected by the final position, and triggers the fallback decoder.
     static PAGE: RefCell<Page> = const { RefCell::new([0; PAGE_BYTES + 9]) };
 }
 
-/// Decodes the samples of a chunk that lie in `range`. Time must ascend.
+/// Decodes the chunk's samples in `range`. Fails if timestamps do not increase.
 pub(super) fn decode(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     let before = out.timestamps.len();
-    if decode_plain(chunk, range, out).is_some() {
+    if decode_fast(chunk, range, out).is_some() {
         return Ok(());
     }
-    keep(out, before);
+    truncate_floats(out, before);
     let outcome = decode_slowly(chunk, range, out);
     if outcome.is_err() {
-        keep(out, before);
+        truncate_floats(out, before);
     }
     outcome
 }
 
-/// Keeps the first floats, each with a start if any has one.
-fn keep(out: &mut SampleBuffer, count: usize) {
+/// Truncates the floats to `count`, and resizes the start timestamps to match if there are any.
+fn truncate_floats(out: &mut SampleBuffer, count: usize) {
     out.timestamps.truncate(count);
     out.values.truncate(count);
     if !out.starts.is_empty() {
@@ -72,7 +72,7 @@ fn keep(out: &mut SampleBuffer, count: usize) {
     }
 }
 
-/// The same sample by sample, for chunks that are odd or damaged.
+/// The fallback for unusual or corrupt chunks: decodes sample by sample.
 #[cold]
 fn decode_slowly(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
     let (mut reader, mut last) = (XorReader::new(chunk)?, None);
@@ -91,10 +91,10 @@ fn decode_slowly(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Resu
     Ok(())
 }
 
-/// Decodes a chunk as nearly all are; `None` when it is another.
-fn decode_plain(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Option<()> {
+/// The fast path. Returns `None` if the chunk needs the fallback decoder.
+fn decode_fast(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Option<()> {
     let (count, body) = chunk.split_first_chunk::<HEADER_BYTES>()?;
-    // A sample takes at least two bits, so a wrong count cannot ask for more memory than the data is worth.
+    // A sample takes at least two bits. Cap the count so that a corrupt header cannot cause a huge allocation.
     let count = usize::from(u16::from_be_bytes(*count)).min(body.len() * 4);
     if count < 2 {
         return None;
@@ -108,7 +108,7 @@ fn decode_plain(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Optio
         unused: 0,
         trailing: 0,
     };
-    if state.at.unsigned_abs() > TIME_MAX || !state.is_plain() {
+    if state.at.unsigned_abs() > TIME_MAX || !state.has_safe_delta() {
         return None;
     }
     let before = out.timestamps.len();
@@ -116,38 +116,38 @@ fn decode_plain(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Optio
     out.values.resize(before + count, 0.0);
     let columns = (&mut out.timestamps[before..], &mut out.values[before..]);
     let taken = PAGE.with_borrow_mut(|page| decode_into(state, body, page, columns, range.max))?;
-    keep(out, before + taken);
-    // What is too old was decoded all the same: to know it costs more for each sample than for all of them.
+    truncate_floats(out, before + taken);
+    // Drop samples before the range afterwards, which is cheaper than a check per sample.
     let old = out.timestamps[before..].partition_point(|&at| at < range.min);
     if old > 0 {
         out.timestamps.drain(before..before + old);
         out.values.drain(before..before + old);
-        keep(out, before + taken - old);
+        truncate_floats(out, before + taken - old);
     }
     Some(())
 }
 
-/// Where decoding has come to. Handed on by value, so that the loop has it in registers.
+/// The decoder state. Passed by value so that the loops keep it in registers.
 #[derive(Clone, Copy)]
 struct State {
-    /// The next bit of the page.
+    /// Bit position in the page.
     position: usize,
     at: Timestamp,
     delta: u64,
     value: u64,
-    /// How many bits of a value do not count, and how many of those stand behind the ones that do.
+    /// Number of value bits outside the XOR window, and how many of those are trailing.
     unused: u32,
     trailing: u32,
 }
 
 impl State {
-    /// Whether the distance is positive, and small enough for not being looked at again.
+    /// Returns whether the delta is positive and small enough to rule out overflow.
     #[inline(always)]
-    fn is_plain(&self) -> bool {
+    fn has_safe_delta(&self) -> bool {
         self.delta.wrapping_sub(1) >> DELTA_BITS == 0
     }
 
-    /// With a value whose bits that count are the first of `bits`.
+    /// Applies an XOR whose significant bits are left-aligned in `bits`, and advances past them.
     #[inline(always)]
     fn with_bits(mut self, bits: u64) -> Self {
         self.value ^= bits >> self.unused << self.trailing;
@@ -156,11 +156,11 @@ impl State {
     }
 }
 
-/// Places for timestamps and values.
+/// The output slices for timestamps and values.
 type Columns<'c> = (&'c mut [Timestamp], &'c mut [f64]);
 
-/// Decodes all samples that are not newer than `newest`, of which `state` knows the first one and its distance to the second; gives how
-/// many there are.
+/// Decodes all samples up to the timestamp `newest` and returns their count. `state` holds the first sample and the
+/// delta to the second.
 fn decode_into(
     mut state: State,
     body: &[u8],
@@ -174,14 +174,14 @@ fn decode_into(
     (timestamps[0], values[0]) = (state.at, f64::from_bits(state.value));
     let (mut taken, mut begin) = (1, 0);
     loop {
-        // Positions count from where the page begins.
+        // Positions are relative to the start of the page.
         begin += state.position / 8;
         state.position %= 8;
         let rest = body.get(begin..).unwrap_or(&[]);
         let copied = rest.len().min(PAGE_BYTES);
         page[..copied].copy_from_slice(&rest[..copied]);
         if taken == 1 {
-            // The distance of the second one is known.
+            // The second sample's delta has already been read.
             state = any_value(state, page)?;
             state.at = state.at.wrapping_add(state.delta as i64);
             if state.at > newest {
@@ -190,17 +190,17 @@ fn decode_into(
             (timestamps[1], values[1]) = (state.at, f64::from_bits(state.value));
             taken = 2;
         }
-        let places = (&mut timestamps[taken..], &mut values[taken..]);
+        let slots = (&mut timestamps[taken..], &mut values[taken..]);
         let (left, over);
         (state, left, over) = on_this(
             #[inline(always)]
             || match copied == PAGE_BYTES {
-                true => decode_page::<false>(state, page, places, newest),
-                false => decode_page::<true>(state, page, places, newest),
+                true => decode_page::<false>(state, page, slots, newest),
+                false => decode_page::<true>(state, page, slots, newest),
             },
         )?;
         taken = timestamps.len() - left;
-        // What came behind the end of the data looks like samples as well.
+        // Stale bytes past the end of the data also decode as samples, so check for an overrun.
         if begin * 8 + state.position > body.len() * 8 {
             return None;
         }
@@ -210,8 +210,8 @@ fn decode_into(
     }
 }
 
-/// Decodes samples until all places are taken or one is newer than `newest`, or, unless this is the `LAST` page, the end of the page is
-/// near. Gives how many places are left, and whether a sample was too new.
+/// Decodes until the output is full, a sample is newer than `newest`, or (unless `LAST`) the page is nearly exhausted.
+/// Returns the state, the number of unused output slots, and whether `newest` was passed.
 #[inline(always)]
 fn decode_page<const LAST: bool>(
     begin: State,
@@ -222,7 +222,7 @@ fn decode_page<const LAST: bool>(
     let (mut state, mut taken, mut short_runs) = (begin, 0, 0);
     let total = timestamps.len();
     loop {
-        // How many samples at the present distance are not too new: their times need no look at each.
+        // The number of samples at the current interval that are not past `newest`, and so need no individual check.
         let left = total - taken;
         let room = match state.at.wrapping_add(left as i64 * state.delta as i64) <= newest {
             true => left,
@@ -339,11 +339,11 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
     (deltas >> DELTA_BITS == 0).then_some((state, count, changes != 0))
 }
 
-/// Decodes the values of samples that keep their distance, as long as there are places and the page has such. Gives what stands behind
-/// them, and how many there were.
+/// Decodes values while the interval is unchanged, until `values` is full or the page ends. Returns the state, the next
+/// bit window and the number decoded.
 #[inline(always)]
 fn decode_even<const LAST: bool>(begin: State, page: &Page, values: &mut [f64]) -> Option<(State, u64, usize)> {
-    // Each part for itself: a structure that is handed on stays in memory, for which every sample would wait.
+    // Destructure into locals: a struct that is passed on stays in memory, which would stall every sample.
     let State {
         mut position,
         mut value,
@@ -352,39 +352,39 @@ fn decode_even<const LAST: bool>(begin: State, page: &Page, values: &mut [f64]) 
         ..
     } = begin;
     let room = values.len();
-    let mut places = values.iter_mut();
+    let mut slots = values.iter_mut();
     let mut next = 0;
     'page: while LAST || position < PAGE_BITS {
         next = window(page, position);
-        // In the borders of the value before: most of what changes at all, in a loop of its own that nothing else slows down.
+        // Values that reuse the previous XOR window are the most common change, so they get their own tight loop.
         let (is_whole, bits) = (unused >= 64 + 3 - WINDOW_BITS, 3 + 64 - unused as usize);
         while next >> 61 == 0b010 {
-            let Some(place) = places.next() else { break 'page };
+            let Some(slot) = slots.next() else { break 'page };
             let changed = if is_whole { next << 3 } else { wide(page, position + 3) };
             value ^= changed >> (unused & 63) << (trailing & 63);
             position += bits;
-            *place = f64::from_bits(value);
+            *slot = f64::from_bits(value);
             if !LAST && position >= PAGE_BITS {
                 break 'page;
             }
             next = window(page, position);
         }
         if next >> 61 == 0b011 {
-            let Some(place) = places.next() else { break };
+            let Some(slot) = slots.next() else { break };
             let leading = (next >> 56 & 31) as u32;
-            // All 64 are written as zero.
+            // A width of 64 is encoded as 0.
             unused = (next >> 50 & 63).wrapping_neg() as u32 & 63;
             trailing = unused.checked_sub(leading)?;
             value ^= wide(page, position + 14) >> unused << trailing;
             position += 14 + 64 - unused as usize;
-            *place = f64::from_bits(value);
+            *slot = f64::from_bits(value);
         } else if next >> 62 == 0 {
-            let same = (next.leading_zeros().min(WINDOW_BITS) as usize / 2).min(places.len());
+            let same = (next.leading_zeros().min(WINDOW_BITS) as usize / 2).min(slots.len());
             if same == 0 {
                 break;
             }
-            let same_places = places.by_ref().take(same);
-            same_places.for_each(|place| *place = f64::from_bits(value));
+            let same_slots = slots.by_ref().take(same);
+            same_slots.for_each(|slot| *slot = f64::from_bits(value));
             position += 2 * same;
         } else {
             break;
@@ -397,10 +397,10 @@ fn decode_even<const LAST: bool>(begin: State, page: &Page, values: &mut [f64]) 
         trailing,
         ..begin
     };
-    Some((state, next, room - places.len()))
+    Some((state, next, room - slots.len()))
 }
 
-/// Reads distance and value of a sample in whatever form; `None` when they are odd.
+/// Reads a sample's delta and value in any form. Returns `None` if the fallback decoder is needed.
 #[inline(always)]
 fn any_sample(mut state: State, page: &Page, window: u64) -> Option<State> {
     if window >> 63 == 0 {
@@ -409,14 +409,14 @@ fn any_sample(mut state: State, page: &Page, window: u64) -> Option<State> {
         let (bits, difference) = delta_of_delta(page, state.position, window);
         state.delta = state.delta.wrapping_add(difference as u64);
         state.position += bits;
-        if !state.is_plain() {
+        if !state.has_safe_delta() {
             return None;
         }
     }
     any_value(state, page)
 }
 
-/// Reads a value in whatever form.
+/// Reads a value in any form.
 #[inline(always)]
 fn any_value(mut state: State, page: &Page) -> Option<State> {
     let window = window(page, state.position);
@@ -430,15 +430,15 @@ fn any_value(mut state: State, page: &Page) -> Option<State> {
             let bits = wide(page, state.position);
             Some(state.with_bits(bits))
         }
-        _ => value_in_new_borders(state, page, window),
+        _ => value_in_new_window(state, page, window),
     }
 }
 
-/// Reads a value that says which of its bits count; `window` begins with it.
+/// Reads a value that defines a new XOR window. `window` holds the bits at its start.
 #[inline(always)]
-fn value_in_new_borders(mut state: State, page: &Page, window: u64) -> Option<State> {
+fn value_in_new_window(mut state: State, page: &Page, window: u64) -> Option<State> {
     let leading = (window >> 57 & 31) as u32;
-    // All 64 are written as zero.
+    // A width of 64 is encoded as 0.
     let significant = ((window >> 51 & 63) as u32).wrapping_sub(1) % 64 + 1;
     state.trailing = 64u32.checked_sub(leading + significant)?;
     state.unused = 64 - significant;
@@ -447,21 +447,21 @@ fn value_in_new_borders(mut state: State, page: &Page, window: u64) -> Option<St
     Some(state.with_bits(bits))
 }
 
-/// At least [`WINDOW_BITS`] bits from `position` on, left-aligned, and zeros behind them.
+/// Returns at least [`WINDOW_BITS`] bits from `position`, left-aligned and padded with zeros.
 #[inline(always)]
 fn window(page: &Page, position: usize) -> u64 {
     let word = page[position / 8 % PAGE_BYTES..].first_chunk::<8>();
     u64::from_be_bytes(word.copied().unwrap_or_default()) << (position % 8)
 }
 
-/// 64 bits from `position` on.
+/// Returns the 64 bits at `position`.
 #[inline(always)]
 fn wide(page: &Page, position: usize) -> u64 {
     let next = page[position / 8 % PAGE_BYTES + 8];
     window(page, position) | (u64::from(next) << (position % 8) >> 8)
 }
 
-/// A distance that is not that of the sample before: how many bits it takes, and by how much it differs.
+/// Decodes a nonzero delta of deltas. Returns its length in bits and its value.
 #[inline(always)]
 fn delta_of_delta(page: &Page, position: usize, window: u64) -> (usize, i64) {
     let (prefix, width) = match window.leading_ones() {

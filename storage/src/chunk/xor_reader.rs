@@ -1,4 +1,4 @@
-//! Reading XOR chunks, the floats of almost every series, sample by sample.
+//! Decodes XOR chunks, the usual float encoding, sample by sample.
 
 use super::{
     ChunkError,
@@ -6,7 +6,7 @@ use super::{
 };
 use model::time::Timestamp;
 
-/// The count in front of the bits.
+/// Header size: the sample count.
 pub(super) const HEADER_BYTES: usize = 2;
 
 /// Reads the samples of an XOR chunk one by one.
@@ -24,7 +24,7 @@ pub struct XorReader<'a> {
 }
 
 impl<'a> XorReader<'a> {
-    /// Begins at the first sample of `chunk`.
+    /// Creates a reader at the first sample of `chunk`.
     pub fn new(chunk: &'a [u8]) -> Result<Self, ChunkError> {
         let (header, body) = chunk.split_first_chunk::<HEADER_BYTES>().ok_or(ChunkError::Truncated)?;
         Ok(Self {
@@ -62,8 +62,8 @@ impl<'a> XorReader<'a> {
         Ok(Some((self.at, f64::from_bits(self.value))))
     }
 
-    /// The first two samples, which have forms of their own. Takes and gives the reader as a value, so that the loop around
-    /// [`Self::next`] keeps its own in registers.
+    /// Reads the first or second sample, which have special encodings. Takes `self` by value so that the loop around
+    /// [`Self::next`] can keep the reader in registers.
     #[inline(never)]
     fn with_first_read(mut self) -> Result<Self, ChunkError> {
         if self.read == 0 {
@@ -79,7 +79,7 @@ impl<'a> XorReader<'a> {
 
     #[inline(always)]
     fn read_delta_of_delta(&mut self) -> Result<i64, ChunkError> {
-        // The widest form but one has 24 bits; with 56 the value's prefix mostly comes out of the same fill.
+        // All forms but the widest fit in 24 bits. A refill loads 56, which usually covers the value's prefix too.
         self.bits.prepare(24);
         let window = self.bits.peek();
         if window >> 63 == 0 {

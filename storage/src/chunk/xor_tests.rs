@@ -1,10 +1,10 @@
-//! XOR chunks: written fast and slowly, read back, resumed, damaged.
+//! Tests of XOR chunks: encoding against a reference, decoding, resuming, and corrupt input.
 
 use super::{bits::BitWriter, xor_column::decode, *};
 use proptest::prelude::*;
 
-/// The encoding written down once more, bit by bit and without the word-wise writer.
-fn encode_slowly(samples: &[(i64, u64)]) -> Vec<u8> {
+/// A reference encoder that writes bit by bit, independent of the word-based writer.
+fn encode_reference(samples: &[(i64, u64)]) -> Vec<u8> {
     let mut out = BitWriter::new((samples.len() as u16).to_be_bytes().to_vec());
     let mut window: Option<(u32, u32)> = None;
     for (index, &(at, value)) in samples.iter().enumerate() {
@@ -71,8 +71,8 @@ fn read_all(chunk: &[u8]) -> Result<Vec<(i64, u64)>, ChunkError> {
     Ok(samples)
 }
 
-/// Checks that decoding into columns has the outcome of reading sample by sample until the range ends.
-fn same_as_one_by_one(chunk: &[u8], range: TimeRange) {
+/// Asserts that the column decoder gives the same result as the sample-by-sample reader.
+fn assert_matches_reader(chunk: &[u8], range: TimeRange) {
     let one_by_one = || {
         let mut reader = XorReader::new(chunk)?;
         let (mut samples, mut last) = (Vec::new(), None);
@@ -100,7 +100,7 @@ fn same_as_one_by_one(chunk: &[u8], range: TimeRange) {
     assert_eq!(out.timestamps.len(), out.values.len());
 }
 
-/// Samples whose steps and values fall into every form of the encoding.
+/// Generates samples whose deltas and values cover every form of the encoding.
 fn any_samples() -> impl Strategy<Value = Vec<(i64, u64)>> {
     let step = prop_oneof![Just(15_000i64), 1..20_000i64, 1..2_000_000i64, 1..1i64 << 40];
     let value = prop_oneof![
@@ -116,16 +116,16 @@ fn any_samples() -> impl Strategy<Value = Vec<(i64, u64)>> {
     )
         .prop_map(|(start, steps)| {
             let mut at = start;
-            let mut place = |(step, value): (i64, u64)| {
+            let mut advance = |(step, value): (i64, u64)| {
                 at += step;
                 (at, value)
             };
-            steps.into_iter().map(&mut place).collect()
+            steps.into_iter().map(&mut advance).collect()
         })
 }
 
 #[test]
-fn a_known_chunk_has_the_known_bytes() {
+fn encoding_matches_golden_bytes() {
     // Count 3; varint 1000, 1.0; uvarint 15000, same value; same step, value 2.0 in a new window of 11 bits after 1 zero bit.
     let chunk = encode(&[
         (1000, 1f64.to_bits()),
@@ -157,17 +157,17 @@ fn a_known_chunk_has_the_known_bytes() {
 
 proptest! {
     #[test]
-    fn fast_and_slow_writers_agree_and_the_reader_gives_it_back(samples in any_samples()) {
+    fn appender_matches_reference_encoder_and_round_trips(samples in any_samples()) {
         let chunk = encode(&samples);
         if !samples.is_empty() {
-            prop_assert_eq!(&chunk, &encode_slowly(&samples));
+            prop_assert_eq!(&chunk, &encode_reference(&samples));
             prop_assert_eq!(read_all(&chunk).unwrap(), samples);
         }
     }
 
     #[test]
-    fn columns_are_what_is_read_one_by_one(samples in any_samples(), kept in 0..3u64, flip in any::<usize>(), cut in 0..40usize) {
-        // Runs of equal values and distances as well as what differs from sample to sample.
+    fn column_decoder_matches_sample_reader(samples in any_samples(), kept in 0..3u64, flip in any::<usize>(), cut in 0..40usize) {
+        // Mix runs of equal values and intervals with samples that all differ.
         let mut previous = samples.first().copied().unwrap_or_default();
         let samples = samples.into_iter().enumerate().map(|(index, (at, value))| {
             let stays = index as u64 % 7 < 2 * kept;
@@ -178,24 +178,24 @@ proptest! {
         let chunk = encode(&samples);
         let range = TimeRange::new(samples.get(3).map_or(0, |s| s.0), samples.iter().rev().nth(2).map_or(0, |s| s.0));
         for range in [TimeRange::ALL, range] {
-            same_as_one_by_one(&chunk, range);
-            same_as_one_by_one(&chunk[..chunk.len().saturating_sub(cut)], range);
+            assert_matches_reader(&chunk, range);
+            assert_matches_reader(&chunk[..chunk.len().saturating_sub(cut)], range);
             let mut broken = chunk.clone();
             let bit = flip % (chunk.len() * 8).max(1);
             broken.get_mut(bit / 8).into_iter().for_each(|byte| *byte ^= 1 << (bit % 8));
-            same_as_one_by_one(&broken, range);
+            assert_matches_reader(&broken, range);
             let longer = [chunk.clone(), vec![0xa5; cut * 8]].concat();
-            same_as_one_by_one(&longer, range);
+            assert_matches_reader(&longer, range);
         }
     }
 
     #[test]
-    fn an_appender_resumed_anywhere_goes_on_alike(samples in any_samples(), at in 0..200usize) {
+    fn resumed_appender_produces_identical_bytes(samples in any_samples(), at in 0..200usize) {
         let cut = at.min(samples.len());
         let mut chunk = encode(&samples[..cut]);
         if cut > 0 {
             let mut appender = XorAppender::resume(&chunk).unwrap();
-            // Old writers leave an empty byte behind a chunk that ends at a byte border.
+            // Old writers add a zero byte after a chunk that ends on a byte boundary.
             chunk.push(0);
             for &(at, value) in &samples[cut..] {
                 appender.append(&mut chunk, at, f64::from_bits(value));
@@ -222,7 +222,7 @@ proptest! {
 }
 
 #[test]
-fn the_range_is_honoured_and_order_checked() {
+fn decode_filters_by_range_and_rejects_unordered_timestamps() {
     let chunk = encode(&[(10, 1), (20, 2), (30, 3), (40, 4)]);
     let mut out = SampleBuffer::default();
     decode(&chunk, TimeRange::new(20, 30), &mut out).unwrap();
@@ -257,8 +257,8 @@ proptest! {
             value ^= change.rotate_left(30);
             (index as i64 * interval + delay, value)
         };
-        let chunk = encode_slowly(&Vec::from_iter(steps.into_iter().enumerate().map(sample)));
-        same_as_one_by_one(&chunk, TimeRange::ALL);
-        same_as_one_by_one(&chunk[..chunk.len() - cut], TimeRange::new(first * interval, (first + last) * interval));
+        let chunk = encode_reference(&Vec::from_iter(steps.into_iter().enumerate().map(sample)));
+        assert_matches_reader(&chunk, TimeRange::ALL);
+        assert_matches_reader(&chunk[..chunk.len() - cut], TimeRange::new(first * interval, (first + last) * interval));
     }
 }

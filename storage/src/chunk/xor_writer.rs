@@ -1,7 +1,7 @@
-//! Writing XOR chunks: timestamps as differences of differences, values as XOR against the one before.
+//! Encodes XOR chunks: timestamps as deltas of deltas, and values XORed with their predecessor.
 //!
-//! The head appends through [`XorAppender`], 32 bytes of state that lie wherever the caller likes, apart from the chunk's
-//! bytes. They equal those that Prometheus writes.
+//! The head appends through [`XorAppender`], whose 32 bytes of state are stored separately from the chunk data. The
+//! output matches Prometheus byte for byte.
 
 use super::{
     ChunkError,
@@ -10,16 +10,17 @@ use super::{
 };
 use model::time::Timestamp;
 
-/// Marks that no window of meaningful bits was written yet.
+/// Sentinel: no window of significant bits has been written yet.
 const NO_WINDOW: u8 = 0xff;
 
-/// How many samples a chunk can count.
+/// Maximum number of samples in a chunk.
 pub const XOR_SAMPLES_MAX: u16 = u16::MAX;
 
-/// Room behind the bytes of a chunk that one append may touch. A sample needs at most 20 bytes; the rest lets whole words be written.
+/// Bytes past the end of a chunk that one append may write. A sample needs at most 20; the rest allows whole-word
+/// stores.
 pub const XOR_APPEND_ROOM: usize = 32;
 
-/// Where an XOR chunk stands: all that is needed to append the next sample to its bytes.
+/// The encoder state needed to append the next sample to an XOR chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XorAppender {
     /// Timestamp of the last sample.
@@ -31,9 +32,9 @@ pub struct XorAppender {
     /// Bits used in the chunk, header included.
     bits: u32,
     count: u16,
-    /// Zero bits in front of the current window, or [`NO_WINDOW`].
+    /// Leading zero bits of the current XOR window, or [`NO_WINDOW`].
     leading: u8,
-    /// Zero bits behind the current window.
+    /// Trailing zero bits of the current XOR window.
     trailing: u8,
 }
 
@@ -57,7 +58,7 @@ impl XorAppender {
         }
     }
 
-    /// The state behind the last sample of `chunk`; walks it once.
+    /// Restores the state after the last sample of `chunk` by decoding it.
     pub fn resume(chunk: &[u8]) -> Result<Self, ChunkError> {
         let mut reader = XorReader::new(chunk)?;
         while reader.next()?.is_some() {}
@@ -107,19 +108,20 @@ impl XorAppender {
         chunk.truncate(self.len());
     }
 
-    /// Appends a sample to a chunk that lies in the first [`Self::len`] bytes of `place`. Bytes behind it may hold anything, are
-    /// overwritten, and must be at least [`XOR_APPEND_ROOM`]. The caller keeps time ascending and the count below [`XOR_SAMPLES_MAX`].
+    /// Appends a sample to the chunk in the first [`Self::len`] bytes of `buffer`. At least [`XOR_APPEND_ROOM`] more
+    /// bytes must follow; they may hold anything and are overwritten. The caller must keep timestamps increasing and
+    /// the count below [`XOR_SAMPLES_MAX`].
     #[inline]
-    pub fn append_in(&mut self, place: &mut [u8], at: Timestamp, value: f64) {
+    pub fn append_in(&mut self, buffer: &mut [u8], at: Timestamp, value: f64) {
         assert!(
-            place.len() >= self.len() + XOR_APPEND_ROOM,
+            buffer.len() >= self.len() + XOR_APPEND_ROOM,
             "no room for a sample in the chunk"
         );
         assert!(
             self.count < XOR_SAMPLES_MAX,
             "the chunk has the maximum number of samples"
         );
-        let mut tail = Tail::open(place, self.bits);
+        let mut tail = Tail::open(buffer, self.bits);
         match self.count {
             0 => {
                 tail.put_uvarint(zigzag(at));
@@ -141,7 +143,7 @@ impl XorAppender {
         self.at = at;
         self.value = value.to_bits();
         self.count += 1;
-        place[..HEADER_BYTES].copy_from_slice(&self.count.to_be_bytes());
+        buffer[..HEADER_BYTES].copy_from_slice(&self.count.to_be_bytes());
     }
 
     #[inline(always)]
@@ -186,25 +188,26 @@ fn put_delta_of_delta(tail: &mut Tail<'_>, dod: i64) {
     }
 }
 
-/// The end of a chunk while one sample is written: whole words go to `place`, the rest is kept in a register.
+/// Writes one sample at the end of a chunk. Whole words are stored to `buffer`, and the remaining bits stay in a
+/// register.
 struct Tail<'a> {
-    place: &'a mut [u8],
-    /// Byte that the word begins at.
+    buffer: &'a mut [u8],
+    /// Byte offset of `word` in the buffer.
     position: usize,
     /// Bits not yet written, left-aligned.
     word: u64,
-    /// How many they are, below 64.
+    /// Number of bits in `word`, below 64.
     used: u32,
 }
 
 impl<'a> Tail<'a> {
     #[inline(always)]
-    fn open(place: &'a mut [u8], bits: u32) -> Self {
+    fn open(buffer: &'a mut [u8], bits: u32) -> Self {
         let (position, used) = ((bits / 8) as usize, bits % 8);
         let keep = !(0xff_u8 >> used);
-        let word = u64::from(place[position] & keep) << 56;
+        let word = u64::from(buffer[position] & keep) << 56;
         Self {
-            place,
+            buffer,
             position,
             word,
             used,
@@ -237,10 +240,10 @@ impl<'a> Tail<'a> {
 
     #[inline(always)]
     fn flush(&mut self) {
-        self.place[self.position..self.position + 8].copy_from_slice(&self.word.to_be_bytes());
+        self.buffer[self.position..self.position + 8].copy_from_slice(&self.word.to_be_bytes());
     }
 
-    /// Writes what is left and gives the number of bits that the chunk has now.
+    /// Flushes the remaining bits and returns the chunk's length in bits.
     #[inline(always)]
     fn close(mut self) -> u32 {
         self.flush();

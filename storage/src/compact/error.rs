@@ -14,9 +14,9 @@ pub enum CompactError {
     /// A block cannot be read, and retrying will not help.
     #[error("block {ulid} is damaged: {reason}")]
     Damaged {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: String,
     },
     /// An input was deleted or marked for deletion, or the lease went to another compactor.
@@ -33,7 +33,7 @@ pub enum CompactError {
     /// Merging a block with its HA replicas would leave a false reset or jump in a counter.
     #[error("block {ulid} stays apart from its HA replicas: merged, {series} would jump at an end of the block")]
     FalseStep {
-        /// The block.
+        /// The block's ID.
         ulid: Ulid,
         /// The labels of the first such counter.
         series: String,

@@ -238,7 +238,8 @@ impl JobRun<'_> {
         })
     }
 
-    /// Whether one of the blocks has anything to remove, judged by its index and exemplars. Those before it are recorded as clean.
+    /// Returns whether any of the blocks has data to remove, judging by its index and exemplars. Blocks checked before
+    /// the first affected one are recorded as unaffected.
     async fn is_any_affected(&self, scratch: &Scratch, ids: &[Ulid]) -> Result<bool, CompactError> {
         for (block, mut listing) in self.blocks(ids).into_iter().zip(self.list(ids).await?) {
             listing
@@ -281,7 +282,7 @@ impl JobRun<'_> {
     }
 
     fn new_meta(&self) -> BlockMeta {
-        // Whoever looks for the successor of a block only reads blocks with later ids.
+        // A search for a block's successor reads only blocks with later IDs.
         let newest = self.job.inputs.iter().map(Ulid::timestamp_ms).max().unwrap_or(0);
         let time = u64::try_from(self.env.clock.now()).unwrap_or(0).max(newest);
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());

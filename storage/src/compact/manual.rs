@@ -331,9 +331,9 @@ impl BlockEditor {
         let own = &block.candidate;
         let contained = || lineage.relatives(own).filter(|other| other.is_within(own));
         // Parents that are in use again have what a damaged block has lost.
-        let spare =
+        let live_parents =
             contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
-        let mut job = Job::new(Kind::Rewrite, &[own].into_iter().chain(spare).collect::<Vec<_>>());
+        let mut job = Job::new(Kind::Rewrite, &[own].into_iter().chain(live_parents).collect::<Vec<_>>());
         // If a repair finds nothing, the downsampled blocks are all that is left.
         let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
         job.replaces = derived.map(|other| other.ulid).collect();

@@ -67,7 +67,7 @@ pub struct Compactor {
     /// Opened by the first pass.
     leases: Option<Leases>,
     /// The obstacles that the log has told of.
-    told: Vec<plan::Obstacle>,
+    logged_obstacles: Vec<plan::Obstacle>,
 }
 
 impl Compactor {
@@ -80,7 +80,7 @@ impl Compactor {
             settings,
             catalog: Catalog::default(),
             leases: None,
-            told: Vec::new(),
+            logged_obstacles: Vec::new(),
         }
     }
 
@@ -175,7 +175,7 @@ impl Compactor {
             leases: self.leases.insert(leases),
             progress,
             report: Report::default(),
-            told: &mut self.told,
+            logged_obstacles: &mut self.logged_obstacles,
             state: pass::State::default(),
         };
         Box::pin(pass.run(&mut self.catalog)).await

@@ -96,7 +96,7 @@ pub(super) struct Pass<'a> {
     pub(super) leases: &'a Leases,
     pub(super) progress: Progress<'a>,
     /// The obstacles that the log has told of.
-    pub(super) told: &'a mut Vec<Obstacle>,
+    pub(super) logged_obstacles: &'a mut Vec<Obstacle>,
     pub(super) report: Report,
     pub(super) state: State,
 }
@@ -161,7 +161,7 @@ impl Pass<'_> {
         self.report.quarantined = stored
             .filter(|block| block.quarantine.is_some() && block.marked_at.is_none())
             .count();
-        self.tell_obstacles(catalog);
+        self.log_obstacles(catalog);
         Ok(self.report)
     }
 
@@ -220,20 +220,20 @@ impl Pass<'_> {
     }
 
     /// Counts the blocked blocks, and logs the obstacles that are new.
-    fn tell_obstacles(&mut self, catalog: &Catalog) {
+    fn log_obstacles(&mut self, catalog: &Catalog) {
         let mut obstacles = std::mem::take(&mut self.state.obstacles);
         obstacles.extend(unreadable(catalog).filter(|_| self.settings.scope != Scope::Cleanup));
         let blocked = obstacles.iter().filter(|obstacle| obstacle.is_failure());
         self.report.blocked = blocked.map(|obstacle| obstacle.block).collect::<HashSet<_>>().len();
-        let told: HashSet<&Obstacle> = self.told.iter().collect();
-        for obstacle in obstacles.iter().filter(|obstacle| !told.contains(obstacle)) {
+        let logged_obstacles: HashSet<&Obstacle> = self.logged_obstacles.iter().collect();
+        for obstacle in obstacles.iter().filter(|obstacle| !logged_obstacles.contains(obstacle)) {
             let line = format!("block {} {}", obstacle.block, explain(catalog, obstacle));
             match obstacle.is_failure() {
                 true => tracing::warn!("{line}"),
                 false => (self.progress)(&line),
             }
         }
-        *self.told = obstacles;
+        *self.logged_obstacles = obstacles;
     }
 
     fn fail(&mut self, operation: &str, error: &dyn fmt::Display) {

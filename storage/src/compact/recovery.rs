@@ -96,14 +96,14 @@ pub(super) struct Orphans {
     /// The fewest of them that together have all the samples.
     pub(super) needed: Vec<Ulid>,
     /// The others, whose samples are in those.
-    pub(super) spare: HashSet<Ulid>,
+    pub(super) redundant: HashSet<Ulid>,
 }
 
 impl Orphans {
     pub(super) fn find(catalog: &Catalog) -> Self {
         let mut orphans = Self {
             needed: Vec::new(),
-            spare: HashSet::new(),
+            redundant: HashSet::new(),
         };
         let is_replaced = |(stored, meta): &(&Stored, &BlockMeta)| {
             // Thanos drops empty inputs without a successor.
@@ -128,7 +128,7 @@ impl Orphans {
                 orphans.needed.push(meta.ulid);
                 restored.add(meta);
             } else if own_sources(meta).into_iter().any(|id| restored.has(meta, id)) {
-                orphans.spare.insert(meta.ulid);
+                orphans.redundant.insert(meta.ulid);
             }
             // Also if it is covered: a block that Thanos rewrote is the only link to the original.
             safe.add(meta);
@@ -137,7 +137,7 @@ impl Orphans {
     }
 
     pub(super) fn contains(&self, ulid: &Ulid) -> bool {
-        self.spare.contains(ulid) || self.needed.contains(ulid)
+        self.redundant.contains(ulid) || self.needed.contains(ulid)
     }
 }
 

@@ -12,7 +12,7 @@ pub type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
 pub struct Deduplication {
     /// External or series labels. Merged blocks do not have them.
     pub labels: Vec<String>,
-    /// The merge.
+    /// The function that merges the replicas of a series.
     pub merge: ReplicaMerge,
 }
 

@@ -1,33 +1,34 @@
-//! A file of the real disk that is being written.
+//! A file on the real disk, open for appending.
 //!
-//! The page cache keeps whatever is written. Log and head image are up to four times as large as the head's samples and are read by a
-//! start alone, so they would take the place of chunks that questions read, and free it all at once when an image replaces them. A virtual
-//! machine reports that to its host, and its disk may stand still for a tenth of a second meanwhile. Kept out of the cache, they pass
-//! through the same few megabytes again and again. The price is that a start reads them from the disk.
+//! Files can opt out of the page cache. The WAL and the head checkpoint are up to four times the size of the head's
+//! samples and are read only at startup. Cached, they would evict chunks that queries read, and would be freed all at
+//! once when a checkpoint replaces them. A virtual machine reports freed pages to its host, which can stall its disk
+//! for 100 ms. Uncached, they reuse the same few megabytes, at the cost that startup reads them from disk.
 
 use super::PAGE_BYTES;
 use model::env::File;
 use std::{fs, io, num::NonZeroU64, os::unix::fs::FileExt as _};
 
-/// Written at once when zeros are.
+/// The buffer written by `fill_ahead`.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The cache is left in steps of this size. Linux keeps files in pieces up to it, and drops none that reaches over the end of a step.
+/// Pages are dropped from the cache in steps of this size. Linux caches files in folios up to this size and does not
+/// drop one that crosses the end of the range.
 const DROP_BYTES: u64 = 2 << 20;
 
-/// An open file.
+/// A file open for appending.
 pub(super) struct DiskFile {
     file: fs::File,
-    /// Where the next append goes.
+    /// Offset of the next append.
     end: u64,
-    /// Up to here there are bytes: those that were appended, then zeros.
+    /// The file's length: the appended bytes plus any preallocated zeros.
     filled: u64,
-    /// Up to where it has left the page cache, if it is to.
+    /// Offset up to which pages were dropped from the cache; `None` if the file stays cached.
     dropped_until: Option<u64>,
 }
 
 impl DiskFile {
-    /// Writes on into a file of `len` bytes.
+    /// Wraps a file of `len` bytes for appending.
     pub(super) fn new(file: fs::File, len: u64) -> Self {
         Self {
             file,
@@ -37,13 +38,14 @@ impl DiskFile {
         }
     }
 
-    /// Lets what is synced leave the cache. The newest step stays: for pages that were just written Linux would wait for all processors.
+    /// Drops synced pages from the cache. Keeps the newest step, because dropping just-written pages makes Linux wait
+    /// for all CPUs.
     fn drop_cached(&mut self) {
         let until = (self.end / DROP_BYTES).saturating_sub(1) * DROP_BYTES;
         if let Some(from) = self.dropped_until
             && let Some(len) = NonZeroU64::new(until.saturating_sub(from))
         {
-            // Advice that is not taken costs memory and nothing else.
+            // A failure only costs memory.
             #[cfg(target_os = "linux")]
             let _ = rustix::fs::fadvise(&self.file, from, Some(len), rustix::fs::Advice::DontNeed);
             self.dropped_until = Some(from + len.get());
@@ -66,7 +68,8 @@ impl File for DiskFile {
     }
 
     fn fill_ahead(&mut self, len: u64) -> io::Result<()> {
-        // Real zeros: space that is only reserved costs a note in the journal at the first write, just as new space does.
+        // Write real zeros: the first write to space that is merely reserved needs a journal entry, just like growing
+        // the file.
         let until = (self.end + len).next_multiple_of(PAGE_BYTES);
         while self.filled < until {
             let part = (until - self.filled).min(ZEROS.len() as u64);
@@ -93,7 +96,7 @@ mod tests {
     use model::env::Fs as _;
 
     #[test]
-    fn appends_go_over_the_zeros_ahead() {
+    fn appends_overwrite_preallocated_zeros() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         let mut file = Disk.create(&path).unwrap();

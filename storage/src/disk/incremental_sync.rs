@@ -6,18 +6,18 @@
 use model::env::File;
 use std::io;
 
-/// Bytes that are written before they are synced: less than a millisecond of a disk. A log beside it is synced twice as often as with 1 MiB,
-/// and the file takes a third longer.
+/// Bytes written between syncs: under a millisecond of disk time. Compared with 1 MiB, a concurrent WAL can sync twice
+/// as often, and the file takes a third longer to write.
 const PIECE_BYTES: u64 = 256 << 10;
 
-/// A file that syncs itself after every piece. The last one is left to [`File::sync`].
+/// A file that syncs after every piece. The caller must call [`File::sync`] for the last one.
 pub struct Paced {
     file: Box<dyn File>,
     unsynced: u64,
 }
 
 impl Paced {
-    /// Writes on into `file`.
+    /// Wraps `file`.
     pub fn new(file: Box<dyn File>) -> Self {
         Self { file, unsynced: 0 }
     }
@@ -48,10 +48,10 @@ mod tests {
     use super::*;
     use std::sync::{Arc, Mutex};
 
-    /// Notes how much was appended before each sync; the third one fails.
-    struct Noted(Arc<Mutex<Vec<usize>>>, usize);
+    /// Records the bytes appended before each sync. The third sync fails.
+    struct RecordingFile(Arc<Mutex<Vec<usize>>>, usize);
 
-    impl File for Noted {
+    impl File for RecordingFile {
         fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
             self.1 += bytes.len();
             Ok(())
@@ -72,9 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn no_piece_is_large_and_errors_are_told() {
+    fn syncs_after_each_piece_and_propagates_errors() {
         let syncs = Arc::new(Mutex::new(Vec::new()));
-        let mut file = Paced::new(Box::new(Noted(Arc::clone(&syncs), 0)));
+        let mut file = Paced::new(Box::new(RecordingFile(Arc::clone(&syncs), 0)));
         let half = vec![0; PIECE_BYTES as usize / 2];
         (0..5).for_each(|_| file.append(&half).unwrap());
         assert_eq!(*syncs.lock().unwrap(), [2 * half.len(), 2 * half.len()]);

@@ -1,11 +1,11 @@
-//! Large files go bit by bit.
+//! Deletes large files gradually.
 //!
-//! Many machines have their file system tell the disk which places are free (`discard`). It does so while a file is removed, and meanwhile
-//! the disk syncs for nobody: a log of 64 MiB holds up all acknowledgements for thirty milliseconds. So a file that lost its last name is
-//! cut shorter from its end, with pauses, which makes it three. What is mapped in this process stays whole until nobody reads it any more:
-//! a look behind the end of a file ends the process. Who only has it open finds its end nearer.
+//! A file system mounted with `discard` trims freed blocks during deletion and stalls all syncs meanwhile: removing a
+//! 64 MiB WAL segment delays acknowledgements by 30 ms. Truncating the unlinked file in steps, with pauses, reduces
+//! that to 3 ms. A file mapped by this process stays intact until its last mapping is dropped, because access past the
+//! end raises SIGBUS. A reader that only holds it open sees it shrink.
 
-use super::{Disk, told};
+use super::{Disk, with_context};
 use memmap2::Mmap;
 use model::env::Fs as _;
 use parking_lot::Mutex;
@@ -19,43 +19,43 @@ use std::{
     time::Duration,
 };
 
-/// So many bytes go at once, and smaller files as a whole.
+/// Bytes freed per step. Files up to this size are removed at once.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// Between two steps.
+/// Pause between steps.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Device and number of a file.
+/// A file's device and inode number.
 type Inode = (u64, u64);
 
-/// Who reads a file.
+/// The live mappings of a file.
 #[derive(Default)]
 struct Readers {
     mappings: usize,
-    /// The file, if it was removed meanwhile.
+    /// The file's handle, if it was unlinked while mapped.
     removed: Option<fs::File>,
 }
 
 /// All files that are mapped.
 static MAPPED: Mutex<BTreeMap<Inode, Readers>> = Mutex::new(BTreeMap::new());
 
-/// Files without names, and whether a thread is at them.
+/// The queue of unlinked files to truncate, and whether the worker thread is running.
 static REMOVED: Mutex<(VecDeque<fs::File>, bool)> = Mutex::new((VecDeque::new(), false));
 
-/// A mapped file that [`remove`] leaves whole.
+/// A mapped file, which [`remove`] does not truncate.
 pub(super) struct Mapping {
-    /// `None` only while it is dropped.
+    /// `None` only during construction and drop.
     map: Option<Mmap>,
     inode: Inode,
 }
 
 impl Mapping {
-    /// Has `map` map a file.
+    /// Registers `file` as mapped, then calls `map` with its length.
     pub(super) fn new(file: &fs::File, map: impl FnOnce(u64) -> io::Result<Mmap>) -> io::Result<Self> {
         let inode = inode(&file.metadata()?);
         MAPPED.lock().entry(inode).or_default().mappings += 1;
         let mut mapping = Self { map: None, inode };
-        // Looked at once it is known to be mapped: one without a name may be getting shorter already.
+        // Check after registering: a file that was already unlinked may be shrinking.
         let metadata = file.metadata()?;
         if metadata.nlink() == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "it was just removed"));
@@ -82,31 +82,31 @@ impl Drop for Mapping {
         if readers.mappings == 0 {
             let removed = mapped.remove(&self.inode).and_then(|readers| readers.removed);
             drop(mapped);
-            removed.into_iter().for_each(shorten_aside);
+            removed.into_iter().for_each(truncate_in_background);
         }
     }
 }
 
-/// Removes a file. Its name is gone at once, its space soon.
+/// Unlinks a file immediately. The space of a large file is freed in the background.
 #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let is_large = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > STEP_BYTES);
     let file = is_large
         .then(|| OpenOptions::new().write(true).open(path).ok())
         .flatten();
-    fs::remove_file(path).map_err(|error| told(error, "remove", path))?;
-    // It may have another name, or have been replaced.
-    let nameless = file.and_then(|file| Some((file.metadata().ok()?, file)));
-    // Nor may a power loss bring the name back with half of the file.
+    fs::remove_file(path).map_err(|error| with_context(error, "remove", path))?;
+    // The file may have another hard link, or may have been replaced before the unlink.
+    let unlinked = file.and_then(|file| Some((file.metadata().ok()?, file)));
+    // Sync the unlink first, so that a power loss cannot bring back a truncated file.
     let is_gone =
         |metadata: &fs::Metadata| metadata.nlink() == 0 && path.parent().is_some_and(|dir| Disk.sync_dir(dir).is_ok());
-    if let Some((metadata, file)) = nameless.filter(|(metadata, _)| is_gone(metadata)) {
+    if let Some((metadata, file)) = unlinked.filter(|(metadata, _)| is_gone(metadata)) {
         let mut mapped = MAPPED.lock();
         match mapped.get_mut(&inode(&metadata)) {
             Some(readers) => readers.removed = Some(file),
             None => {
                 drop(mapped);
-                shorten_aside(file);
+                truncate_in_background(file);
             }
         }
     }
@@ -117,16 +117,16 @@ fn inode(metadata: &fs::Metadata) -> Inode {
     (metadata.dev(), metadata.ino())
 }
 
-/// Gives the space of a file back that has no name and no readers.
-fn shorten_aside(file: fs::File) {
+/// Queues an unlinked, unmapped file for truncation in the background.
+fn truncate_in_background(file: fs::File) {
     let mut removed = REMOVED.lock();
     removed.0.push_back(file);
     if !removed.1 {
         let thread = thread::Builder::new().name("remove".into());
-        removed.1 = thread.spawn(shorten_all).is_ok();
+        removed.1 = thread.spawn(truncate_queued).is_ok();
     }
     if !removed.1 {
-        // Without a thread they go as they would have gone.
+        // If the thread cannot start, close the files, which frees them at once.
         let files = std::mem::take(&mut removed.0);
         drop(removed);
         drop(files);
@@ -137,7 +137,7 @@ fn shorten_aside(file: fs::File) {
     clippy::disallowed_methods,
     reason = "it is the disk of this machine that is given a rest"
 )]
-fn shorten_all() {
+fn truncate_queued() {
     loop {
         let file = {
             let mut removed = REMOVED.lock();
@@ -167,8 +167,8 @@ mod tests {
 
     const LEN: usize = 9 << 20;
 
-    /// Sizes of files that this process has open, without names, and that were once below `dir`.
-    fn nameless(dir: &Path) -> Vec<u64> {
+    /// Returns the sizes of this process's open, unlinked files that were under `dir`.
+    fn unlinked(dir: &Path) -> Vec<u64> {
         let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
         let ours = open.filter(|entry| {
             fs::read_link(entry.path())
@@ -189,17 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_loses_its_name_at_once_and_its_space_soon() {
+    fn large_file_is_unlinked_at_once_and_freed_in_background() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, vec![1; LEN]).unwrap();
         Disk.remove_file(&path).unwrap();
         assert!(!path.exists());
-        wait_until("its space", || nameless(dir.path()).is_empty());
+        wait_until("its space", || unlinked(dir.path()).is_empty());
     }
 
     #[test]
-    fn what_is_mapped_or_has_another_name_stays_whole() {
+    fn mapped_or_hard_linked_file_is_not_truncated() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("block"), dir.path().join("other"));
         fs::write(&path, vec![7; LEN]).unwrap();
@@ -210,9 +210,9 @@ mod tests {
         let [first, second] = mapped;
         drop(first);
         std::thread::sleep(Duration::from_millis(100));
-        assert_eq!(nameless(dir.path()), [LEN as u64]);
+        assert_eq!(unlinked(dir.path()), [LEN as u64]);
         assert!(second.iter().all(|byte| *byte == 7));
         drop(second);
-        wait_until("its space", || nameless(dir.path()).is_empty());
+        wait_until("its space", || unlinked(dir.path()).is_empty());
     }
 }

@@ -213,7 +213,7 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
 /// The first and the last may have been read only in part.
 fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
     let mut is_any_identical = false;
-    for (place, own) in raw.iter().enumerate() {
+    for (position, own) in raw.iter().enumerate() {
         let index = coarse.windows.partition_point(|stored| stored.span.max < own.span.min);
         let Some(stored) = coarse
             .windows
@@ -222,7 +222,7 @@ fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
         else {
             return false;
         };
-        let is_edge = place == 0 || place + 1 == raw.len();
+        let is_edge = position == 0 || position + 1 == raw.len();
         if !(is_identical(stored, own) || is_edge && could_contain(stored, own)) {
             return false;
         }

@@ -1,6 +1,6 @@
 //! Admission control: limits concurrent large queries to bound the memory of their per-block read buffers.
 //!
-//! Large queries wait in arrival order; small ones never wait. Queriers that each hold a lease ("turn") at one store
+//! Large queries wait in arrival order; small ones never wait. Queriers that each hold a lease at one store
 //! while waiting at another could deadlock, so a lease lapses while its response is not being read or the bucket is
 //! slow. Each lapse admits one more query.
 
@@ -8,132 +8,132 @@ use model::env::Clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// What a block of a large question is taken to need of what queries may hold.
+/// Estimated share of the query memory pool that a large query needs per block.
 const BLOCK_BYTES: u64 = 16 << 10;
 
-/// A turn lapses when its answer was not asked for more for so long.
-const REST_MAX: Duration = Duration::from_millis(500);
+/// A lease lapses if the client does not request the next batch within this time.
+const IDLE_MAX: Duration = Duration::from_millis(500);
 
-/// It lapses as well when a piece of its answer takes so long.
+/// A lease also lapses if producing one batch takes this long.
 const WORK_MAX: Duration = Duration::from_secs(15);
 
-/// How often somebody who waits looks whether it is their turn.
-const LOOK: Duration = Duration::from_millis(10);
+/// How often a waiting query checks whether it can be admitted.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a large question does.
+/// The phase of a large query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Doing {
+enum Phase {
     Waiting,
-    /// Makes a piece of its answer, since this time.
+    /// Producing a batch since this time.
     Working(Duration),
-    /// Its answer was given so far, at this time.
-    Resting(Duration),
+    /// Waiting for the client to request the next batch since this time.
+    Idle(Duration),
 }
 
-/// A question that waits for its turn or has it.
-struct Question {
-    /// How many blocks it reads.
+/// A large query that is queued or admitted.
+struct Query {
+    /// Number of blocks the query reads.
     blocks: usize,
-    doing: Doing,
+    phase: Phase,
 }
 
-impl Question {
-    /// Whether it takes up a turn.
-    fn is_at_work(&self, now: Duration) -> bool {
-        match self.doing {
-            Doing::Waiting => false,
-            Doing::Working(since) => now.saturating_sub(since) < WORK_MAX,
-            Doing::Resting(since) => now.saturating_sub(since) < REST_MAX,
+impl Query {
+    /// Returns whether the query holds a lease that has not lapsed.
+    fn is_active(&self, now: Duration) -> bool {
+        match self.phase {
+            Phase::Waiting => false,
+            Phase::Working(since) => now.saturating_sub(since) < WORK_MAX,
+            Phase::Idle(since) => now.saturating_sub(since) < IDLE_MAX,
         }
     }
 }
 
-/// The turns of one gateway. Clones share them.
+/// A gateway's admission queue. Clones share it.
 #[derive(Clone)]
-pub(super) struct Turns {
+pub(super) struct Admission {
     clock: Arc<dyn Clock>,
-    /// Blocks of questions that are answered at the same time; one with more is answered alone.
+    /// Limit on the total blocks of concurrently running queries. A query with more blocks runs alone.
     blocks_max: usize,
-    /// Large questions by their numbers, which ascend.
-    questions: Arc<Mutex<(u64, BTreeMap<u64, Question>)>>,
+    /// The next sequence number, and the large queries in arrival order.
+    queries: Arc<Mutex<(u64, BTreeMap<u64, Query>)>>,
 }
 
-/// A place among the large questions; it is given up when this is dropped.
-pub(super) struct Turn {
-    turns: Turns,
+/// A large query's entry in the admission queue, released on drop.
+pub(super) struct Lease {
+    admission: Admission,
     number: u64,
 }
 
-impl Turns {
-    /// Turns for queries that may hold `memory_bytes` together.
+impl Admission {
+    /// Creates the queue for a query memory pool of `memory_bytes`.
     pub(super) fn new(clock: Arc<dyn Clock>, memory_bytes: u64) -> Self {
         Self {
             clock,
             blocks_max: usize::try_from(memory_bytes / BLOCK_BYTES).unwrap_or(usize::MAX),
-            questions: Arc::default(),
+            queries: Arc::default(),
         }
     }
 
-    /// Waits until it is the turn of a question over so many blocks.
-    pub(super) async fn enter(&self, blocks: usize) -> Turn {
-        let turn = self.queue(blocks);
-        while !turn.is_due() {
-            self.clock.sleep(LOOK).await;
+    /// Waits until a query over `blocks` blocks is admitted.
+    pub(super) async fn enter(&self, blocks: usize) -> Lease {
+        let lease = self.queue(blocks);
+        while !lease.can_start() {
+            self.clock.sleep(POLL_INTERVAL).await;
         }
-        turn.works();
-        turn
+        lease.mark_working();
+        lease
     }
 
-    fn queue(&self, blocks: usize) -> Turn {
-        let mut questions = self.questions.lock();
-        let number = questions.0;
-        questions.0 += 1;
-        let doing = Doing::Waiting;
-        questions.1.insert(number, Question { blocks, doing });
-        Turn {
-            turns: self.clone(),
+    fn queue(&self, blocks: usize) -> Lease {
+        let mut queries = self.queries.lock();
+        let number = queries.0;
+        queries.0 += 1;
+        let phase = Phase::Waiting;
+        queries.1.insert(number, Query { blocks, phase });
+        Lease {
+            admission: self.clone(),
             number,
         }
     }
 }
 
-impl Turn {
-    /// Whether nobody waits who came before, and there is room beside those at work.
-    fn is_due(&self) -> bool {
-        let now = self.turns.clock.monotonic();
-        let questions = self.turns.questions.lock();
-        let mut at_work = 0;
-        for (number, question) in &questions.1 {
-            if *number < self.number && question.doing == Doing::Waiting {
+impl Lease {
+    /// Returns whether no earlier query is waiting and this one fits beside the active ones.
+    fn can_start(&self) -> bool {
+        let now = self.admission.clock.monotonic();
+        let queries = self.admission.queries.lock();
+        let mut active_blocks = 0;
+        for (number, query) in &queries.1 {
+            if *number < self.number && query.phase == Phase::Waiting {
                 return false;
             }
-            at_work += if question.is_at_work(now) { question.blocks } else { 0 };
+            active_blocks += if query.is_active(now) { query.blocks } else { 0 };
         }
-        let own = questions.1.get(&self.number).map_or(0, |question| question.blocks);
-        at_work == 0 || at_work + own <= self.turns.blocks_max
+        let own = queries.1.get(&self.number).map_or(0, |query| query.blocks);
+        active_blocks == 0 || active_blocks + own <= self.admission.blocks_max
     }
 
-    /// More of the answer is being made.
-    pub(super) fn works(&self) {
-        self.does(Doing::Working);
+    /// Records that the query has started producing a batch.
+    pub(super) fn mark_working(&self) {
+        self.set_phase(Phase::Working);
     }
 
-    /// What there is of the answer was given.
-    pub(super) fn rests(&self) {
-        self.does(Doing::Resting);
+    /// Records that the query has delivered a batch and is waiting for the client.
+    pub(super) fn mark_idle(&self) {
+        self.set_phase(Phase::Idle);
     }
 
-    fn does(&self, what: fn(Duration) -> Doing) {
-        let now = self.turns.clock.monotonic();
-        if let Some(question) = self.turns.questions.lock().1.get_mut(&self.number) {
-            question.doing = what(now);
+    fn set_phase(&self, what: fn(Duration) -> Phase) {
+        let now = self.admission.clock.monotonic();
+        if let Some(query) = self.admission.queries.lock().1.get_mut(&self.number) {
+            query.phase = what(now);
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for Lease {
     fn drop(&mut self) {
-        self.turns.questions.lock().1.remove(&self.number);
+        self.admission.queries.lock().1.remove(&self.number);
     }
 }
 
@@ -144,11 +144,11 @@ mod tests {
     use model::env::testing::{Sleep, TestClock};
 
     #[test]
-    fn large_questions_are_answered_one_after_the_other_in_their_order() {
-        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
-        let first = turns.enter(100).now_or_never().unwrap();
-        let mut second = Box::pin(turns.enter(100));
-        let mut third = Box::pin(turns.enter(100));
+    fn large_queries_are_admitted_in_arrival_order() {
+        let admission = Admission::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
+        let first = admission.enter(100).now_or_never().unwrap();
+        let mut second = Box::pin(admission.enter(100));
+        let mut third = Box::pin(admission.enter(100));
         for _ in 0..10 {
             assert!(second.as_mut().now_or_never().is_none());
             assert!(third.as_mut().now_or_never().is_none());
@@ -159,32 +159,32 @@ mod tests {
         assert!(third.as_mut().now_or_never().is_none());
         drop(second);
         drop(third.now_or_never().unwrap());
-        assert!(turns.questions.lock().1.is_empty());
+        assert!(admission.queries.lock().1.is_empty());
     }
 
     #[test]
-    fn who_goes_away_while_waiting_is_not_waited_for() {
-        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
-        let first = turns.enter(100).now_or_never().unwrap();
-        let (mut second, mut third) = (Box::pin(turns.enter(100)), Box::pin(turns.enter(100)));
+    fn cancelled_waiter_does_not_block_the_queue() {
+        let admission = Admission::new(TestClock::with(0, Sleep::Yield), 150 * BLOCK_BYTES);
+        let first = admission.enter(100).now_or_never().unwrap();
+        let (mut second, mut third) = (Box::pin(admission.enter(100)), Box::pin(admission.enter(100)));
         assert!(second.as_mut().now_or_never().is_none() && third.as_mut().now_or_never().is_none());
         drop((first, second));
         assert!(third.now_or_never().is_some());
     }
 
     #[test]
-    fn a_turn_lapses_while_its_answer_is_not_asked_for_more() {
+    fn lease_lapses_while_the_client_is_not_reading() {
         let clock = TestClock::with(0, Sleep::Yield);
-        let turns = Turns::new(clock.clone(), 150 * BLOCK_BYTES);
-        let first = turns.enter(100).now_or_never().unwrap();
-        first.rests();
-        let mut second = Box::pin(turns.enter(100));
+        let admission = Admission::new(clock.clone(), 150 * BLOCK_BYTES);
+        let first = admission.enter(100).now_or_never().unwrap();
+        first.mark_idle();
+        let mut second = Box::pin(admission.enter(100));
         assert!(second.as_mut().now_or_never().is_none());
-        clock.advance(REST_MAX);
+        clock.advance(IDLE_MAX);
         let second = second.now_or_never().expect("the first rests for too long");
-        // The first goes on when it is asked again, and the second is not stopped.
-        first.works();
-        let mut third = Box::pin(turns.enter(100));
+        // The first query resumes when its client reads again, and the second keeps running.
+        first.mark_working();
+        let mut third = Box::pin(admission.enter(100));
         drop(first);
         assert!(third.as_mut().now_or_never().is_none());
         drop(second);
@@ -192,19 +192,19 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_that_gets_nowhere_lets_in_one_more_and_not_all() {
+    fn stalled_lease_admits_exactly_one_more_query() {
         let clock = TestClock::with(0, Sleep::Yield);
-        let turns = Turns::new(clock.clone(), 0);
-        let _stuck = turns.enter(100).now_or_never().unwrap();
-        let (mut second, mut third) = (Box::pin(turns.enter(100)), Box::pin(turns.enter(100)));
+        let admission = Admission::new(clock.clone(), 0);
+        let _stuck = admission.enter(100).now_or_never().unwrap();
+        let (mut second, mut third) = (Box::pin(admission.enter(100)), Box::pin(admission.enter(100)));
         assert!(second.as_mut().now_or_never().is_none());
         clock.advance(WORK_MAX);
         let second = second.now_or_never().expect("the first got nowhere");
         assert!(third.as_mut().now_or_never().is_none());
-        // However long it takes as a whole, the second gets on.
+        // The second query keeps its lease for as long as it makes progress.
         for _ in 0..10 {
             clock.advance(WORK_MAX / 2);
-            second.works();
+            second.mark_working();
             assert!(third.as_mut().now_or_never().is_none());
         }
         drop(second);
@@ -212,14 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn as_many_work_as_have_few_enough_blocks_together() {
-        let turns = Turns::new(TestClock::with(0, Sleep::Yield), 1000 * BLOCK_BYTES);
-        let enter = |blocks| turns.enter(blocks).now_or_never();
-        let working: Vec<Turn> = [300, 300, 400].into_iter().filter_map(enter).collect();
+    fn queries_run_concurrently_up_to_the_block_limit() {
+        let admission = Admission::new(TestClock::with(0, Sleep::Yield), 1000 * BLOCK_BYTES);
+        let enter = |blocks| admission.enter(blocks).now_or_never();
+        let working: Vec<Lease> = [300, 300, 400].into_iter().filter_map(enter).collect();
         assert_eq!(working.len(), 3);
         assert!(enter(100).is_none());
         drop(working);
-        // One that has too many by itself is answered alone.
+        // A query that exceeds the limit by itself runs alone.
         let _large = enter(5000).unwrap();
         assert!(enter(100).is_none());
     }

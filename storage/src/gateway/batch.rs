@@ -1,14 +1,14 @@
-//! The answer to a query: series with their chunks, read in batches while the asker consumes them.
+//! Streams a query's series with their chunks, in batches that are read as the client consumes them.
 //!
-//! A batch holds whole series in the order of labels, as many as fit into what the query may take of the memory that all queries
-//! share. The chunks of a batch are read at once, of all blocks. While there is memory to spare, the next batches are read ahead.
+//! A batch holds whole series in label order, as many as fit in the query's share of the memory pool. Its chunks are
+//! read from all blocks concurrently. While the pool has room, further batches are read ahead.
 
 use super::{
     Shared,
     ahead::Ahead,
     fetch::{STREAM_BYTES_MIN, STREAMS, streams_for},
     memory::Held,
-    merge::{JoinedSeries, Lanes, Next, limit},
+    merge::{JoinedSeries, CursorMerge, Next, limit},
     remote::{Caching, ChunkWant, RemoteBlock},
     view::View,
 };
@@ -28,41 +28,41 @@ use model::{
 };
 use std::{collections::VecDeque, sync::Arc};
 
-/// Series in a batch, at most.
+/// Maximum number of series per batch.
 const BATCH_SERIES: usize = 8192;
 
 /// Bytes of a batch with a small pool or a local bucket, unless one series has more: five hundred series over a day.
 const BATCH_BYTES: u64 = 12 << 20;
 
-/// The same for a question over so many blocks and series that it holds much else ([`Lanes::is_large`]).
+/// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory.
 const LARGE_BATCH_BYTES: u64 = 6 << 20;
 
 /// With latency, a batch may have this size, and [`STREAM_BYTES_MIN`] more for each block, up to a quarter of the pool.
 const DISTANT_BATCH_BYTES: u64 = 24 << 20;
 
-/// What a chunk costs besides its bytes: the wish for it, the plan to read it, and its place in the series.
+/// Memory per chunk besides its data: its `ChunkWant`, its part of the read plan, and its slot in the series.
 const CHUNK_OVERHEAD_BYTES: u64 = 192;
 
-/// A series, and its chunks each with the block it is in.
+/// A series and the chunks to read for it, each with its block index.
 type Wanted = (JoinedSeries, Vec<(usize, ChunkWant)>);
 
 /// Series whose chunks are read batch by batch.
 pub(super) struct RemoteSet {
-    lanes: Lanes,
+    cursors: CursorMerge,
     view: View,
-    reading: Arc<Reading>,
+    context: Arc<ReadContext>,
     /// Batches whose chunks are being read, in order.
     requested: VecDeque<Requested>,
     /// A batch for which there was no memory to read ahead.
     gathered: Option<Batch>,
-    /// A series that did not fit into the batch before.
+    /// A series that did not fit into the previous batch.
     pending: Option<Wanted>,
     labels_only: bool,
-    /// How many series may still come.
+    /// Number of series that the limit still allows.
     left: usize,
-    /// How much the query may still read.
+    /// Chunk bytes that the query may still read.
     bytes_left: u64,
-    /// Of the batch that was given last: who asks for the next one is done with it.
+    /// The memory charge of the last returned batch, released when the next one is requested.
     held: Option<(Held, Hold)>,
     /// Decided by the first batch.
     caching: Option<Caching>,
@@ -78,32 +78,32 @@ struct Requested {
     held: (Held, Hold),
 }
 
-/// Where chunks are read.
-struct Reading {
+/// The context shared by a query's chunk reads.
+struct ReadContext {
     shared: Arc<Shared>,
     blocks: Vec<Arc<RemoteBlock>>,
-    /// What errors call them.
+    /// Each block's name for error messages.
     origins: Vec<Arc<str>>,
-    /// What the answer lacks.
+    /// Records the data missing from the result.
     gaps: Arc<Gaps>,
 }
 
-/// What is read at once.
+/// The series whose chunks are read together.
 struct Batch {
-    series: Vec<Shown>,
-    /// Of each block the chunks to read.
+    series: Vec<BatchSeries>,
+    /// The chunks to read from each block.
     wants: Vec<Vec<ChunkWant>>,
     /// Series, each counted once for every block that has it.
     parts: u64,
     bytes: u64,
 }
 
-/// A series of a batch.
-struct Shown {
-    /// What tells it apart, where that is asked for.
+/// A series in a batch, with its output labels.
+struct BatchSeries {
+    /// The series' identity hash, if the caller requested identities.
     identity: Identity,
     labels: Labels,
-    /// The first block it is in.
+    /// Index of the first block that contains the series.
     block: usize,
     /// The intervals to remove from its chunks, for each block that has some.
     deleted: Vec<(usize, Vec<TimeRange>)>,
@@ -128,7 +128,7 @@ impl Batch {
         }
         self.parts += series.parts.len() as u64;
         let (identity, labels) = view.of(series.labels);
-        self.series.push(Shown {
+        self.series.push(BatchSeries {
             identity,
             labels,
             block: series.parts.first().map_or(0, |part| part.block),
@@ -141,30 +141,30 @@ impl Batch {
     }
 }
 
-/// What a series takes in memory.
+/// Returns the estimated memory of a series' chunks, in bytes.
 fn cost((_, wants): &Wanted) -> u64 {
     wants.iter().map(|(_, want)| want.bytes() + CHUNK_OVERHEAD_BYTES).sum()
 }
 
 impl RemoteSet {
-    /// The series of `lanes`, of which the first entries were read.
+    /// Creates the set from `cursors`, whose first index entries must already have been read.
     pub(super) fn new(
-        lanes: Lanes,
+        cursors: CursorMerge,
         view: View,
         blocks: Vec<Arc<RemoteBlock>>,
         gaps: Arc<Gaps>,
         (labels_only, limit): (bool, usize),
     ) -> Self {
-        let shared = lanes.shared();
+        let shared = cursors.shared();
         let origin = |block: &Arc<RemoteBlock>| format!("block {}", block.ulid()).into();
         Self {
-            lanes,
+            cursors,
             view,
             pending: None,
             labels_only,
             left: if limit == 0 { usize::MAX } else { limit },
             bytes_left: shared.settings.query_bytes_max,
-            reading: Arc::new(Reading {
+            context: Arc::new(ReadContext {
                 shared,
                 origins: blocks.iter().map(origin).collect(),
                 blocks,
@@ -183,11 +183,11 @@ impl RemoteSet {
         let mut is_behind = false;
         while self.requested.is_empty() || self.may_read_ahead() {
             if is_behind {
-                self.lanes.read().await?;
+                self.cursors.read().await?;
             }
             let batch;
             (batch, is_behind) = self.gather()?;
-            if is_behind && self.has_spare_room(&batch) {
+            if is_behind && self.is_underfilled(&batch) {
                 // The batch is filled first, because each costs a request per block.
                 self.gathered = Some(batch);
             } else if batch.series.is_empty() && is_behind {
@@ -195,7 +195,7 @@ impl RemoteSet {
             } else if batch.series.is_empty() || !self.request(batch)? {
                 break;
             }
-            if self.has_more() && !self.reading.shared.reads.is_local() {
+            if self.has_more() && !self.context.shared.reads.is_local() {
                 Pace::bounded().pause().await;
             }
         }
@@ -204,7 +204,7 @@ impl RemoteSet {
         };
         let more = async {
             match is_behind {
-                true => self.lanes.read().await,
+                true => self.cursors.read().await,
                 false => Ok(()),
             }
         };
@@ -214,29 +214,29 @@ impl RemoteSet {
     }
 
     fn has_more(&self) -> bool {
-        self.gathered.is_some() || self.pending.is_some() || self.lanes.series_max().min(self.left) > 0
+        self.gathered.is_some() || self.pending.is_some() || self.cursors.series_max().min(self.left) > 0
     }
 
     /// Whether the pool has room for another batch like the last.
     fn may_read_ahead(&self) -> bool {
-        let shared = &self.reading.shared;
-        let fits = |last: &Requested| last.bytes <= shared.memory.spare();
+        let shared = &self.context.shared;
+        let fits = |last: &Requested| last.bytes <= shared.memory.read_ahead_room();
         let has_latency = !self.labels_only && !shared.reads.is_local();
         has_latency && self.requested.len() < STREAMS && self.requested.back().is_some_and(fits) && self.has_more()
     }
 
     /// Whether a batch is small enough to wait for more entries before its memory is charged.
-    fn has_spare_room(&self, batch: &Batch) -> bool {
+    fn is_underfilled(&self, batch: &Batch) -> bool {
         !self.labels_only && batch.series.len() < BATCH_SERIES / 2 && batch.bytes < self.batch_bytes_max() / 2
     }
 
     fn batch_bytes_max(&self) -> u64 {
-        let shared = &self.reading.shared;
-        let least = match self.lanes.is_large() {
+        let shared = &self.context.shared;
+        let least = match self.cursors.is_large() {
             true => LARGE_BATCH_BYTES,
             false => BATCH_BYTES,
         };
-        let wanted = DISTANT_BATCH_BYTES + STREAM_BYTES_MIN * self.reading.blocks.len() as u64;
+        let wanted = DISTANT_BATCH_BYTES + STREAM_BYTES_MIN * self.context.blocks.len() as u64;
         match shared.reads.is_local() {
             true => least,
             false => wanted.min(shared.memory.max() / 4).max(least),
@@ -245,10 +245,10 @@ impl RemoteSet {
 
     /// Queues the read of a batch. Returns false if it has to wait for the memory of earlier ones.
     fn request(&mut self, batch: Batch) -> Result<bool, SelectError> {
-        let reading = self.reading.clone();
+        let context = self.context.clone();
         let labels = batch.series.iter().map(|series| series.labels.text_len());
         let labels = labels.sum::<usize>() + size_of_val(&*batch.series);
-        let held = match Hold::of(labels).and_then(|labels| Ok((reading.shared.memory.hold(batch.bytes)?, labels))) {
+        let held = match Hold::of(labels).and_then(|labels| Ok((context.shared.memory.hold(batch.bytes)?, labels))) {
             Ok(held) => held,
             Err(refusal) if self.requested.is_empty() => return Err(refusal.into()),
             Err(_) => {
@@ -259,9 +259,9 @@ impl RemoteSet {
         let caching = self.caching.unwrap_or_else(|| self.caching_for(&batch));
         self.caching = Some(caching);
         let (series, bytes) = (batch.series.len(), batch.bytes);
-        let streams = streams_for(batch.parts as usize / reading.blocks.len(), self.lanes.candidates());
-        let mut read = Ahead::new(async move { reading.read(batch, streams, caching).await });
-        let shared = &self.reading.shared;
+        let streams = streams_for(batch.parts as usize / context.blocks.len(), self.cursors.candidates());
+        let mut read = Ahead::new(async move { context.read(batch, streams, caching).await });
+        let shared = &self.context.shared;
         if !self.labels_only && !shared.reads.is_local() && (self.has_more() || !self.requested.is_empty()) {
             read = read.started(&*shared.env.spawn);
         }
@@ -277,27 +277,27 @@ impl RemoteSet {
     /// Whether the query fits into the cache, if its other series are like those of `batch`.
     fn caching_for(&self, batch: &Batch) -> Caching {
         let chunks: u64 = batch.wants.iter().map(|wants| wants.len() as u64).sum();
-        let parts = batch.parts + self.lanes.series_max() as u64;
+        let parts = batch.parts + self.cursors.series_max() as u64;
         let expected = chunks.saturating_mul(parts) / batch.parts.max(1);
         let chunk_bytes = (batch.bytes / chunks.max(1)).saturating_sub(CHUNK_OVERHEAD_BYTES);
-        match expected > self.reading.shared.cache.capacity(chunk_bytes) {
+        match expected > self.context.shared.cache.capacity(chunk_bytes) {
             true => Caching::Bypass,
             false => Caching::On,
         }
     }
 
-    /// Takes the series of the next batch, and tells whether entries are missing to take more.
+    /// Collects the series of the next batch. The flag is set if more index entries must be read to continue.
     fn gather(&mut self) -> Result<(Batch, bool), SelectError> {
-        let room = self.reading.shared.memory.room(self.batch_bytes_max());
+        let room = self.context.shared.memory.room(self.batch_bytes_max());
         let mut batch = self
             .gathered
             .take()
-            .unwrap_or_else(|| Batch::new(self.reading.blocks.len()));
+            .unwrap_or_else(|| Batch::new(self.context.blocks.len()));
         while batch.series.len() < BATCH_SERIES {
             let wanted = match self.pending.take() {
                 Some(wanted) => wanted,
                 None if self.left == 0 => break,
-                None => match self.lanes.next()? {
+                None => match self.cursors.next()? {
                     Next::Series(series) => self.wanted(series)?,
                     Next::Later => return Ok((batch, true)),
                     Next::End => break,
@@ -313,7 +313,7 @@ impl RemoteSet {
         Ok((batch, false))
     }
 
-    /// A series with the chunks to read; what the query may read becomes less.
+    /// Lists the chunks to read for a series and charges them against the query's byte limit.
     fn wanted(&mut self, series: JoinedSeries) -> Result<Wanted, SelectError> {
         self.left -= 1;
         let mut wants = Vec::new();
@@ -321,12 +321,12 @@ impl RemoteSet {
             return Ok((series, wants));
         }
         for part in &series.parts {
-            let block = &self.reading.blocks[part.block];
-            let own = block.wants(&part.chunks, part.behind.as_ref(), &self.reading.gaps);
+            let block = &self.context.blocks[part.block];
+            let own = block.wants(&part.chunks, part.behind.as_ref(), &self.context.gaps);
             wants.extend(own.into_iter().map(|want| (part.block, want)));
         }
         let bytes: u64 = wants.iter().map(|(_, want)| want.bytes()).sum();
-        let most = self.reading.shared.settings.query_bytes_max;
+        let most = self.context.shared.settings.query_bytes_max;
         let left = self.bytes_left.checked_sub(bytes);
         self.bytes_left =
             left.ok_or_else(|| limit(&format!("reads more than {most} bytes"), "--store.query-bytes-max"))?;
@@ -334,9 +334,9 @@ impl RemoteSet {
     }
 }
 
-impl Reading {
+impl ReadContext {
     /// Adds chunks of one block to their series, without the deleted samples.
-    fn distribute(&self, block: usize, found: Vec<(usize, Chunk)>, series: &[Shown], chunks: &mut [Vec<Chunk>]) {
+    fn distribute(&self, block: usize, found: Vec<(usize, Chunk)>, series: &[BatchSeries], chunks: &mut [Vec<Chunk>]) {
         for (number, chunk) in found {
             let Some((_, intervals)) = series[number].deleted.iter().find(|(of, _)| *of == block) else {
                 chunks[number].push(chunk);
@@ -354,8 +354,8 @@ impl Reading {
         let mut counts = vec![0; series.len()];
         wants.iter().flatten().for_each(|want| counts[want.series] += 1);
         let mut chunks: Vec<Vec<Chunk>> = counts.into_iter().map(Vec::with_capacity).collect();
-        let in_flight = self.shared.reads.at_once();
-        // What is to be read of a block, and a read under way, take some kilobytes: none is made before its turn.
+        let in_flight = self.shared.reads.concurrency();
+        // A block's read plan and an in-flight read each take kilobytes, so create them only when a slot is free.
         let (mut blocks, mut reads) = (wants.iter().enumerate(), FuturesUnordered::new());
         let mut planned: VecDeque<(usize, _)> = VecDeque::new();
         loop {
@@ -373,7 +373,7 @@ impl Reading {
                     continue;
                 }
                 let Some((block, wants)) = blocks.next() else { break };
-                let (found, fetches) = self.blocks[block].at_hand(&self.shared, wants, streams, caching);
+                let (found, fetches) = self.blocks[block].cached_and_plan(&self.shared, wants, streams, caching);
                 self.distribute(block, found, &series, &mut chunks);
                 planned.extend(fetches.into_iter().map(|fetch| (block, fetch)));
             }
@@ -397,10 +397,10 @@ impl RemoteSet {
         if self.is_done {
             return None;
         }
-        self.lanes.works();
+        self.cursors.mark_working();
         let batch = self.next_batch().await;
-        self.lanes.rests();
-        // Nothing comes after an error.
+        self.cursors.mark_idle();
+        // An error or an empty batch ends the stream.
         self.is_done = !matches!(&batch, Ok(series) if !series.is_empty());
         if self.is_done {
             (self.held, self.gathered) = (None, None);
@@ -413,7 +413,7 @@ impl RemoteSet {
 
     fn ulids(&self) -> Vec<String> {
         let ulid = |block: &Arc<RemoteBlock>| block.ulid().to_string();
-        self.reading.blocks.iter().map(ulid).collect()
+        self.context.blocks.iter().map(ulid).collect()
     }
 }
 
@@ -426,7 +426,7 @@ impl SeriesSet for RemoteSet {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.reading.gaps.told()
+        self.context.gaps.warnings()
     }
 
     fn blocks(&self) -> Vec<String> {
@@ -443,14 +443,14 @@ impl IdentifiedSet for RemoteSet {
         if self.is_done {
             return 0;
         }
-        let coming = self.lanes.series_max().min(self.left);
+        let coming = self.cursors.series_max().min(self.left);
         let requested: usize = self.requested.iter().map(|batch| batch.series).sum();
         let gathered = self.gathered.as_ref().map_or(0, |batch| batch.series.len());
         requested + gathered + coming + usize::from(self.pending.is_some())
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.reading.gaps.told()
+        self.context.gaps.warnings()
     }
 
     fn blocks(&self) -> Vec<String> {

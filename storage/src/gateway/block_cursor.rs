@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     block::{add_interval, is_covered},
-    external::with_external,
+    merge::external_labels::with_external,
     index::{ChunkRef, FoundSeries, Index, Matching, Scan},
     warnings::Gaps,
 };
@@ -25,27 +25,27 @@ use model::{
 };
 use std::{collections::VecDeque, sync::Arc};
 
-/// Series whose entries are read at once: at least, so that a request is worth its while, and at most.
+/// Bounds on the number of series per window. The minimum keeps each request worthwhile.
 const WINDOW_SERIES_MIN: u64 = 16;
 const WINDOW_SERIES_MAX: u64 = 65_536;
 
-/// What an entry at hand costs besides its bytes.
+/// Memory per fetched index entry besides its bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
-/// A series of one block.
+/// The part of a series that is in one block.
 pub(super) struct Part {
-    /// The labels that it shows.
+    /// The visible labels, including external ones.
     pub(super) labels: Labels,
-    /// Which of the query's blocks.
+    /// Index of the block in the query.
     pub(super) block: usize,
     pub(super) chunks: Vec<ChunkRef>,
-    /// The chunk behind the last of them.
+    /// The chunk that follows the last of `chunks`; its offset shows where that one ends.
     pub(super) behind: Option<ChunkRef>,
     /// Intervals to remove from the chunks.
     pub(super) deleted: Vec<TimeRange>,
 }
 
-/// What was found: series and chunks.
+/// The numbers of series and chunks found.
 pub(super) type Found = (usize, usize);
 
 /// How all blocks of a query read their entries.
@@ -62,38 +62,38 @@ pub(super) struct Windows {
     pub(super) caching: Caching,
 }
 
-/// The matching series of a block.
-pub(super) struct Lane {
+/// Iterates over the matching series of one block.
+pub(super) struct BlockCursor {
     pub(super) block: Arc<RemoteBlock>,
-    /// Number of the block in the query.
+    /// Index of the block in the query.
     number: usize,
     index: Arc<Index>,
-    /// Series that may match, ascending; entries of those before `next` were read.
+    /// Candidate series IDs, ascending. The entries before `next` have been fetched.
     ids: Vec<u32>,
     next: usize,
-    /// Matchers that each series is to be tried on.
+    /// Matchers that must still be checked against each series' labels.
     rest: Vec<Matcher>,
     /// The times that are read from blocks of another resolution.
     pub(super) skipped: Vec<TimeRange>,
     /// The time range that is read.
     range: TimeRange,
-    /// Entries at hand, and how far they were looked at.
+    /// The scan position and the fetched entries of the current window.
     window: Option<(Scan, Entries)>,
     /// The window that starts at `next`.
     ahead: Option<Ahead<Entries>>,
     order: Order<Part>,
-    /// What the answer lacks.
+    /// Records the data missing from the result.
     gaps: Arc<Gaps>,
-    /// Whether series have labels of their own under names of external ones: then only sorting all puts them in order.
+    /// Set if a series label has the name of an external label. All series must then be buffered and sorted.
     sorts_all: bool,
-    /// Series in order.
+    /// Decoded series, in output order.
     pub(super) ready: VecDeque<Part>,
     /// Covers `ids`, and the series if all are sorted.
     hold: Hold,
 }
 
-impl Lane {
-    /// Finds the series that `own`, the matchers for a block's own labels, let through.
+impl BlockCursor {
+    /// Finds the candidate series for `own`, the matchers that apply to the block's series labels.
     pub(super) async fn open(
         block: Arc<RemoteBlock>,
         number: usize,
@@ -124,7 +124,7 @@ impl Lane {
         })
     }
 
-    /// How many series may match.
+    /// Returns the number of candidate series.
     pub(super) fn candidates(&self) -> usize {
         self.ids.len()
     }
@@ -136,13 +136,13 @@ impl Lane {
         entries as u64 * (self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES)
     }
 
-    /// How many series may still come at most.
+    /// Returns an upper bound on the number of remaining series.
     pub(super) fn series_max(&self) -> usize {
-        let looking = self.window.as_ref().map_or(0, |(scan, _)| scan.series_max());
-        (self.ids.len() - self.next) + looking + self.order.held_back() + self.ready.len()
+        let in_window = self.window.as_ref().map_or(0, |(scan, _)| scan.series_max());
+        (self.ids.len() - self.next) + in_window + self.order.held_back() + self.ready.len()
     }
 
-    /// Whether entries must be read before more can be told.
+    /// Returns whether more entries must be fetched before further series can be decoded.
     pub(super) fn is_behind(&self) -> bool {
         self.window.is_none() && self.next < self.ids.len()
     }
@@ -161,7 +161,7 @@ impl Lane {
         Ahead::new(async move { block.entries(&shared, &index, &ids, streams, windows.caching).await })
     }
 
-    /// Reads the next window, and more while no series is ready; gives what was found.
+    /// Fetches windows until a series is ready or none is left. Returns the counts found.
     pub(super) async fn read(
         &mut self,
         shared: &Arc<Shared>,
@@ -173,9 +173,9 @@ impl Lane {
             let window = self.ahead.take().unwrap_or_else(|| self.next_window(shared, windows));
             let entries = window.finish().await;
             let ids = self.next_ids(windows);
-            let (entries, ids) = match self.gaps.bear("a part of a block", entries)? {
+            let (entries, ids) = match self.gaps.tolerate("a part of a block", entries)? {
                 Some(entries) => (entries, ids.to_vec()),
-                // The other entries cannot be had either.
+                // The block's remaining entries would fail too, so skip them.
                 None => {
                     self.next = self.ids.len();
                     (Entries::default(), Vec::new())
@@ -194,14 +194,14 @@ impl Lane {
             // Whether a deletion leaves a series any samples shows in its chunks.
             let without_chunks = request.labels_only && self.block.deletions.is_empty();
             self.window = Some((Scan::over(matching, self.range, without_chunks), entries));
-            let (series, chunks) = self.look(windows.step)?;
+            let (series, chunks) = self.decode(windows.step)?;
             found = (found.0 + series, found.1 + chunks);
         }
         Ok(found)
     }
 
-    /// Looks at entries at hand until some series are ready; gives what was found.
-    pub(super) fn look(&mut self, step: usize) -> Result<Found, SelectError> {
+    /// Decodes fetched entries until a series is ready or the window is exhausted. Returns the counts found.
+    pub(super) fn decode(&mut self, step: usize) -> Result<Found, SelectError> {
         let mut found = (0, 0);
         while (self.sorts_all || self.ready.is_empty())
             && let Some((scan, entries)) = &mut self.window

@@ -1,13 +1,13 @@
-//! Parts of blocks kept at hand: entries of series and chunks, in memory and, when they leave it, on disk.
+//! A two-tier cache of block parts (series entries and chunks). Parts evicted from memory move to disk.
 //!
-//! Both tiers have a bound in bytes, and what is known of parts on disk counts as memory. In memory a part must be asked for twice to
-//! push out others, so that one large query does not (S3-FIFO); on disk the oldest go. What comes from here is checked like what comes
-//! from the bucket, by the checksum that every entry and chunk carries, so a damaged file costs a read and never a wrong answer. Nothing
-//! outlives the process.
+//! Both tiers are bounded in bytes, and the disk tier's index counts as memory. The memory tier uses S3-FIFO: a part
+//! must be requested twice to displace others, so one large query cannot flush it. The disk tier is FIFO. Cached parts
+//! are verified by their own checksums, like data from the bucket, so a corrupt file costs a refetch and never a wrong
+//! result. The cache does not survive a restart.
 //!
 //! The memory tier is hand-written because it keeps its limit when part sizes change. With a 64 MiB limit, a million
-//! 40-byte parts followed by 8 KiB parts left 64 MiB allocated here, and 101 MiB in `quick_cache` 0.6.24, which keeps its
-//! empty slots. An operation took 0.40 µs here and 0.34 µs there.
+//! 40-byte parts followed by 8 KiB parts left 64 MiB allocated here, and 101 MiB in `quick_cache` 0.6.24, which keeps
+//! its empty slots. An operation took 0.40 µs here and 0.34 µs there.
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -23,36 +23,37 @@ use std::{
 };
 use ulid::Ulid;
 
-/// What a part costs beside its bytes: its place in map and queue, and what the allocator rounds up.
+/// Memory per part besides its bytes: its map and queue slots, and allocator rounding.
 const OVERHEAD_BYTES: u64 = 240;
-/// What a part on disk costs in memory: its place in the map, which is half empty after it grew, and its share of what is gathered.
-const PLACE_BYTES: u64 = 160;
-/// Part of the memory that is for those, as a divisor.
-const PLACES_SHARE: u64 = 4;
-/// Size of a file on disk; as much is gathered in memory before.
+/// Memory per part on disk: its slot in a map that is half empty after growing, and its share of the write buffer.
+const LOCATION_BYTES: u64 = 160;
+/// The disk tier's index gets one in this many bytes of the memory limit.
+const LOCATIONS_SHARE: u64 = 4;
+/// Size of a cache file. This much is buffered in memory before it is written.
 const FILE_BYTES: usize = 256 << 10;
-/// Part of the files that goes when there are too many, as a divisor.
+/// One in this many files is removed when the disk tier is full.
 const FILES_REMOVED_SHARE: usize = 16;
-/// Files mapped at the same time, since pages that were looked at count as memory while they are.
+/// Maximum number of mapped files, since touched pages count as process memory while mapped.
 const MAPPED_FILES_MAX: usize = 8;
-/// Maps and queues with fewer places are never made smaller.
-const ROOMY_PLACES: usize = 4096;
-/// Larger parts are not kept.
+/// Maps and queues up to this capacity are never shrunk.
+const SHRINK_CAPACITY_MIN: usize = 4096;
+/// Larger parts are not cached.
 const PART_BYTES_MAX: usize = 256 << 10;
 
-/// Names a part. There are many, so this is small.
+/// The cache key of a part. Kept small because there are many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Part {
     /// The ULID of the block, in bytes.
     block: [u8; 16],
-    /// 0 for the index, else the number of the segment, from 1 on.
+    /// 0 for the index, otherwise the one-based segment number. The highest values denote the exemplars and metadata
+    /// files.
     file: u32,
-    /// The id of the series, or where the chunk begins.
+    /// The series ID, or the byte offset in the file.
     at: u32,
 }
 
 impl Part {
-    /// The entry of a series.
+    /// Returns the key of a series' index entry.
     pub(super) fn entry(block: Ulid, series: u32) -> Self {
         Self {
             block: block.to_bytes(),
@@ -70,7 +71,7 @@ impl Part {
         })
     }
 
-    /// The chunk at `offset` of a segment, whose number counts from 0.
+    /// Returns the key of the chunk at `offset` in the zero-based `segment`.
     pub(super) fn chunk(block: Ulid, segment: u32, offset: u32) -> Self {
         Self {
             block: block.to_bytes(),
@@ -80,16 +81,16 @@ impl Part {
     }
 }
 
-/// Both tiers.
+/// The cache, with its memory and disk tiers.
 pub(super) struct Cache {
     memory: Mutex<Memory>,
     disk: Mutex<DiskTier>,
-    /// What the memory tier holds, and what the disk tier knows of its parts.
+    /// The budget charges of the memory tier and of the disk tier's index.
     charges: [Charge; 2],
 }
 
 impl memory::Cache for Cache {
-    /// Evicted parts do not move to the disk, because the places of those take memory too.
+    /// Evicted parts do not move to disk, because the disk tier's index takes memory too.
     fn evict(&self, bytes: usize) {
         let mut memory = self.memory.lock();
         let (bytes_max, lacking) = (memory.bytes.saturating_sub(bytes as u64), bytes as u64 > memory.bytes);
@@ -97,14 +98,14 @@ impl memory::Cache for Cache {
         self.charges[0].set(memory.bytes as usize);
         drop(memory);
         if lacking {
-            self.disk.lock().places = HashMap::new();
+            self.disk.lock().locations = HashMap::new();
             self.charges[1].set(0);
         }
     }
 }
 
 impl Cache {
-    /// An empty cache with its files in `dir`, which is its alone; what lies there from before is removed.
+    /// Creates an empty cache that owns `dir`, removing any existing contents.
     pub(super) fn new(
         fs: Arc<dyn Fs>,
         dir: PathBuf,
@@ -113,19 +114,20 @@ impl Cache {
         budget: &Arc<Budget>,
     ) -> Self {
         let _ = fs.remove_dir(&dir);
-        let places_bytes = match disk_bytes_max {
+        let locations_bytes = match disk_bytes_max {
             0 => 0,
-            _ => memory_bytes_max / PLACES_SHARE,
+            _ => memory_bytes_max / LOCATIONS_SHARE,
         };
-        let places_max = (places_bytes / PLACE_BYTES) as usize;
+        let locations_max = (locations_bytes / LOCATION_BYTES) as usize;
         Self {
-            memory: Mutex::new(Memory::new(memory_bytes_max - places_bytes)),
-            disk: Mutex::new(DiskTier::new(fs, dir, disk_bytes_max, places_max)),
+            memory: Mutex::new(Memory::new(memory_bytes_max - locations_bytes)),
+            disk: Mutex::new(DiskTier::new(fs, dir, disk_bytes_max, locations_max)),
             charges: [(); 2].map(|()| budget.charge(Consumer::Caches)),
         }
     }
 
-    /// The bytes of a part with what `read` makes of them, if they are at hand and it makes something; else they are forgotten.
+    /// Returns a cached part and the result of `read` on it. If `read` returns `None`, the part is corrupt and is
+    /// removed.
     pub(super) fn get_intact<T>(&self, part: &Part, read: impl FnOnce(&Bytes) -> Option<T>) -> Option<(Bytes, T)> {
         let bytes = self.get(part)?;
         match read(&bytes) {
@@ -148,10 +150,10 @@ impl Cache {
         let in_memory = self.memory.lock().bytes_max / (part_bytes + OVERHEAD_BYTES);
         let disk = self.disk.lock();
         let disk_bytes = (disk.files_max as u64).saturating_mul(FILE_BYTES as u64);
-        in_memory + (disk.places_max as u64).min(disk_bytes / part_bytes.max(1))
+        in_memory + (disk.locations_max as u64).min(disk_bytes / part_bytes.max(1))
     }
 
-    /// Keeps a part. Its bytes must be all that their memory holds.
+    /// Caches a part. `bytes` must not be a slice of a larger buffer, which would stay allocated without being counted.
     pub(super) fn put(&self, part: Part, bytes: Bytes) {
         let room = self.charges[0].budget().available(Demand::Cache) as u64;
         if bytes.len() > PART_BYTES_MAX || cost(&bytes) > room {
@@ -164,16 +166,16 @@ impl Cache {
         if !gone.is_empty() {
             let mut disk = self.disk.lock();
             gone.iter().for_each(|(part, bytes)| disk.put(*part, bytes));
-            self.charges[1].set(disk.places.len() * PLACE_BYTES as usize);
+            self.charges[1].set(disk.locations.len() * LOCATION_BYTES as usize);
         }
     }
 
     pub(super) fn forget(&self, part: &Part) {
         self.memory.lock().forget(part);
-        self.disk.lock().places.remove(part);
+        self.disk.lock().locations.remove(part);
     }
 
-    /// Flips a bit of every part in memory, as broken hardware might.
+    /// Flips a bit in every part in memory, to simulate faulty hardware.
     #[cfg(test)]
     pub(super) fn damage(&self, bit: usize) {
         for slot in self.memory.lock().slots.values_mut() {
@@ -184,7 +186,7 @@ impl Cache {
         }
     }
 
-    /// Bytes in memory and on disk.
+    /// Returns the bytes used in memory and on disk.
     pub(super) fn sizes(&self) -> (u64, u64) {
         (self.memory.lock().bytes, self.disk.lock().bytes())
     }
@@ -192,9 +194,9 @@ impl Cache {
 
 struct Slot {
     bytes: Bytes,
-    /// Whether it was asked for since it took its place in the queue.
-    asked: bool,
-    /// Whether it is one of [`Memory::probation`].
+    /// Whether the part was read since it was last queued.
+    referenced: bool,
+    /// Whether the part is in [`Memory::probation`].
     on_probation: bool,
 }
 
@@ -203,10 +205,10 @@ struct Memory {
     bytes: u64,
     probation_bytes: u64,
     slots: HashMap<Part, Slot>,
-    /// Parts that came lately, oldest first.
+    /// Recently added parts, oldest first.
     probation: VecDeque<Part>,
-    /// Parts that were asked for again, oldest first.
-    proven: VecDeque<Part>,
+    /// Parts that were read again after insertion, oldest first.
+    protected: VecDeque<Part>,
 }
 
 fn cost(bytes: &Bytes) -> u64 {
@@ -221,17 +223,17 @@ impl Memory {
             probation_bytes: 0,
             slots: HashMap::new(),
             probation: VecDeque::new(),
-            proven: VecDeque::new(),
+            protected: VecDeque::new(),
         }
     }
 
     fn get(&mut self, part: &Part) -> Option<Bytes> {
         let slot = self.slots.get_mut(part)?;
-        slot.asked = true;
+        slot.referenced = true;
         Some(slot.bytes.clone())
     }
 
-    /// Keeps a part and gives those that had to go for it.
+    /// Inserts a part and returns the parts it evicted.
     fn put(&mut self, part: Part, bytes: Bytes) -> Vec<(Part, Bytes)> {
         if self.slots.contains_key(&part) {
             return Vec::new();
@@ -241,7 +243,7 @@ impl Memory {
         self.probation.push_back(part);
         let slot = Slot {
             bytes,
-            asked: false,
+            referenced: false,
             on_probation: true,
         };
         self.slots.insert(part, slot);
@@ -252,35 +254,35 @@ impl Memory {
 
     fn evict_to(&mut self, bytes_max: u64, mut evicted: impl FnMut((Part, Bytes))) {
         while self.bytes > bytes_max {
-            let from_probation = self.probation_bytes > bytes_max / 10 || self.proven.is_empty();
+            let from_probation = self.probation_bytes > bytes_max / 10 || self.protected.is_empty();
             let queue = if from_probation {
                 &mut self.probation
             } else {
-                &mut self.proven
+                &mut self.protected
             };
             let Some(oldest) = queue.pop_front() else { break };
-            self.judge(oldest, from_probation).into_iter().for_each(&mut evicted);
+            self.evict_or_promote(oldest, from_probation).into_iter().for_each(&mut evicted);
         }
         self.shrink();
     }
 
-    /// Gives back places that many small parts had, once there are few large ones.
+    /// Releases excess capacity, such as after many small parts were replaced by a few large ones.
     fn shrink(&mut self) {
         let parts = self.slots.len();
-        let is_wide = |places: usize, used: usize| places > ROOMY_PLACES && places / 3 > used;
+        let is_wide = |locations: usize, used: usize| locations > SHRINK_CAPACITY_MIN && locations / 3 > used;
         if is_wide(self.slots.capacity(), parts) {
             self.slots.shrink_to(parts + parts / 2);
         }
-        for queue in [&mut self.probation, &mut self.proven] {
+        for queue in [&mut self.probation, &mut self.protected] {
             if is_wide(queue.capacity(), queue.len()) {
                 queue.shrink_to(queue.len() + queue.len() / 2);
             }
         }
     }
 
-    /// Lets a part that came to the head of its queue go, or gives it another round when it was asked for.
-    fn judge(&mut self, part: Part, from_probation: bool) -> Option<(Part, Bytes)> {
-        // One that was forgotten, and perhaps came again, left its name in a queue.
+    /// Evicts a part taken from the head of a queue, or requeues it as protected if it was read.
+    fn evict_or_promote(&mut self, part: Part, from_probation: bool) -> Option<(Part, Bytes)> {
+        // A part that was removed, and possibly reinserted, leaves a stale key in its queue.
         let slot = self
             .slots
             .get_mut(&part)
@@ -289,9 +291,9 @@ impl Memory {
         if from_probation {
             self.probation_bytes -= size;
         }
-        if slot.asked {
-            (slot.asked, slot.on_probation) = (false, false);
-            self.proven.push_back(part);
+        if slot.referenced {
+            (slot.referenced, slot.on_probation) = (false, false);
+            self.protected.push_back(part);
             return None;
         }
         self.bytes -= size;
@@ -308,9 +310,9 @@ impl Memory {
     }
 }
 
-/// Where a part lies on disk.
+/// The location of a part on disk.
 #[derive(Clone, Copy)]
-struct Place {
+struct Location {
     file: u32,
     offset: u32,
     length: u32,
@@ -320,31 +322,31 @@ struct DiskTier {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     files_max: usize,
-    /// Parts that may be known.
-    places_max: usize,
-    /// Number of the oldest file; the others follow.
+    /// Maximum number of indexed parts.
+    locations_max: usize,
+    /// Number of the oldest file. Files are numbered consecutively.
     first: u32,
-    /// Their sizes.
+    /// File sizes, oldest first.
     files: VecDeque<u64>,
-    /// Files that were read lately, by number, the last one at the end.
+    /// Mapped files with their numbers, most recently used last.
     mapped: VecDeque<(u32, Mapped)>,
-    places: HashMap<Part, Place>,
-    /// What becomes the next file.
-    gathered: Vec<u8>,
+    locations: HashMap<Part, Location>,
+    /// The write buffer, which becomes the next file.
+    buffer: Vec<u8>,
 }
 
 impl DiskTier {
-    fn new(fs: Arc<dyn Fs>, dir: PathBuf, bytes_max: u64, places_max: usize) -> Self {
+    fn new(fs: Arc<dyn Fs>, dir: PathBuf, bytes_max: u64, locations_max: usize) -> Self {
         Self {
             fs,
             dir,
             files_max: usize::try_from(bytes_max / FILE_BYTES as u64).unwrap_or(usize::MAX),
-            places_max,
+            locations_max,
             first: 0,
             files: VecDeque::new(),
             mapped: VecDeque::new(),
-            places: HashMap::new(),
-            gathered: Vec::new(),
+            locations: HashMap::new(),
+            buffer: Vec::new(),
         }
     }
 
@@ -357,19 +359,19 @@ impl DiskTier {
     }
 
     fn get(&mut self, part: &Part) -> Option<Bytes> {
-        let place = *self.places.get(part)?;
-        let range = place.offset as usize..(place.offset + place.length) as usize;
-        let bytes = match place.file == self.next_number() {
-            true => self.gathered.get(range),
-            false => self.map(place.file)?.get(range),
+        let location = *self.locations.get(part)?;
+        let range = location.offset as usize..(location.offset + location.length) as usize;
+        let bytes = match location.file == self.next_number() {
+            true => self.buffer.get(range),
+            false => self.map(location.file)?.get(range),
         };
         bytes.map(Bytes::copy_from_slice)
     }
 
-    /// The content of a file; the one that was not read for longest is let go for it.
+    /// Maps a file, unmapping the least recently used one if necessary.
     fn map(&mut self, number: u32) -> Option<&Mapped> {
-        let at_hand = self.mapped.iter().position(|(mapped, _)| *mapped == number);
-        let found = match at_hand.and_then(|index| self.mapped.remove(index)) {
+        let position = self.mapped.iter().position(|(mapped, _)| *mapped == number);
+        let found = match position.and_then(|index| self.mapped.remove(index)) {
             Some(found) => found,
             None => (number, self.fs.map(&file_path(&self.dir, number)).ok()?),
         };
@@ -381,47 +383,48 @@ impl DiskTier {
     }
 
     fn put(&mut self, part: Part, bytes: &[u8]) {
-        if self.files_max == 0 || self.places.contains_key(&part) {
+        if self.files_max == 0 || self.locations.contains_key(&part) {
             return;
         }
-        if self.gathered.capacity() == 0 {
-            self.gathered.reserve_exact(FILE_BYTES + PART_BYTES_MAX);
+        if self.buffer.capacity() == 0 {
+            self.buffer.reserve_exact(FILE_BYTES + PART_BYTES_MAX);
         }
-        let place = Place {
+        let location = Location {
             file: self.next_number(),
-            offset: self.gathered.len() as u32,
+            offset: self.buffer.len() as u32,
             length: bytes.len() as u32,
         };
-        self.places.insert(part, place);
-        self.gathered.extend_from_slice(bytes);
-        if self.gathered.len() >= FILE_BYTES {
-            self.turn();
+        self.locations.insert(part, location);
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= FILE_BYTES {
+            self.flush();
         }
     }
 
-    /// Writes what was gathered to a file. When that fails, it is forgotten: the cache goes on with what it has.
-    fn turn(&mut self) {
+    /// Writes the buffer to a new file and removes the oldest files beyond the limits. If the write fails, the buffered
+    /// parts are dropped.
+    fn flush(&mut self) {
         let number = self.next_number();
-        let bytes = self.gathered.len() as u64;
-        let written = write_file(&*self.fs, &self.dir, number, &self.gathered);
-        self.gathered.clear();
+        let bytes = self.buffer.len() as u64;
+        let written = write_file(&*self.fs, &self.dir, number, &self.buffer);
+        self.buffer.clear();
         match written {
             Ok(()) => self.files.push_back(bytes),
             Err(error) => {
                 tracing::warn!(%error, "cannot write the disk cache");
-                self.places.retain(|_, place| place.file != number);
+                self.locations.retain(|_, location| location.file != number);
             }
         }
-        while self.files.len() > self.files_max || self.places.len() > self.places_max {
+        while self.files.len() > self.files_max || self.locations.len() > self.locations_max {
             if self.files.is_empty() {
                 break;
             }
-            // Several at once, since all places are looked through for them.
+            // Remove several files at once, since each removal scans the whole index.
             let count = (self.files.len() / FILES_REMOVED_SHARE).max(1);
             self.files.drain(..count);
             let removed = self.first..self.first + count as u32;
             self.first = removed.end;
-            self.places.retain(|_, place| place.file >= removed.end);
+            self.locations.retain(|_, location| location.file >= removed.end);
             self.mapped.retain(|(number, _)| *number >= removed.end);
             for number in removed {
                 let _ = self.fs.remove_file(&file_path(&self.dir, number));
@@ -437,7 +440,7 @@ fn file_path(dir: &Path, number: u32) -> PathBuf {
 fn write_file(fs: &dyn Fs, dir: &Path, number: u32, bytes: &[u8]) -> std::io::Result<()> {
     fs.create_dir(dir)?;
     let path = file_path(dir, number);
-    // One that a failure left behind.
+    // Remove any leftover from a failed write.
     let _ = fs.remove_file(&path);
     fs.create(&path)?.append(bytes)
 }
@@ -460,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_asked_for_again_outlives_a_flood() {
+    fn reused_parts_survive_a_large_scan() {
         let (cache, _) = cache(100_000, 0);
         for number in 0..50 {
             cache.put(part(number), vec![number as u8; 500].into());
@@ -477,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leaves_memory_is_found_on_disk_up_to_its_bound() {
+    fn evicted_parts_are_served_from_disk_within_its_limit() {
         let (cache, fs) = cache(2 << 20, 16 << 20);
         let content = |number: u32| vec![(number % 251) as u8; 10_000];
         for number in 0..4000 {
@@ -500,16 +503,16 @@ mod tests {
     }
 
     #[test]
-    fn small_parts_on_disk_are_bounded_by_the_memory_that_knowing_them_takes() {
+    fn disk_tier_index_stays_within_its_memory_share() {
         let (cache, _) = cache(1 << 20, 1 << 30);
         for number in 0..100_000 {
             cache.put(part(number), vec![1; 100].into());
         }
-        let known = cache.disk.lock().places.len() as u64;
-        let most = (1 << 20) / PLACES_SHARE / PLACE_BYTES;
-        // What was gathered is known as well, until it becomes a file.
-        let gathered = FILE_BYTES as u64 / 100 + 1;
-        assert!(known <= most + gathered, "{known} of {most}");
+        let known = cache.disk.lock().locations.len() as u64;
+        let most = (1 << 20) / LOCATIONS_SHARE / LOCATION_BYTES;
+        // Parts in the write buffer are indexed too; the limit is enforced when it is flushed.
+        let buffer = FILE_BYTES as u64 / 100 + 1;
+        assert!(known <= most + buffer, "{known} of {most}");
     }
 
     #[test]

@@ -7,14 +7,14 @@ use std::{
     sync::atomic::Ordering,
 };
 
-pub(super) struct Copy<'a> {
+pub(super) struct CacheFile<'a> {
     shared: &'a Shared,
     path: &'a Path,
     temporary: PathBuf,
     file: Box<dyn model::env::File>,
 }
 
-impl<'a> Copy<'a> {
+impl<'a> CacheFile<'a> {
     pub(super) fn begin(shared: &'a Shared, path: &'a Path) -> io::Result<Self> {
         let fs = &shared.env.fs;
         if let Some(dir) = path.parent() {
@@ -34,13 +34,14 @@ impl<'a> Copy<'a> {
         self.file.append(bytes)
     }
 
-    /// Names the file. It is not synced: after a power loss its checksums tell whether it is whole, and it can be had again.
+    /// Renames the file into place without an fsync. After a power loss, checksums detect a torn file and it is fetched
+    /// again.
     pub(super) fn finish(self) -> io::Result<()> {
         self.shared.env.fs.rename(&self.temporary, self.path)
     }
 }
 
-impl Drop for Copy<'_> {
+impl Drop for CacheFile<'_> {
     fn drop(&mut self) {
         // It exists only if the copy was abandoned.
         let _ = self.shared.env.fs.remove_file(&self.temporary);

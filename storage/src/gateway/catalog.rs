@@ -8,7 +8,7 @@ use super::{
     remote::RemoteBlock,
     select::TenantBlocks,
 };
-use crate::external::rewrite_matchers;
+use crate::merge::external_labels::rewrite_matchers;
 use model::select::{BucketStatus, BucketView, Catalog, SelectRequest};
 use std::{collections::HashSet, sync::Arc};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -87,7 +87,7 @@ impl TenantBlocks {
         let oldest = firsts.map(|block| block.ulid()).min();
         // Gateways that have listed the bucket and found it empty agree as well.
         let is_empty =
-            || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unreached;
+            || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {
             id: xxh3_64_with_seed(&oldest.to_bytes(), filters ^ self.own_part().unwrap_or(0)),

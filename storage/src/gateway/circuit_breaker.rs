@@ -21,33 +21,33 @@ use std::{
     time::Duration,
 };
 
-/// So many ticks without a byte are a silence. Disks that have to spin up first take almost as long.
+/// The breaker opens after this many ticks without progress. A disk that has to spin up takes almost as long.
 const TICKS_MAX: u32 = 5;
 const TICK: Duration = Duration::from_secs(1);
 
-/// A bucket that is given up when it is silent.
-pub(super) struct Patience {
+/// Wraps a bucket and fails reads fast while it is unresponsive.
+pub(super) struct CircuitBreaker {
     env: Env,
     bucket: Arc<dyn ObjectStore>,
-    /// Grows with everything that comes.
-    heard: Arc<AtomicU64>,
-    is_silent: Arc<AtomicBool>,
+    /// Incremented for every response and every piece of a body received.
+    progress: Arc<AtomicU64>,
+    is_open: Arc<AtomicBool>,
 }
 
-impl Patience {
+impl CircuitBreaker {
     pub(super) fn new(env: Env, bucket: Arc<dyn ObjectStore>) -> Self {
         Self {
             env,
             bucket,
-            heard: Arc::default(),
-            is_silent: Arc::default(),
+            progress: Arc::default(),
+            is_open: Arc::default(),
         }
     }
 
-    /// Errs while the bucket is silent.
+    /// Returns an error while the breaker is open.
     pub(super) fn check(&self) -> Result<()> {
-        match self.is_silent.load(Ordering::Relaxed) {
-            true => Err(silent()),
+        match self.is_open.load(Ordering::Relaxed) {
+            true => Err(unresponsive()),
             false => Ok(()),
         }
     }
@@ -59,66 +59,66 @@ impl Patience {
             ..GetOptions::default()
         };
         let mut got = self.bucket.get_opts(path, options).await?;
-        let heard = Arc::clone(&self.heard);
-        let hear = move || {
-            heard.fetch_add(1, Ordering::Relaxed);
+        let progress = Arc::clone(&self.progress);
+        let record_progress = move || {
+            progress.fetch_add(1, Ordering::Relaxed);
         };
-        hear();
+        record_progress();
         got.payload = match got.payload {
-            GetResultPayload::Stream(pieces) => GetResultPayload::Stream(pieces.inspect(move |_| hear()).boxed()),
+            GetResultPayload::Stream(pieces) => GetResultPayload::Stream(pieces.inspect(move |_| record_progress()).boxed()),
             file => file,
         };
         Ok(got)
     }
 
-    /// Waits for what is read from `path`, unless the bucket falls silent.
+    /// Awaits `read`, a read of `path`. Opens the breaker and fails if the bucket stops responding.
     pub(super) async fn wait<T>(&self, path: &Path, read: impl Future<Output = Result<T>>) -> Result<T> {
         self.check()?;
-        match select(pin!(read), pin!(self.silence())).await {
+        match select(pin!(read), pin!(self.stall())).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => {
-                self.give_up(path);
-                Err(silent())
+                self.trip(path);
+                Err(unresponsive())
             }
         }
     }
 
-    async fn silence(&self) {
-        let (mut heard, mut ticks) = (self.heard.load(Ordering::Relaxed), 0);
-        while ticks < TICKS_MAX && !self.is_silent.load(Ordering::Relaxed) {
+    async fn stall(&self) {
+        let (mut progress, mut ticks) = (self.progress.load(Ordering::Relaxed), 0);
+        while ticks < TICKS_MAX && !self.is_open.load(Ordering::Relaxed) {
             self.env.clock.sleep(TICK).await;
-            let now = self.heard.load(Ordering::Relaxed);
-            ticks = if now == heard { ticks + 1 } else { 0 };
-            heard = now;
+            let now = self.progress.load(Ordering::Relaxed);
+            ticks = if now == progress { ticks + 1 } else { 0 };
+            progress = now;
         }
     }
 
-    /// From now on reads fail at once, until a part of `path` comes.
-    fn give_up(&self, path: &Path) {
-        if self.is_silent.swap(true, Ordering::Relaxed) {
+    /// Opens the breaker, and starts a task that probes `path` and closes it when the bucket responds.
+    fn trip(&self, path: &Path) {
+        if self.is_open.swap(true, Ordering::Relaxed) {
             return;
         }
         tracing::warn!("the bucket does not respond; queries skip it until it does");
         let (clock, bucket, path) = (self.env.clock.clone(), self.bucket.clone(), path.clone());
-        let is_silent = Arc::downgrade(&self.is_silent);
-        let listen = async move {
-            // Ends with the gateway.
-            while let Some(is_silent) = is_silent.upgrade() {
+        let is_open = Arc::downgrade(&self.is_open);
+        let probe = async move {
+            // The probe stops when the gateway is dropped.
+            while let Some(is_open) = is_open.upgrade() {
                 let limit = clock.sleep(TICK * TICKS_MAX);
-                let asked = select(Box::pin(bucket.get_range(&path, 0..1)), limit).await;
-                if let Either::Left((Ok(_) | Err(Error::NotFound { .. }), _)) = asked {
-                    is_silent.store(false, Ordering::Relaxed);
+                let response = select(Box::pin(bucket.get_range(&path, 0..1)), limit).await;
+                if let Either::Left((Ok(_) | Err(Error::NotFound { .. }), _)) = response {
+                    is_open.store(false, Ordering::Relaxed);
                     tracing::info!("the bucket responds again");
                     return;
                 }
                 clock.sleep(TICK).await;
             }
         };
-        self.env.spawn.task("bucket-silence", Box::pin(listen));
+        self.env.spawn.task("bucket-silence", Box::pin(probe));
     }
 }
 
-fn silent() -> Error {
+fn unresponsive() -> Error {
     Error::Generic {
         store: "bucket",
         source: "it does not respond".into(),

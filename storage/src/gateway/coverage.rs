@@ -7,9 +7,9 @@ use super::{
     Gateway, Shared,
     all_tenants::may_select,
     remote::RemoteBlock,
-    state::{AsideBlock, State},
+    state::{UnreadableBlock, State},
 };
-use crate::{block::BlockMeta, external::rewrite_matchers};
+use crate::{block::BlockMeta, merge::external_labels::rewrite_matchers};
 use model::{
     external::COPY_LABEL,
     label::Labels,
@@ -140,15 +140,15 @@ impl Shared {
     pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Narrowed {
         let (tenant, range) = (read.tenant, read.range);
         let is_current = self.is_current(state);
-        let is_asked = read.is_catalog || !is_current || !blocks.is_empty() || !state.aside.is_empty();
-        let local = self.local.get().filter(|_| is_asked);
-        let is_unselected = |block: &AsideBlock| {
+        let needs_local_check = read.is_catalog || !is_current || !blocks.is_empty() || !state.unreadable.is_empty();
+        let local = self.local.get().filter(|_| needs_local_check);
+        let is_unselected = |block: &UnreadableBlock| {
             let is_other = |owner: &Tenant| !may_select(read.matchers, owner, &self.settings.default_tenant);
             tenant.is_all() && block.tenant.as_ref().is_some_and(is_other)
         };
         let uncovered = || Narrowed {
             warnings: [
-                state.warnings_but(tenant, range, is_unselected),
+                state.warnings_except(tenant, range, is_unselected),
                 Vec::from_iter(read.overdue.clone()),
             ]
             .concat(),
@@ -201,7 +201,7 @@ impl Shared {
             blocks.retain(|block| !is_covered(block));
         }
         // A block whose description could not be fetched is like one that was not listed.
-        let is_needless = |block: &AsideBlock| {
+        let is_needless = |block: &UnreadableBlock| {
             let is_covered = |(visible, sources): &(Labels, Vec<Ulid>)| is_of_ring(visible, sources);
             is_unselected(block)
                 || (block.transient && (block.tenant.is_none() || block.content.as_ref().is_some_and(is_covered)))

@@ -296,7 +296,7 @@ impl Shared {
             return Err("the bucket is unexpectedly empty".to_owned());
         }
         let unreadable = state
-            .aside
+            .unreadable
             .iter()
             .filter(|(_, block)| block.tenant.is_none() && !block.foreign);
         let warning = |(ulid, _)| format!("block {ulid} is unreadable and was not included; repeat the request later");

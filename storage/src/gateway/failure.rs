@@ -3,13 +3,13 @@
 use crate::bucket::BucketError;
 use std::io;
 
-/// A reason, while it is being found out.
+/// A failure to load a block.
 #[derive(Debug, Clone)]
 pub(super) struct Failure {
     pub(super) reason: String,
-    /// As a word, for metrics.
+    /// The kind of failure, used as a metric label.
     pub(super) kind: &'static str,
-    /// Whether another try may help although nothing changed in the bucket.
+    /// Whether a retry may succeed without any change in the bucket.
     pub(super) transient: bool,
 }
 
@@ -17,11 +17,11 @@ impl Failure {
     /// The kind of a failure of this machine, not of the block.
     pub(super) const LOCAL: &'static str = "local";
 
-    /// The words that [`Self::kind`] can be.
+    /// All values of [`Self::kind`].
     pub(super) const KINDS: [&'static str; 6] = ["unreadable", "description", "labels", "index", "chunks", Self::LOCAL];
 
-    /// It stays so until the block changes.
-    pub(super) fn lasting(kind: &'static str, reason: impl Into<String>) -> Self {
+    /// Creates a failure that persists until the block changes.
+    pub(super) fn permanent(kind: &'static str, reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
             kind,
@@ -29,8 +29,8 @@ impl Failure {
         }
     }
 
-    /// It may pass.
-    pub(super) fn passing(kind: &'static str, reason: impl Into<String>) -> Self {
+    /// Creates a failure that a retry may resolve.
+    pub(super) fn transient(kind: &'static str, reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
             kind,
@@ -42,14 +42,14 @@ impl Failure {
 impl From<BucketError> for Failure {
     fn from(error: BucketError) -> Self {
         match &error {
-            BucketError::Store { .. } => Self::passing("unreadable", error.to_string()),
-            BucketError::Invalid { .. } => Self::lasting("description", error.to_string()),
+            BucketError::Store { .. } => Self::transient("unreadable", error.to_string()),
+            BucketError::Invalid { .. } => Self::permanent("description", error.to_string()),
         }
     }
 }
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::passing(Self::LOCAL, format!("local copy of the index: {error}"))
+        Self::transient(Self::LOCAL, format!("local copy of the index: {error}"))
     }
 }

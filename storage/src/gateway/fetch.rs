@@ -17,27 +17,27 @@ pub(super) const STREAM_BYTES_MIN: u64 = 8 << 20;
 /// Gaps of this total size are read whatever [`PlanBounds::waste_percent`] says.
 const WASTE_BYTES_FLOOR: u64 = 64 << 10;
 
-/// A part of a file that is wanted.
+/// A byte range of a file that a query needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Want {
     /// Number of the file.
     pub(super) file: u32,
-    /// Where it begins.
+    /// The start offset.
     pub(super) begin: u64,
-    /// Where it ends, or likely does.
+    /// The end offset, which may be an estimate.
     pub(super) end: u64,
-    /// By what the asker knows it.
+    /// The caller's index for this part.
     pub(super) number: usize,
 }
 
-/// A range of a file to read.
+/// One range request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Fetch {
     /// Number of the file.
     pub(super) file: u32,
-    /// Bytes of the file.
+    /// The requested byte range.
     pub(super) range: Range<u64>,
-    /// The wanted parts inside, by where they begin.
+    /// The wanted parts in the range, sorted by offset.
     pub(super) wants: Vec<Want>,
     /// The bytes that they cover: ascending, with gaps between them.
     pub(super) runs: Vec<Range<u64>>,
@@ -63,7 +63,7 @@ impl Fetch {
         self.wants.push(want);
     }
 
-    /// For each run: its offset in the file, its place among the concatenated runs, and its parts.
+    /// For each run: its offset in the file, its range within the concatenated runs, and its parts.
     pub(super) fn layout(&self) -> impl Iterator<Item = (u64, Range<usize>, &[Want])> {
         let (mut wants, mut end) = (&self.wants[..], 0);
         self.runs.iter().map(move |run| {
@@ -75,14 +75,14 @@ impl Fetch {
     }
 }
 
-/// Bounds of a plan.
+/// Limits for [`plan`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanBounds {
     /// A gap longer than this is never read.
     pub(super) gap_bytes_max: u64,
-    /// No range is longer, unless a single part is.
+    /// Maximum length of a range, unless a single part is longer.
     pub(super) fetch_bytes_max: u64,
-    /// Bytes of gaps that may be read for each wanted byte, in percent.
+    /// Maximum gap bytes read, as a percentage of the wanted bytes.
     pub(super) waste_percent: u64,
     /// Into how many requests a long range is split, so that they flow in parallel.
     pub(super) streams: usize,
@@ -93,7 +93,8 @@ pub(super) fn streams_for(series: usize, total: usize) -> usize {
     (STREAMS * series / total.max(1)).clamp(1, STREAMS)
 }
 
-/// Joins parts to ranges. The shortest gaps are read along, as long as the waste stays inside its bound; longer ones divide.
+/// Coalesces parts into range requests. The shortest gaps are read through while the waste stays within its limit;
+/// longer gaps start a new request.
 pub(super) fn plan(mut wants: Vec<Want>, bounds: &PlanBounds) -> Vec<Fetch> {
     wants.sort_by_key(|want| (want.file, want.begin));
     let gap_max = longest_gap(&wants, bounds);
@@ -132,7 +133,7 @@ fn gaps(wants: &[Want]) -> impl Iterator<Item = u64> {
     })
 }
 
-/// The longest gap between the sorted `wants` that is still read along.
+/// Returns the length of the longest gap between the sorted `wants` that is read through.
 fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
     if bounds.waste_percent == u64::MAX {
         return bounds.gap_bytes_max;
@@ -146,24 +147,24 @@ fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
     for gap in gaps {
         match left.checked_sub(gap) {
             Some(rest) if gap <= bounds.gap_bytes_max => (left, longest) = (rest, gap),
-            // Gaps as long as the last that fits are read along as well, those beyond divide.
+            // Gaps up to the last length that fit are read through; longer ones split the request.
             _ => break,
         }
     }
     longest
 }
 
-/// Where a chunk likely ends: where the next one begins, as writers lay them down one after the other, else after
-/// `size_estimate` bytes. Each is told by its segment and its offset there.
+/// Estimates a chunk's end offset: the start of the `next` chunk, since writers store chunks contiguously, or else
+/// `size_estimate` bytes after its own start. Chunks are given as (segment, offset).
 pub(super) fn likely_end(chunk: (u32, u32), next: Option<(u32, u32)>, size_estimate: u64, segment_size: u64) -> u64 {
     let start = u64::from(chunk.1);
     let end = match next {
         Some(next) if next.0 == chunk.0 && next.1 > chunk.1 => u64::from(next.1),
-        // The next chunk lies in another segment, so this one is the last of its own.
+        // The next chunk is in a later segment, so this one is the last in its segment.
         Some(next) if next.0 > chunk.0 => segment_size,
         _ => start + size_estimate,
     };
-    // A wrong guess costs a second read, never a large one.
+    // Cap the estimate, so that a wrong one costs a second read rather than a huge one.
     end.min(start + size_estimate.max(64 << 10)).min(segment_size)
 }
 
@@ -214,10 +215,10 @@ mod tests {
             for fetch in plan(wants, &bounds(gap, longest, u64::MAX)) {
                 assert!(fetch.runs.windows(2).all(|pair| pair[0].end < pair[1].start));
                 let offsets = Vec::from_iter(fetch.runs.iter().cloned().flatten());
-                for (start, place, wants) in fetch.layout() {
+                for (start, position, wants) in fetch.layout() {
                     for want in wants {
                         let part = (want.begin - start) as usize..(want.end - start) as usize;
-                        assert!(offsets[place.clone()][part].iter().copied().eq(want.begin..want.end));
+                        assert!(offsets[position.clone()][part].iter().copied().eq(want.begin..want.end));
                         seen += 1;
                     }
                 }
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn near_parts_share_a_read_and_far_ones_do_not() {
+    fn nearby_parts_are_coalesced_and_distant_ones_are_not() {
         let wants = vec![
             want(0, 5000, 5100),
             want(0, 8, 100),
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn waste_stays_inside_its_bound_and_takes_the_shortest_gaps() {
+    fn plan_reads_the_shortest_gaps_within_the_waste_limit() {
         // A thousand parts of 300 bytes, with gaps from 1 to 1000 times 30 bytes.
         let (mut at, mut wants) = (0, Vec::new());
         for number in 0..1000u64 {
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_guessed_from_the_next_chunk() {
+    fn chunk_end_is_estimated_from_the_next_chunk() {
         assert_eq!(likely_end((0, 100), Some((0, 350)), 500, 10_000), 350);
         assert_eq!(likely_end((0, 100), Some((1, 8)), 500, 300), 300);
         assert_eq!(likely_end((0, 100), None, 500, 10_000), 600);

@@ -23,12 +23,13 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Name of a header in the directory of its block.
 const HEADER_FILE: &str = "header";
 
-/// Smaller headers are read rather than mapped: a mapping takes whole pages, and a process may have only so many of them.
+/// Smaller headers are read rather than mapped: a mapping takes whole pages, and the number of mappings per process is
+/// limited.
 pub(super) const MAPPED_BYTES_MIN: u64 = 16 << 10;
 
 /// Where a header is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Location {
     /// In a file that counts against the bound.
     Disk,
     /// In a file that is unlinked once it is open, because running queries use all that the bound allows.
@@ -52,7 +53,7 @@ struct State {
     open_bytes: u64,
     disk_bytes: u64,
     disk_bytes_max: u64,
-    /// Grows with each use.
+    /// A logical clock for LRU order, incremented on each use.
     clock: u64,
 }
 
@@ -153,19 +154,19 @@ impl HeaderCache {
     }
 
     /// Makes room for a new header of `bytes`. If it is not stored after all, call [`Self::discard`].
-    pub(super) fn reserve(&self, ulid: Ulid, bytes: u64) -> Place {
+    pub(super) fn reserve(&self, ulid: Ulid, bytes: u64) -> Location {
         let free = self.dir.ancestors().find_map(|dir| self.fs.free_space(dir).ok());
         let lacking = (bytes.saturating_add(FREE_BYTES_MIN)).saturating_sub(free.unwrap_or(u64::MAX));
         let mut state = self.state.lock();
         let excess = (state.disk_bytes.saturating_add(bytes)).saturating_sub(state.disk_bytes_max);
         let freed = self.free(&mut state, excess, lacking);
         if freed < lacking {
-            Place::Memory
+            Location::Memory
         } else if freed < excess {
-            Place::Temporary
+            Location::Temporary
         } else {
             self.set_disk_bytes(&mut state, ulid, bytes);
-            Place::Disk
+            Location::Disk
         }
     }
 
@@ -191,16 +192,16 @@ impl HeaderCache {
     }
 
     /// Records an open header, and keeps it open if there is room.
-    pub(super) fn put(&self, ulid: Ulid, index: &Arc<Index>, place: Place) {
+    pub(super) fn put(&self, ulid: Ulid, index: &Arc<Index>, location: Location) {
         let mut state = self.state.lock();
         self.close(&mut state, ulid);
         let entry = state.touch(ulid);
         entry.index = Arc::downgrade(index);
-        let resident = match place {
+        let resident = match location {
             // The kernel can drop all of a mapped header but its sampled offsets.
-            Place::Disk => index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize,
-            Place::Memory => index.size() as usize,
-            Place::Temporary => return,
+            Location::Disk => index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize,
+            Location::Memory => index.size() as usize,
+            Location::Temporary => return,
         };
         if self.charge.try_grow(Demand::Cache, resident).is_err() {
             return;

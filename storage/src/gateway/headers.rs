@@ -2,10 +2,10 @@
 
 use super::{
     Shared,
-    cache_file::Copy,
+    cache_file::CacheFile,
     failure::Failure,
     fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS},
-    header_cache::{HeaderCache, MAPPED_BYTES_MIN, Place},
+    header_cache::{HeaderCache, MAPPED_BYTES_MIN, Location},
     state::State,
 };
 use crate::{
@@ -27,7 +27,8 @@ use ulid::Ulid;
 /// An index up to this size is read whole, which costs no more than two further requests.
 const WHOLE_BYTES_MAX: u64 = 2 * REQUEST_BYTES;
 
-/// Read from the end of a larger index at first: table of contents and, mostly, a part of the postings offset table.
+/// Bytes first read from the end of a larger index. They cover the table of contents and usually part of the postings
+/// offset table.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// A sync loads the headers of blocks that end within this time of the newest, and of at most so many.
@@ -80,7 +81,7 @@ impl Shared {
         fitting.map(|block| block.ulid()).collect()
     }
 
-    /// The header of a block, fetched now if need be.
+    /// Returns a block's index header, loading it if necessary.
     pub(super) async fn header(&self, block: &ManifestBlock) -> Result<Arc<Index>, Failure> {
         match self.headers.get(block.meta.ulid) {
             Some(index) => Ok(index),
@@ -88,23 +89,23 @@ impl Shared {
         }
     }
 
-    /// Like [`Self::header`]; with `anew`, the local copy is not trusted.
-    pub(super) async fn load_header(&self, block: &ManifestBlock, anew: bool) -> Result<Arc<Index>, Failure> {
+    /// Like [`Self::header`]; with `force`, the local copy is not trusted.
+    pub(super) async fn load_header(&self, block: &ManifestBlock, force: bool) -> Result<Arc<Index>, Failure> {
         let (ulid, size) = (block.meta.ulid, index_size(block)?);
         let loading = self.headers.loading(ulid);
         let _loading = loading.lock().await;
-        if anew {
+        if force {
             self.headers.discard(ulid);
         }
         if let Some(index) = self.headers.get(ulid) {
             return Ok(index);
         }
-        let (index, place) = match self.open_header(&self.headers.path(ulid), size) {
-            Some(index) => (index, Place::Disk),
+        let (index, location) = match self.open_header(&self.headers.path(ulid), size) {
+            Some(index) => (index, Location::Disk),
             None => self.download_header(ulid, size).await?,
         };
         let index = Arc::new(index);
-        self.headers.put(ulid, &index, place);
+        self.headers.put(ulid, &index, location);
         Ok(index)
     }
 
@@ -116,7 +117,7 @@ impl Shared {
         }
     }
 
-    /// The header in the cache, when it is there and whole.
+    /// Opens the cached header at `path`, or returns `None` if it is missing or corrupt.
     fn open_header(&self, path: &Path, size: u64) -> Option<Index> {
         let warn = |error: &IndexError| {
             tracing::warn!(path = %path.display(), %error, "a cached index header is damaged; fetching it again");
@@ -125,16 +126,16 @@ impl Shared {
         opened.inspect_err(warn).ok()
     }
 
-    async fn download_header(&self, ulid: Ulid, size: u64) -> Result<(Index, Place), Failure> {
+    async fn download_header(&self, ulid: Ulid, size: u64) -> Result<(Index, Location), Failure> {
         self.metrics.index_downloads.inc();
         self.headers.discard(ulid);
         let tail = self.read_tail(ulid, size).await?;
         let (before, behind) = (tail.plan.before_series(), tail.plan.behind_series());
         let length = tail.plan.begin().len() as u64 + before.end + (behind.end - behind.start);
-        let mut place = self.headers.reserve(ulid, length);
+        let mut location = self.headers.reserve(ulid, length);
         let mut discard = Discard(Some(&self.headers), ulid);
-        let on_disk = match place {
-            Place::Memory => None,
+        let on_disk = match location {
+            Location::Memory => None,
             _ => match self.download_to_disk(&tail, &self.headers.path(ulid)).await {
                 Err(failure) if failure.kind == Failure::LOCAL => {
                     tracing::warn!(block = %ulid, error = failure.reason, "cannot store an index header; using memory");
@@ -146,17 +147,17 @@ impl Shared {
         let bytes = match on_disk {
             Some(bytes) => bytes,
             None => {
-                place = Place::Memory;
+                location = Location::Memory;
                 self.download_to_memory(&tail, length as usize).await?
             }
         };
         let index = Index::open_header(bytes, size).map_err(damaged)?;
-        match place {
-            Place::Disk => discard.0 = None,
-            Place::Temporary => self.metrics.header_overflowed("limit"),
-            Place::Memory => self.metrics.header_overflowed("disk"),
+        match location {
+            Location::Disk => discard.0 = None,
+            Location::Temporary => self.metrics.header_overflowed("limit"),
+            Location::Memory => self.metrics.header_overflowed("disk"),
         }
-        Ok((index, place))
+        Ok((index, location))
     }
 
     async fn read_tail(&self, ulid: Ulid, size: u64) -> Result<Tail, Failure> {
@@ -173,7 +174,7 @@ impl Shared {
     }
 
     async fn download_to_disk(&self, tail: &Tail, path: &Path) -> Result<Mapped, Failure> {
-        let mut copy = Copy::begin(self, path)?;
+        let mut copy = CacheFile::begin(self, path)?;
         self.download(tail, |bytes| copy.append(bytes)).await?;
         copy.finish()?;
         Ok(self.header_bytes(path)?)
@@ -184,7 +185,7 @@ impl Shared {
         let charge = budget.charge(Consumer::Reads);
         charge.try_grow(budget.read_demand(length), length).map_err(|error| {
             let reason = format!("{error}, and the disk has no room for an index header; {TRY_AGAIN}");
-            Failure::passing(Failure::LOCAL, reason)
+            Failure::transient(Failure::LOCAL, reason)
         })?;
         let mut bytes = Vec::with_capacity(length);
         let append = |piece: &[u8]| {
@@ -205,9 +206,9 @@ impl Shared {
         };
         let pieces = Vec::from_iter(split(tail.plan.before_series()).chain(split(tail.plan.behind_series())));
         let total: u64 = pieces.iter().map(|piece| piece.end - piece.start).sum();
-        let room = total.min(self.memory.spare()).min(STREAMS as u64 * STREAM_BYTES_MIN);
+        let room = total.min(self.memory.read_ahead_room()).min(STREAMS as u64 * STREAM_BYTES_MIN);
         let held = self.memory.hold(room);
-        let at_once = match held {
+        let concurrency = match held {
             Ok(_) if room == total => pieces.len(),
             Ok(_) => (room / STREAM_BYTES_MIN) as usize,
             Err(_) => 0,
@@ -219,7 +220,7 @@ impl Shared {
             }
         };
         append(&tail.plan.begin())?;
-        let mut pieces = futures::stream::iter(pieces).map(read).buffered(at_once.max(1));
+        let mut pieces = futures::stream::iter(pieces).map(read).buffered(concurrency.max(1));
         let failed = || BucketError::store(format!("read {}", tail.object));
         while let Some(piece) = pieces.try_next().await.map_err(failed())? {
             append(&piece)?;
@@ -229,10 +230,10 @@ impl Shared {
 }
 
 fn damaged(error: IndexError) -> Failure {
-    Failure::lasting("index", format!("{INDEX_FILE}: {error}"))
+    Failure::permanent("index", format!("{INDEX_FILE}: {error}"))
 }
 
 fn index_size(block: &ManifestBlock) -> Result<u64, Failure> {
     let size = block.files.get(INDEX_FILE).copied();
-    size.ok_or_else(|| Failure::lasting("index", "the block's index is missing from the bucket"))
+    size.ok_or_else(|| Failure::permanent("index", "the block's index is missing from the bucket"))
 }

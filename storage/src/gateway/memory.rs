@@ -38,7 +38,7 @@ impl Memory {
     }
 
     /// What is free for reading ahead, which leaves a quarter of the pool to the steps that queries wait for.
-    pub(super) fn spare(&self) -> u64 {
+    pub(super) fn read_ahead_room(&self) -> u64 {
         (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
     }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_become_smaller_the_more_is_held_and_none_waits() {
+    fn steps_shrink_as_the_pool_fills_and_never_block() {
         let memory = Memory::new(32 << 20, Gauge::default());
         let mut held = Vec::new();
         for _ in 0..20 {

@@ -4,8 +4,8 @@
 
 use super::{
     GatewaySettings, Shared,
-    admission::Turn,
-    block_cursor::{Lane, Part, Windows},
+    admission::Lease,
+    block_cursor::{BlockCursor, Part, Windows},
     memory::Held,
     remote::Caching,
 };
@@ -20,19 +20,19 @@ use std::sync::Arc;
 /// Bytes of entries in the windows of a query, unless the pool has room for more and the bucket has latency.
 const WINDOWS_BYTES: u64 = 4 << 20;
 
-/// Blocks whose entries are read at the same time by one query.
+/// Maximum number of blocks whose entries one query reads concurrently.
 const READS_IN_FLIGHT: usize = 64;
 
-/// Series of all blocks together that are put together before they are needed.
+/// Total number of series, over all blocks, that are decoded ahead of the merge.
 const READY_SERIES: usize = 4096;
 
-/// A question over so many blocks that looks at more series than this, each counted once for every block that has it, takes turns with
-/// others like it. Over fewer blocks, what it must have at hand shrinks with the memory that is left.
+/// A query over at least `LARGE_BLOCKS` blocks with more than `LARGE_SERIES` candidates (counted per block) goes
+/// through admission control. With fewer blocks, its buffers can shrink to fit the free memory.
 const LARGE_BLOCKS: usize = 100;
 const LARGE_SERIES: usize = 16_384;
 
-/// A query may look at so many times the series that it may find.
-const LOOKS_PER_SERIES: usize = 2;
+/// A query may scan this many times its series limit.
+const SCAN_FACTOR: usize = 2;
 
 /// A series with its parts in all blocks.
 pub(super) struct JoinedSeries {
@@ -40,68 +40,68 @@ pub(super) struct JoinedSeries {
     pub(super) parts: Vec<Part>,
 }
 
-/// What comes next.
+/// The result of advancing the merge.
 pub(super) enum Next {
     Series(JoinedSeries),
-    /// [`Lanes::read`] must be called before it can be told.
+    /// [`CursorMerge::read`] must be called before the next series is known.
     Later,
     End,
 }
 
-/// The merge.
-pub(super) struct Lanes {
+/// Merges the block cursors of one query.
+pub(super) struct CursorMerge {
     shared: Arc<Shared>,
     request: SelectRequest,
-    lanes: Vec<Lane>,
-    /// The first series of each lane that has one ready.
+    cursors: Vec<BlockCursor>,
+    /// The first series of each cursor that has one ready.
     heads: SeriesMerge<()>,
-    /// Lanes that may have more, and none ready.
+    /// Indexes of the cursors that have no series ready and must fetch more entries.
     behind: Vec<usize>,
     limits: Limits,
     windows: Windows,
     _held: Held,
-    /// Of a large question.
-    turn: Option<Turn>,
+    /// The admission lease of a large query.
+    lease: Option<Lease>,
 }
 
-/// The labels of a lane's first ready series. A lane that has to read first is added to `behind`.
-fn head(lane: &Lane, number: usize, behind: &mut Vec<usize>) -> Option<Labels> {
-    if lane.ready.is_empty() && lane.is_behind() {
+/// Returns the labels of a cursor's first ready series. A cursor that must fetch first is added to `behind`.
+fn head(cursor: &BlockCursor, number: usize, behind: &mut Vec<usize>) -> Option<Labels> {
+    if cursor.ready.is_empty() && cursor.is_behind() {
         behind.push(number);
     }
-    lane.ready.front().map(|first| first.labels.clone())
+    cursor.ready.front().map(|first| first.labels.clone())
 }
 
-/// How many series may match, each counted once for every block that has it.
-fn candidates(lanes: &[Lane]) -> usize {
-    lanes.iter().map(Lane::candidates).sum()
+/// Returns the number of candidate series, counted once per block.
+fn candidates(cursors: &[BlockCursor]) -> usize {
+    cursors.iter().map(BlockCursor::candidates).sum()
 }
 
-/// Whether a question takes turns with others like it. Fails when it would look at more series than a query may.
-pub(super) fn is_large(lanes: &[Lane], settings: &GatewaySettings) -> Result<bool, SelectError> {
-    let candidates = candidates(lanes);
-    let most = settings.query_series_max.saturating_mul(LOOKS_PER_SERIES);
+/// Returns whether a query needs admission control. Fails if it would scan too many series.
+pub(super) fn is_large(cursors: &[BlockCursor], settings: &GatewaySettings) -> Result<bool, SelectError> {
+    let candidates = candidates(cursors);
+    let most = settings.query_series_max.saturating_mul(SCAN_FACTOR);
     if candidates > most {
         let what = format!("scans more than {most} series");
         return Err(limit(&what, "--store.series-max"));
     }
-    Ok(lanes.len() >= LARGE_BLOCKS && candidates > LARGE_SERIES)
+    Ok(cursors.len() >= LARGE_BLOCKS && candidates > LARGE_SERIES)
 }
 
-impl Lanes {
-    /// Merges `lanes`; nothing was read yet. A large question has a `turn`.
+impl CursorMerge {
+    /// Creates the merge over `cursors` without reading yet. A large query passes its `lease`.
     pub(super) fn new(
         shared: Arc<Shared>,
         request: SelectRequest,
-        lanes: Vec<Lane>,
-        turn: Option<Turn>,
+        cursors: Vec<BlockCursor>,
+        lease: Option<Lease>,
     ) -> Result<Self, SelectError> {
-        let candidates = candidates(&lanes);
-        let count = lanes.len().max(1);
-        let entry_bytes: u64 = lanes.iter().map(Lane::entry_bytes).sum();
+        let candidates = candidates(&cursors);
+        let count = cursors.len().max(1);
+        let entry_bytes: u64 = cursors.iter().map(BlockCursor::entry_bytes).sum();
         let hold = |bytes: u64| shared.memory.hold(bytes.min(entry_bytes) + candidates as u64 * 4);
         // Two windows, of which one is read ahead. A query with a limit may need only the start of the first.
-        let both = (shared.memory.max() / 4).min(shared.memory.spare());
+        let both = (shared.memory.max() / 4).min(shared.memory.read_ahead_room());
         let is_wide = both >= 2 * WINDOWS_BYTES && request.limit == 0 && !shared.reads.is_local();
         let (held, bytes, reads_ahead) = match is_wide.then(|| hold(both)) {
             Some(Ok(held)) => (held, both / 2, true),
@@ -122,86 +122,87 @@ impl Lanes {
             },
         };
         Ok(Self {
-            behind: (0..lanes.len()).filter(|lane| lanes[*lane].is_behind()).collect(),
+            behind: (0..cursors.len()).filter(|cursor| cursors[*cursor].is_behind()).collect(),
             heads: SeriesMerge::default(),
             limits: Limits::default(),
             windows,
             _held: held,
-            turn,
+            lease,
             shared,
             request,
-            lanes,
+            cursors,
         })
     }
 
-    /// More of the answer is being made.
-    pub(super) fn works(&self) {
-        self.turn.iter().for_each(Turn::works);
+    /// Marks the query's lease, if any, as producing a batch.
+    pub(super) fn mark_working(&self) {
+        self.lease.iter().for_each(Lease::mark_working);
     }
 
-    /// What there is of the answer was given.
-    pub(super) fn rests(&self) {
-        self.turn.iter().for_each(Turn::rests);
+    /// Marks the query's lease, if any, as waiting for the client.
+    pub(super) fn mark_idle(&self) {
+        self.lease.iter().for_each(Lease::mark_idle);
     }
 
-    /// Whether this is one of the questions that take turns.
+    /// Returns whether the query is subject to admission control.
     pub(super) fn is_large(&self) -> bool {
-        self.turn.is_some()
+        self.lease.is_some()
     }
 
-    /// What the lanes read with.
+    /// Returns the gateway's shared state.
     pub(super) fn shared(&self) -> Arc<Shared> {
         self.shared.clone()
     }
 
-    /// How many series may match, each counted once for every block that has it.
+    /// Returns the number of candidate series, counted once per block.
     pub(super) fn candidates(&self) -> usize {
         self.windows.candidates
     }
 
-    /// How many series may still come at most. One that lies in several blocks counts for each.
+    /// Returns an upper bound on the remaining series, counted once per block.
     pub(super) fn series_max(&self) -> usize {
-        self.lanes.iter().map(Lane::series_max).sum()
+        self.cursors.iter().map(BlockCursor::series_max).sum()
     }
 
-    /// The next series.
+    /// Returns the next series in label order.
     pub(super) fn next(&mut self) -> Result<Next, SelectError> {
         if !self.behind.is_empty() {
             return Ok(Next::Later);
         }
         let mut parts = Vec::new();
         let merged = self.heads.next(|number, _| {
-            let lane = &mut self.lanes[number];
-            parts.extend(lane.ready.pop_front());
-            if lane.ready.is_empty() {
+            let cursor = &mut self.cursors[number];
+            parts.extend(cursor.ready.pop_front());
+            if cursor.ready.is_empty() {
                 self.limits
-                    .spend(lane.look(self.windows.step)?, &self.shared.settings)?;
+                    .spend(cursor.decode(self.windows.step)?, &self.shared.settings)?;
             }
-            Ok::<_, SelectError>(head(lane, number, &mut self.behind).map(|labels| (labels, ())))
+            Ok::<_, SelectError>(head(cursor, number, &mut self.behind).map(|labels| (labels, ())))
         })?;
         Ok(merged.map_or(Next::End, |(labels, _)| Next::Series(JoinedSeries { labels, parts })))
     }
 
-    /// Reads entries until every lane that has more has a series ready. Lanes that will need some soon read along.
+    /// Fetches entries until every unfinished cursor has a series ready. Cursors that will need entries soon fetch them
+    /// too.
     pub(super) async fn read(&mut self) -> Result<(), SelectError> {
         while !self.behind.is_empty() {
             let (shared, request) = (&self.shared, &self.request);
-            // A read under way takes some kilobytes, so none is made before its turn.
-            let mut left = self.lanes.iter_mut().filter(|lane| lane.is_behind());
+            // An in-flight read takes kilobytes, so create each only when a slot is free.
+            let mut left = self.cursors.iter_mut().filter(|cursor| cursor.is_behind());
             let mut reads = FuturesUnordered::new();
-            let in_flight = shared.reads.at_once().min(READS_IN_FLIGHT);
+            let in_flight = shared.reads.concurrency().min(READS_IN_FLIGHT);
             loop {
                 while reads.len() < in_flight
-                    && let Some(lane) = left.next()
+                    && let Some(cursor) = left.next()
                 {
-                    reads.push(lane.read(shared, request, self.windows));
+                    reads.push(cursor.read(shared, request, self.windows));
                 }
                 let Some(found) = reads.try_next().await? else { break };
                 self.limits.spend(found, &shared.settings)?;
             }
             drop(reads);
             for number in std::mem::take(&mut self.behind) {
-                if let Some(labels) = head(&self.lanes[number], number, &mut self.behind) {
+                if let Some(labels) = head(&self.cursors[number], number, &mut self.behind) {
                     self.heads.push(number, labels, ());
                 }
             }
@@ -210,7 +211,7 @@ impl Lanes {
     }
 }
 
-/// What a query found so far, in all blocks.
+/// The series and chunks a query has found so far in all blocks, checked against its limits.
 #[derive(Default)]
 struct Limits {
     series: usize,
@@ -232,7 +233,7 @@ impl Limits {
     }
 }
 
-/// A query that asks for more than it may.
+/// Builds the error for a query that exceeds the limit set by `flag`.
 pub(super) fn limit(what: &str, flag: &str) -> SelectError {
     SelectError::Limit(format!(
         "the query {what} in the blocks of the bucket ({flag}); narrow it down"

@@ -5,7 +5,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-/// Label `reason` of a family.
+/// Gauges with a `reason` label.
 type ByReason = Family<[(&'static str, &'static str); 1], Gauge>;
 
 /// Handles of the gateway's metrics.
@@ -13,9 +13,9 @@ type ByReason = Family<[(&'static str, &'static str); 1], Gauge>;
 pub(crate) struct GatewayMetrics {
     /// Blocks that are served.
     pub(crate) blocks: Gauge,
-    /// Blocks that cannot be served, by what is wrong.
-    pub(crate) blocks_aside: ByReason,
-    /// Blocks that are in order and not served.
+    /// Unreadable blocks, by kind of failure.
+    pub(crate) blocks_unreadable: ByReason,
+    /// Valid blocks that are not served, by reason.
     pub(crate) blocks_hidden: ByReason,
     /// Blocks whose upload is not complete.
     pub(crate) blocks_partial: Gauge,
@@ -25,7 +25,7 @@ pub(crate) struct GatewayMetrics {
     pub(crate) last_sync: Gauge,
     pub(crate) fetches: Counter,
     pub(crate) fetched_bytes: Counter,
-    /// Bytes of the entries and chunks that were asked for, without what lay between them.
+    /// Bytes of the entries and chunks that queries needed, excluding the gaps between them.
     pub(crate) needed_bytes: Counter,
     pub(crate) index_downloads: Counter,
     /// Bytes of index headers in the cache directory.
@@ -34,7 +34,7 @@ pub(crate) struct GatewayMetrics {
     header_overflows: Family<[(&'static str, &'static str); 1], Counter>,
     pub(crate) cache_hits: Counter,
     pub(crate) hedges: Counter,
-    /// Bytes that queries hold between the bucket and those who asked.
+    /// Bytes that queries have read from the bucket and not yet released.
     pub(crate) query_memory: Gauge,
     /// Bytes of the cache in memory and on disk, as of the last sync.
     pub(crate) cache_memory: Gauge,
@@ -50,7 +50,7 @@ impl GatewayMetrics {
         registry.register(
             "blocks_aside",
             "Unreadable blocks that are not served, by cause",
-            m.blocks_aside.clone(),
+            m.blocks_unreadable.clone(),
         );
         registry.register(
             "blocks_hidden",

@@ -1,9 +1,9 @@
-//! The store gateway: queries over the blocks of a bucket.
+//! The store gateway: queries over the blocks in a bucket.
 //!
-//! [`Gateway::sync`] lists the blocks. A query loads the header of each block's index into a local cache: what finds series, without
-//! the series. It evaluates matchers there; entries of series and chunks are read from the bucket by ranges, in two rounds, and
-//! kept in a bounded cache. Each tenant sees the blocks that carry its label. A block that cannot be read is set aside with its
-//! reason, answers that lack it say so, and the others serve.
+//! [`Gateway::sync`] lists the blocks. A query loads each block's index header (the index without its series entries)
+//! into a local cache and evaluates matchers on it. It then fetches series entries and chunks in two rounds of range
+//! requests, through a bounded cache. Each tenant sees only the blocks with its label. An unreadable block is skipped,
+//! with a warning in the affected responses, and the other blocks are still served.
 
 mod fetch;
 mod sparse;
@@ -48,11 +48,13 @@ pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use settings::{GatewaySettings, TimeBound};
-pub use state::{AsideBlock, Hidden};
+#[doc(hidden)]
+pub use state::UnreadableBlock as AsideBlock;
+pub use state::{Hidden, UnreadableBlock};
 pub use sync::SyncReport;
 
 use crate::{block::BlockMeta, bucket::BucketError};
-use admission::Turns;
+use admission::Admission;
 use all_tenants::StoredView;
 use cache::Cache;
 use coverage::LocalCheck;
@@ -89,7 +91,7 @@ pub struct Gateway {
     is_beside_receivers: bool,
 }
 
-/// What queries and syncs share.
+/// State shared by queries and syncs.
 struct Shared {
     env: Env,
     bucket: Arc<dyn ObjectStore>,
@@ -107,25 +109,25 @@ struct Shared {
     exemplar_retention: OnceLock<Box<extras::TenantPeriod>>,
     history: Mutex<History>,
     metrics: GatewayMetrics,
-    /// Replaced as a whole by each sync; queries keep the one they began with.
+    /// Replaced atomically by each sync. Each query keeps the snapshot it started with.
     state: RwLock<Arc<State>>,
     /// How old `state` is.
     freshness: Freshness,
-    /// Held by the sync that runs.
+    /// Locked for the duration of a sync.
     syncing: tokio::sync::Mutex<Ledger>,
     /// Held by the query that syncs because a block has vanished.
     resyncing: tokio::sync::Mutex<()>,
     /// Ranged reads of the bucket.
     reads: Reads,
-    /// What queries hold of what was read.
+    /// The memory pool for data that queries read from the bucket.
     memory: Memory,
-    /// Of large questions.
-    turns: Turns,
-    /// Entries and chunks read before.
+    /// Admission control for large queries.
+    admission: Admission,
+    /// Cached series entries and chunks.
     cache: Arc<Cache>,
     /// Headers on disk and open ones.
     headers: Arc<HeaderCache>,
-    /// Numbers temporary files, since a sync and a query may take the same copy.
+    /// A counter for unique temporary file names, since a sync and a query may download the same file.
     copies: AtomicU64,
 }
 
@@ -136,7 +138,7 @@ impl Shared {
 }
 
 impl Gateway {
-    /// A gateway that knows no block yet; call [`Self::sync`] before serving, and from time to time.
+    /// Creates a gateway with no blocks. Call [`Self::sync`] before serving and periodically afterwards.
     pub fn new(env: Env, bucket: Arc<dyn ObjectStore>, settings: GatewaySettings, registry: &mut Registry) -> Self {
         let metrics = GatewayMetrics::new(registry);
         let reads = Reads::new(env.clone(), bucket.clone(), metrics.clone(), &settings);
@@ -151,7 +153,7 @@ impl Gateway {
         Self {
             is_beside_receivers: false,
             shared: Arc::new(Shared {
-                turns: Turns::new(env.clock.clone(), settings.query_memory_bytes),
+                admission: Admission::new(env.clock.clone(), settings.query_memory_bytes),
                 history: Mutex::new(History::new(env.clock.now())),
                 env,
                 bucket,
@@ -209,11 +211,11 @@ impl Gateway {
         self
     }
 
-    /// The first time the manifest is believed, if there is one: blocks are served after one request. The next sync should come
-    /// soon; until then answers say that they may lack the newest blocks.
+    /// Lists the bucket, starts serving new blocks, and stops serving deleted ones and those whose deletion mark is
+    /// past its delay. If listing fails, the known blocks are kept. Concurrent calls are serialized.
     ///
-    /// Looks through the bucket: new blocks are served from now on, vanished and deletion-marked ones are not. When the bucket
-    /// cannot be listed, what was known stays. Concurrent calls wait for each other.
+    /// The first call loads the manifest instead, if there is one, so that blocks are served quickly. Sync again soon:
+    /// until then, responses warn that the newest blocks may be missing.
     pub async fn sync(&self) -> Result<SyncReport, BucketError> {
         self.shared.sync().await
     }
@@ -229,10 +231,10 @@ impl Gateway {
     pub fn may_hold_more(&self) -> bool {
         let (shared, state) = (&self.shared, self.shared.state());
         let is_stale = shared.freshness.warning(shared.env.clock.monotonic()).is_some();
-        is_stale || state.is_believed || state.is_unreached || !state.aside.is_empty()
+        is_stale || state.is_from_manifest || state.is_unlisted || !state.unreadable.is_empty()
     }
 
-    /// Descriptions of the blocks that are served, by time.
+    /// Returns the metadata of the served blocks, sorted by start time.
     pub fn blocks(&self) -> Vec<BlockMeta> {
         let mut metas: Vec<BlockMeta> = self.shared.state().blocks().map(|block| block.meta().clone()).collect();
         metas.sort_by_key(|meta| (meta.min_time, meta.ulid));
@@ -246,13 +248,14 @@ impl Gateway {
         Some(newest.timestamp_ms() as i64)
     }
 
-    /// Descriptions of the blocks of one tenant, by time.
+    /// Returns the metadata of one tenant's blocks, sorted by start time.
     pub fn blocks_of(&self, tenant: &Tenant) -> Vec<BlockMeta> {
         let blocks = self.shared.state().overlapping(tenant, TimeRange::ALL);
         blocks.iter().map(|block| block.meta().clone()).collect()
     }
 
-    /// The external labels that series show, and the span of all blocks that are served, for queriers that choose whom to ask.
+    /// Returns the visible external label sets and the overall time range of the served blocks. Queriers use them to
+    /// choose sources.
     pub fn holds(&self) -> (BTreeSet<Labels>, TimeRange) {
         let (mut labels, state) = (BTreeSet::new(), self.shared.state());
         let mut range = TimeRange::new(i64::MAX, i64::MIN);
@@ -268,11 +271,11 @@ impl Gateway {
         (labels, range)
     }
 
-    /// Blocks that cannot be served, with the reason.
-    pub fn aside(&self) -> Vec<(Ulid, AsideBlock)> {
+    /// Returns the blocks that cannot be served, with the reasons.
+    pub fn unreadable_blocks(&self) -> Vec<(Ulid, UnreadableBlock)> {
         self.shared
             .state()
-            .aside
+            .unreadable
             .iter()
             .map(|(ulid, block)| (*ulid, block.clone()))
             .collect()
@@ -295,6 +298,15 @@ impl SelectTenants for Gateway {
 
     fn tenants(&self) -> Vec<Tenant> {
         self.shared.state().tenants()
+    }
+}
+
+// Released names.
+impl Gateway {
+    #[doc(hidden)]
+    #[inline]
+    pub fn aside(&self) -> Vec<(Ulid, UnreadableBlock)> {
+        self.unreadable_blocks()
     }
 }
 

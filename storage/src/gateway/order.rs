@@ -1,22 +1,22 @@
-//! Series of a block come in the order of their own labels; they are wanted in the order of the labels that they show.
+//! Reorders a block's series from the order of their stored labels to the order with external labels added.
 //!
-//! The two differ in one way only, as long as no series has a label of its own under the name of an external one: a series whose
-//! labels are the beginning of another's comes first by itself, and behind the other when the other's next name sorts before an
-//! external label. So it is held back until the last of those has passed.
+//! If no series label has the name of an external label, the orders differ in only one case. A series whose labels are
+//! a prefix of another's sorts first as stored, but last with external labels if the other's next label name sorts
+//! before an external one. Such a series is held back until all those longer series have passed.
 
 use model::label::Labels;
 use std::collections::VecDeque;
 
-/// Puts series into order one at a time, and holds back a few: never more than the largest series has labels.
+/// Reorders a stream of series. The number held back is bounded by the largest series' label count.
 pub(super) struct Order<T> {
-    /// The external label that sorts last; `None` when nothing is added and so nothing changes.
+    /// The greatest external label name; `None` if there are no external labels and the order is unchanged.
     last_added: Option<String>,
-    /// Own labels and series that are held back. The labels of each are the beginning of those of the next.
+    /// The held-back series with their stored labels. Each label set is a prefix of the next.
     held: Vec<(Labels, T)>,
 }
 
 impl<T> Order<T> {
-    /// The order of series that show `added` besides their own labels.
+    /// Creates the reordering for series that get the external labels `added`.
     pub(super) fn new(added: &Labels) -> Self {
         Self {
             last_added: added.iter().next_back().map(|(name, _)| name.to_owned()),
@@ -24,7 +24,7 @@ impl<T> Order<T> {
         }
     }
 
-    /// Takes the next series, whose own labels are `own`, and gives those whose turn has come to `out`.
+    /// Accepts the next series, with stored labels `own`, and moves the series whose position is final to `out`.
     pub(super) fn push(&mut self, own: Labels, part: T, out: &mut VecDeque<T>) {
         let Some(last_added) = &self.last_added else {
             out.push_back(part);
@@ -36,18 +36,18 @@ impl<T> Order<T> {
         self.held.push((own, part));
     }
 
-    /// How many are held back.
+    /// Returns the number of held-back series.
     pub(super) fn held_back(&self) -> usize {
         self.held.len()
     }
 
-    /// Gives the rest, when no series follows.
+    /// Moves the remaining series to `out` at the end of the input.
     pub(super) fn finish(&mut self, out: &mut VecDeque<T>) {
         out.extend(self.held.drain(..).rev().map(|(_, part)| part));
     }
 }
 
-/// Whether the series with the labels `own`, which came later, goes before the one with the labels `held`.
+/// Returns whether the later series `own` sorts before `held` once external labels are added.
 fn goes_before(own: &Labels, held: &Labels, last_added: &str) -> bool {
     let ((text, ends), (held_text, held_ends)) = (own.raw(), held.raw());
     let is_longer = ends.len() > held_ends.len() && ends.starts_with(held_ends) && text.starts_with(held_text);
@@ -57,12 +57,12 @@ fn goes_before(own: &Labels, held: &Labels, last_added: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::external::with_external;
+    use crate::merge::external_labels::with_external;
     use proptest::prelude::*;
 
     proptest! {
         #[test]
-        fn what_is_held_back_comes_where_its_labels_belong(
+        fn output_is_sorted_by_labels_including_external_ones(
             sets in proptest::collection::btree_set(proptest::collection::btree_map("[acegi]", "[xy]", 0..5), 1..40),
             added in proptest::collection::btree_map("[bdfhj]", "[xy]", 0..4),
         ) {

@@ -1,11 +1,11 @@
-//! Reading a range of an object: hedged, counted, and with a bound on what is in flight.
+//! Range reads from the bucket, with hedging, metrics and in-flight limits.
 //!
-//! Object stores answer most requests fast and a few of them very late. A request whose response starts later than nine of ten did,
-//! or stalls, is sent a second time, and a third; the first complete response wins. Hedges are paid from an allowance that grows with
-//! every read, so a store that is slow as a whole is not asked twice for everything.
+//! Object stores have long latency tails. A request that stalls, or whose response has not started by about the 90th
+//! percentile latency, is sent again, up to three times in all; the first complete response wins. Hedges draw on a
+//! budget that grows with each read, so a uniformly slow store does not get every request twice.
 
 use super::{
-    circuit_breaker::Patience,
+    circuit_breaker::CircuitBreaker,
     metrics::GatewayMetrics,
     settings::GatewaySettings,
     sparse::{Sieve, kept_bytes, read_file, span},
@@ -29,27 +29,27 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
-/// Requests for the same range at the same time, at most.
+/// Maximum number of concurrent requests for one range.
 const ATTEMPTS_MAX: usize = 3;
-/// Latencies remembered.
-const REMEMBERED: usize = 256;
-/// As long as fewer are known, the delay is [`DELAY_UNKNOWN`].
-const KNOWN_MIN: usize = 16;
+/// Number of recent latencies kept.
+const LATENCY_SAMPLES: usize = 256;
+/// With fewer latency samples than this, [`DELAY_UNKNOWN`] is assumed.
+const LATENCY_SAMPLES_MIN: usize = 16;
 const DELAY_UNKNOWN: Duration = Duration::from_millis(50);
-/// Hedges come no sooner: below, the network's own jitter would set them off.
+/// Minimum hedge delay. Below this, network jitter alone would trigger hedges.
 const DELAY_MIN: Duration = Duration::from_millis(4);
 const DELAY_MAX: Duration = Duration::from_secs(2);
-/// So many bytes per millisecond are expected once an answer flows (50 MB/s).
+/// Expected transfer rate once a response has started (50 MB/s).
 const BYTES_PER_MS: u64 = 50_000;
-/// A hedge costs as much as this many reads bring in: at most one read in eight is hedged in the long run.
+/// Reads needed to earn one hedge, which bounds the long-term hedge rate.
 const READS_PER_HEDGE: u32 = 8;
-/// Hedges that may come at once after a quiet time.
+/// Maximum burst of hedges.
 const HEDGES_SAVED_MAX: u32 = 64;
-/// Reads under way at the same time, at least, however near the store is.
-const AT_ONCE_MIN: usize = 16;
-/// So many more for each millisecond that the fastest answer takes.
-const AT_ONCE_PER_MS: usize = 8;
-/// The unit of the bound on bytes in flight.
+/// Minimum read concurrency, however low the store's latency.
+const CONCURRENCY_MIN: usize = 16;
+/// Additional read concurrency per millisecond of the store's lowest latency.
+const CONCURRENCY_PER_MS: usize = 8;
+/// Bytes per permit of the in-flight byte limit.
 const GATE_UNIT: u64 = 4096;
 /// The most that the HTTP client buffers of one response.
 const CONNECTION_BYTES: u64 = 400 << 10;
@@ -57,60 +57,60 @@ const CONNECTION_BYTES: u64 = 400 << 10;
 /// Reads ranges of one bucket.
 pub(super) struct Reads {
     env: Env,
-    patience: Patience,
+    breaker: CircuitBreaker,
     metrics: GatewayMetrics,
-    pace: Mutex<Pace>,
-    /// Requests at the same time, hedges not counted.
+    tracker: Mutex<LatencyTracker>,
+    /// Limits concurrent requests, excluding hedges.
     slots: Semaphore,
     slots_max: usize,
-    /// Bytes on their way.
+    /// Limits in-flight bytes, in units of `GATE_UNIT`.
     gate: Semaphore,
-    /// What the gate holds when nothing is in flight.
+    /// Total number of permits in `gate`.
     gate_units: u32,
     /// Set once a response was a local file.
     is_local: AtomicBool,
 }
 
 /// How long responses take to start, and what may be spent on hedges.
-struct Pace {
-    /// Latencies in microseconds, the newest over the oldest.
+struct LatencyTracker {
+    /// A ring buffer of recent latencies in microseconds.
     latencies: Vec<u32>,
     next: usize,
-    /// The latency that nine of ten reads stay below.
-    usual: Option<Duration>,
-    /// That of the fastest read remembered, in microseconds.
+    /// The 90th percentile latency.
+    p90: Option<Duration>,
+    /// The lowest recent latency in microseconds.
     fastest: Option<u32>,
-    /// In eighths of a hedge.
+    /// The hedge budget. Each read adds one, and a hedge costs `READS_PER_HEDGE`.
     allowance: u32,
 }
 
-impl Pace {
-    fn note(&mut self, took: Duration) {
-        let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        match self.latencies.len() < REMEMBERED {
+impl LatencyTracker {
+    fn record(&mut self, elapsed: Duration) {
+        let micros = u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX);
+        match self.latencies.len() < LATENCY_SAMPLES {
             true => self.latencies.push(micros),
             false => self.latencies[self.next] = micros,
         }
-        self.next = (self.next + 1) % REMEMBERED;
+        self.next = (self.next + 1) % LATENCY_SAMPLES;
         let known = self.latencies.len();
-        if known == KNOWN_MIN || (known > KNOWN_MIN && self.next.is_multiple_of(16)) {
+        if known == LATENCY_SAMPLES_MIN || (known > LATENCY_SAMPLES_MIN && self.next.is_multiple_of(16)) {
             let mut sorted = self.latencies.clone();
             let (_, ninth, _) = sorted.select_nth_unstable(known * 9 / 10);
-            self.usual = Some(Duration::from_micros(u64::from(*ninth)));
+            self.p90 = Some(Duration::from_micros(u64::from(*ninth)));
             self.fastest = self.latencies.iter().min().copied();
         }
     }
 
     fn delay(&self, bytes: u64) -> Duration {
         let flow = Duration::from_millis(bytes / BYTES_PER_MS);
-        let usual = self.usual.unwrap_or(DELAY_UNKNOWN);
-        (usual + usual / 4 + flow).clamp(DELAY_MIN, DELAY_MAX)
+        let p90 = self.p90.unwrap_or(DELAY_UNKNOWN);
+        (p90 + p90 / 4 + flow).clamp(DELAY_MIN, DELAY_MAX)
     }
 
-    /// How many reads are worth having under way. A store that is near is kept busy by a few, and each takes tens of kilobytes. The
-    /// fastest answer tells how near it is: others may have waited for each other.
-    fn at_once(&self) -> usize {
-        let wanted = |micros: u32| AT_ONCE_MIN + micros as usize * AT_ONCE_PER_MS / 1000;
+    /// Returns the useful read concurrency. A few reads saturate a low-latency store, and each takes tens of kilobytes.
+    /// Uses the lowest latency, since the others may include queueing.
+    fn concurrency(&self) -> usize {
+        let wanted = |micros: u32| CONCURRENCY_MIN + micros as usize * CONCURRENCY_PER_MS / 1000;
         self.fastest.map_or(usize::MAX, wanted)
     }
 
@@ -135,13 +135,13 @@ impl Reads {
         let gate_units = settings.in_flight_bytes_max / GATE_UNIT;
         let gate_units = u32::try_from(gate_units).unwrap_or(u32::MAX >> 4).max(1);
         Self {
-            patience: Patience::new(env.clone(), bucket),
+            breaker: CircuitBreaker::new(env.clone(), bucket),
             env,
             metrics,
-            pace: Mutex::new(Pace {
+            tracker: Mutex::new(LatencyTracker {
                 latencies: Vec::new(),
                 next: 0,
-                usual: None,
+                p90: None,
                 fastest: None,
                 allowance: HEDGES_SAVED_MAX * READS_PER_HEDGE / 2,
             }),
@@ -153,14 +153,14 @@ impl Reads {
         }
     }
 
-    /// How many reads one query should have under way.
-    pub(super) fn at_once(&self) -> usize {
-        self.pace.lock().at_once().min(self.slots_max)
+    /// Returns how many reads one query should keep in flight.
+    pub(super) fn concurrency(&self) -> usize {
+        self.tracker.lock().concurrency().min(self.slots_max)
     }
 
     /// Whether the circuit breaker is open.
     pub(super) fn is_unresponsive(&self) -> bool {
-        self.patience.check().is_err()
+        self.breaker.check().is_err()
     }
 
     /// Whether the bucket is known to be a directory, where requests have no latency to hide.
@@ -168,32 +168,32 @@ impl Reads {
         self.is_local.load(Relaxed)
     }
 
-    /// Reads `range` of an object; gives exactly so many bytes, or an error, which comes soon when the bucket does not answer.
+    /// Reads exactly `range` of an object. Fails fast if the bucket is unresponsive.
     pub(super) async fn range(&self, path: &Path, range: Range<u64>) -> Result<Bytes, object_store::Error> {
         self.runs(path, &[range]).await
     }
 
     /// Like [`Self::range`] for several ascending runs, which are read in one request and concatenated.
     pub(super) async fn runs(&self, path: &Path, runs: &[Range<u64>]) -> Result<Bytes, object_store::Error> {
-        self.patience.check()?;
+        self.breaker.check()?;
         let range = span(runs);
         let length = range.end - range.start;
         let memory = kept_bytes(runs).max(length.min(CONNECTION_BYTES));
         let units = u32::try_from(memory.div_ceil(GATE_UNIT)).unwrap_or(u32::MAX);
-        // A range larger than all that may be in flight has the gate to itself.
+        // A read larger than the in-flight limit takes all permits.
         let _slot = self.slots.acquire().await;
         let _held = self.gate.acquire_many(units.min(self.gate_units)).await;
         self.metrics.fetches.inc();
         self.metrics.fetched_bytes.inc_by(length);
-        let read = self.patience.wait(path, self.hedged(path, runs, length)).await;
+        let read = self.breaker.wait(path, self.hedged(path, runs, length)).await;
         read.inspect(|_| trace::bucket_read(0, length))
     }
 
     async fn hedged(&self, path: &Path, runs: &[Range<u64>], length: u64) -> Result<Bytes, object_store::Error> {
         let (mut delay, stall) = {
-            let mut pace = self.pace.lock();
-            pace.earn();
-            (pace.delay(0), pace.delay(length))
+            let mut tracker = self.tracker.lock();
+            tracker.earn();
+            (tracker.delay(0), tracker.delay(length))
         };
         let (progress, mut seen) = (AtomicU64::new(0), 0);
         let mut attempts = FuturesUnordered::new();
@@ -213,7 +213,7 @@ impl Reads {
                 false => Some(attempts.next().await),
             };
             let Some(outcome) = outcome else {
-                may_hedge = self.pace.lock().spend();
+                may_hedge = self.tracker.lock().spend();
                 if may_hedge {
                     self.metrics.hedges.inc();
                     attempts.push(self.attempt(path, runs, &progress));
@@ -223,13 +223,13 @@ impl Reads {
             };
             match (outcome, failure.take()) {
                 (Some(Ok(bytes)), _) => return Ok(bytes),
-                // Another attempt may still bring it.
+                // Another attempt may still succeed.
                 (Some(Err(error)), _) => failure = Some(error),
                 (None, Some(error)) => return Err(error),
                 (None, None) => return Err(failed(path, "no response")),
             }
             if failure.is_some() {
-                // The store has tried again by itself; a hedge would not help now.
+                // The client has already retried, so a hedge would not help.
                 may_hedge = false;
             }
         }
@@ -242,10 +242,10 @@ impl Reads {
         runs: &[Range<u64>],
         progress: &AtomicU64,
     ) -> Result<Bytes, object_store::Error> {
-        let (begun, range) = (self.env.clock.monotonic(), span(runs));
+        let (started, range) = (self.env.clock.monotonic(), span(runs));
         trace::bucket_read(1, 0);
-        let got = self.patience.get(path, range.clone()).await?;
-        self.pace.lock().note(self.env.clock.monotonic().saturating_sub(begun));
+        let got = self.breaker.get(path, range.clone()).await?;
+        self.tracker.lock().record(self.env.clock.monotonic().saturating_sub(started));
         progress.fetch_add(1, Relaxed);
         let check = |end: u64| match end == range.end {
             true => Ok(()),
@@ -291,50 +291,50 @@ fn failed(path: &Path, reason: impl std::fmt::Display) -> object_store::Error {
 mod tests {
     use super::*;
 
-    fn pace() -> Pace {
-        Pace {
+    fn tracker() -> LatencyTracker {
+        LatencyTracker {
             latencies: Vec::new(),
             next: 0,
-            usual: None,
+            p90: None,
             fastest: None,
             allowance: 0,
         }
     }
 
     #[test]
-    fn the_delay_follows_what_is_usual_and_not_what_is_rare() {
-        let mut pace = pace();
-        assert_eq!(pace.delay(0), DELAY_UNKNOWN + DELAY_UNKNOWN / 4);
+    fn hedge_delay_tracks_p90_latency_and_ignores_outliers() {
+        let mut tracker = tracker();
+        assert_eq!(tracker.delay(0), DELAY_UNKNOWN + DELAY_UNKNOWN / 4);
         for number in 0..1000 {
             let ms = if number % 20 == 0 { 500 } else { 30 };
-            pace.note(Duration::from_millis(ms));
+            tracker.record(Duration::from_millis(ms));
         }
-        assert_eq!(pace.delay(0), Duration::from_micros(37_500));
-        assert_eq!(pace.delay(5_000_000), Duration::from_micros(137_500));
-        (0..REMEMBERED).for_each(|_| pace.note(Duration::from_micros(10)));
-        assert_eq!(pace.delay(0), DELAY_MIN);
-        (0..REMEMBERED).for_each(|_| pace.note(Duration::from_secs(60)));
-        assert_eq!(pace.delay(0), DELAY_MAX);
+        assert_eq!(tracker.delay(0), Duration::from_micros(37_500));
+        assert_eq!(tracker.delay(5_000_000), Duration::from_micros(137_500));
+        (0..LATENCY_SAMPLES).for_each(|_| tracker.record(Duration::from_micros(10)));
+        assert_eq!(tracker.delay(0), DELAY_MIN);
+        (0..LATENCY_SAMPLES).for_each(|_| tracker.record(Duration::from_secs(60)));
+        assert_eq!(tracker.delay(0), DELAY_MAX);
     }
 
     #[test]
-    fn a_near_store_is_asked_for_less_at_once() {
-        let mut pace = pace();
-        assert_eq!(pace.at_once(), usize::MAX, "nothing is known");
-        // The others waited for each other.
-        (0..REMEMBERED).for_each(|number| pace.note(Duration::from_micros(500 + 100 * number as u64)));
-        assert_eq!(pace.at_once(), AT_ONCE_MIN + 4);
-        (0..REMEMBERED).for_each(|_| pace.note(Duration::from_millis(30)));
-        assert_eq!(pace.at_once(), AT_ONCE_MIN + 240);
+    fn read_concurrency_scales_with_minimum_latency() {
+        let mut tracker = tracker();
+        assert_eq!(tracker.concurrency(), usize::MAX, "nothing is known");
+        // All but the fastest read include queueing time.
+        (0..LATENCY_SAMPLES).for_each(|number| tracker.record(Duration::from_micros(500 + 100 * number as u64)));
+        assert_eq!(tracker.concurrency(), CONCURRENCY_MIN + 4);
+        (0..LATENCY_SAMPLES).for_each(|_| tracker.record(Duration::from_millis(30)));
+        assert_eq!(tracker.concurrency(), CONCURRENCY_MIN + 240);
     }
 
     #[test]
-    fn hedges_are_paid_for() {
-        let mut pace = pace();
+    fn hedges_are_limited_to_one_in_eight_reads() {
+        let mut tracker = tracker();
         let mut hedges = 0;
         for _ in 0..800 {
-            pace.earn();
-            hedges += u32::from(pace.spend());
+            tracker.earn();
+            hedges += u32::from(tracker.spend());
         }
         assert_eq!(hedges, 100);
     }

@@ -1,4 +1,4 @@
-//! A block of the bucket: its header at hand or fetched, entries of series and chunks read when asked for.
+//! A block in the bucket, whose series entries and chunks are read on demand.
 
 use super::{
     Shared,
@@ -28,13 +28,13 @@ use std::sync::{
 };
 use ulid::Ulid;
 
-/// Guess for the size of a chunk when the block does not tell its largest; as Thanos guesses.
+/// Assumed chunk size if `meta.json` has no maximum; the same as in Thanos.
 const CHUNK_BYTES_GUESS: u64 = 16_000;
 
-/// What stands behind the data of a chunk.
+/// Size of the CRC32C after a chunk's data.
 const CHECKSUM_BYTES: usize = 4;
 
-/// How often a chunk is read again because it turned out longer than guessed: for its length, then for its data.
+/// Maximum rereads of a chunk that is longer than estimated: one for its length and one for its data.
 const REREADS_MAX: usize = 2;
 
 /// Series whose entries are read at once to see whether a deletion left any of their samples.
@@ -46,7 +46,7 @@ pub const BLOCK_VANISHED: &str = "is not in the bucket any more";
 
 /// A block that is served.
 pub(super) struct RemoteBlock {
-    /// What is known of it, shared with whoever looks through the bucket.
+    /// The block's metadata and file list, shared with the sync ledger.
     pub(super) known: Arc<ManifestBlock>,
     pub(super) tenant: Tenant,
     /// External labels that its series show and matchers see.
@@ -78,12 +78,12 @@ pub(super) struct BlockStatus {
     pub(super) prepared: AtomicBool,
     /// Set while a query loads its header. If the query fails or is canceled, the next sync loads it.
     pub(super) wanted: AtomicBool,
-    /// Set when the header turned out damaged: the next sync fetches a new one.
+    /// Set when the header appears corrupt, so that the next sync downloads it again.
     pub(super) suspect: AtomicBool,
-    /// Set once that was done.
+    /// Set once the header has been downloaded again.
     pub(super) renewed: AtomicBool,
-    /// Set once the log was told of damage.
-    told: AtomicBool,
+    /// Set once corruption has been logged.
+    logged: AtomicBool,
 }
 
 /// Whether a query uses the cache for its series entries, or for its chunks.
@@ -94,13 +94,13 @@ pub(super) enum Caching {
     Bypass,
 }
 
-/// A chunk that is wanted.
+/// A chunk to read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ChunkWant {
     pub(super) chunk: ChunkRef,
-    /// Where in the segment it likely ends.
+    /// The estimated end offset in the segment.
     pub(super) end: u64,
-    /// Which series of the batch it is for.
+    /// Index of the chunk's series in the batch.
     pub(super) series: usize,
 }
 
@@ -110,45 +110,45 @@ impl ChunkWant {
     }
 }
 
-/// Entries of series fetched for a query. Of a question over everything there are some of every block, so this is small.
+/// Series entries fetched for a query. Kept compact, since a broad query holds one of these for every block.
 #[derive(Default)]
 pub(super) struct Entries {
-    /// The entries, one behind the other.
+    /// The concatenated entries.
     bytes: Vec<u8>,
-    /// Where in them each begins and ends. Ascending by id once all were added, none twice.
-    places: Vec<(u32, u32, u32)>,
+    /// The series ID and the start and end in `bytes` of each entry. IDs are unique, and sorted by `finish`.
+    offsets: Vec<(u32, u32, u32)>,
 }
 
 impl SeriesBytes for Entries {
     fn entry(&self, id: u32) -> Option<&[u8]> {
-        let found = self.places.binary_search_by_key(&id, |(id, ..)| *id).ok()?;
-        let (_, begin, end) = self.places[found];
+        let found = self.offsets.binary_search_by_key(&id, |(id, ..)| *id).ok()?;
+        let (_, begin, end) = self.offsets[found];
         self.bytes.get(begin as usize..end as usize)
     }
 }
 
 impl Entries {
-    /// Takes in what begins with the entry `wanted` and goes on with what is told of the one behind it.
+    /// Adds `bytes`: the entry `wanted`, followed by any fetched part of the next entry.
     fn add(&mut self, wanted: &EntryRange, bytes: &[u8]) {
         let length = (wanted.range.end - wanted.range.start) as usize;
         let begin = self.bytes.len();
-        let places = [begin, begin + length, begin + bytes.len()].map(u32::try_from);
-        // Beyond 4 GiB there are none; whoever looks for one finds it missing.
-        let [Ok(begin), Ok(behind), Ok(end)] = places else {
+        let offsets = [begin, begin + length, begin + bytes.len()].map(u32::try_from);
+        // Entries beyond 4 GiB are dropped, and lookups report them as missing.
+        let [Ok(begin), Ok(behind), Ok(end)] = offsets else {
             return;
         };
         self.bytes.extend_from_slice(bytes);
-        // One that is wanted itself is never told of as the one behind.
+        // `behind` never names an entry that is itself wanted, so IDs stay unique.
         if let Some((next, _)) = wanted.behind.filter(|_| end > behind) {
-            self.places.push((next, behind, end));
+            self.offsets.push((next, behind, end));
         }
-        self.places.push((wanted.id, begin, end));
+        self.offsets.push((wanted.id, begin, end));
     }
 
-    /// Puts them in order when all were added.
+    /// Sorts the entries by ID. Call it after the last `add`.
     fn finish(mut self) -> Self {
-        self.places.sort_unstable_by_key(|(id, ..)| *id);
-        self.places.shrink_to_fit();
+        self.offsets.sort_unstable_by_key(|(id, ..)| *id);
+        self.offsets.shrink_to_fit();
         self.bytes.shrink_to_fit();
         self
     }
@@ -261,18 +261,19 @@ impl RemoteBlock {
             .map(Vec::as_slice)
     }
 
-    /// Whether this is the block as it is now `known`.
+    /// Returns whether `known` has the same files and metadata as this block.
     pub(super) fn is(&self, known: &Arc<ManifestBlock>) -> bool {
         Arc::ptr_eq(&self.known, known) || (self.known.files == known.files && self.known.meta == known.meta)
     }
 
-    /// What a query says when the header is damaged; has it fetched anew.
+    /// Builds the query error for a corrupt header, and schedules a new download.
     pub(super) fn suspect_index(&self, error: IndexError) -> SelectError {
         self.status.suspect.store(true, Ordering::Relaxed);
         self.corrupt(error)
     }
 
-    /// What a query says when the entry of a series is damaged. The header may be that of another index, which a new one rules out.
+    /// Builds the query error for a corrupt series entry. The header may belong to a different index, so it is
+    /// downloaded again once.
     pub(super) fn suspect_entry(&self, error: IndexError) -> SelectError {
         match self.status.renewed.load(Ordering::Relaxed) {
             true => self.corrupt(error),
@@ -280,16 +281,17 @@ impl RemoteBlock {
         }
     }
 
-    /// What a query says of damage. The log is told once of each block, however much of it is damaged.
+    /// Builds the query error for corrupt data. Logs only the first one per block.
     pub(super) fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
-        if !self.status.told.swap(true, Ordering::Relaxed) {
+        if !self.status.logged.swap(true, Ordering::Relaxed) {
             tracing::error!(block = %self.ulid(), %error, "a block is damaged: responses omit the damaged data and carry a warning");
         }
         select_error(&self.ulid().to_string(), error)
     }
 
-    /// What a query says when the bucket does not give a file. One that is gone is no reason to do without other blocks.
-    fn not_read(&self, file: &str, error: object_store::Error) -> SelectError {
+    /// Builds the query error for a failed read. A missing file is reported as corruption, so that the query can
+    /// continue with other blocks.
+    fn read_error(&self, file: &str, error: object_store::Error) -> SelectError {
         if matches!(error, object_store::Error::NotFound { .. }) {
             self.status.missing.store(true, Ordering::Relaxed);
         }
@@ -301,7 +303,7 @@ impl RemoteBlock {
         }
     }
 
-    /// The entries of the ascending `ids`, from the cache as far as they are there.
+    /// Returns the entries of the ascending `ids`, from the cache or else the bucket.
     pub(super) async fn entries(
         &self,
         shared: &Shared,
@@ -338,16 +340,16 @@ impl RemoteBlock {
                 let read = shared.reads.runs(&object, &fetch.runs).await;
                 read.map(|bytes| (bytes, fetch))
             });
-        let mut reads = futures::stream::iter(reads).buffer_unordered(shared.reads.at_once());
+        let mut reads = futures::stream::iter(reads).buffer_unordered(shared.reads.concurrency());
         while let Some((bytes, fetch)) = reads
             .try_next()
             .await
-            .map_err(|error| self.not_read(INDEX_FILE, error))?
+            .map_err(|error| self.read_error(INDEX_FILE, error))?
         {
             shared.metrics.needed_bytes.inc_by(bytes.len() as u64);
             entries.bytes.reserve(bytes.len());
-            for (start, place, wants) in fetch.layout() {
-                let run = &bytes[place];
+            for (start, position, wants) in fetch.layout() {
+                let run = &bytes[position];
                 for want in wants {
                     let entry = &run[(want.begin - start) as usize..(want.end - start) as usize];
                     if caching == Caching::On {
@@ -369,7 +371,8 @@ impl RemoteBlock {
         Part::chunk(self.ulid(), chunk.segment(), chunk.offset())
     }
 
-    /// The chunks of a series as wishes for reading; `behind` is the chunk behind the last of them. Those that cannot be there are noted.
+    /// Returns the byte ranges to read for a series' chunks. `behind` is the chunk after the last one. Chunks that lie
+    /// outside their segment are skipped and recorded in `gaps`.
     pub(super) fn wants(&self, chunks: &[ChunkRef], behind: Option<&ChunkRef>, gaps: &Gaps) -> Vec<ChunkWant> {
         let stats = self
             .meta()
@@ -380,15 +383,15 @@ impl RemoteBlock {
         let mut wants = Vec::with_capacity(chunks.len());
         for (index, chunk) in chunks.iter().enumerate() {
             let size = self.segment_size(chunk);
-            let place = |chunk: &ChunkRef| (chunk.segment(), chunk.offset());
+            let position = |chunk: &ChunkRef| (chunk.segment(), chunk.offset());
             if u64::from(chunk.offset()) >= size {
                 gaps.note(A_CHUNK, &self.damaged(chunk, "it lies outside of its segment"));
                 continue;
             }
-            let next = chunks.get(index + 1).or(behind).map(place);
+            let next = chunks.get(index + 1).or(behind).map(position);
             wants.push(ChunkWant {
                 chunk: *chunk,
-                end: likely_end(place(chunk), next, guess, size),
+                end: likely_end(position(chunk), next, guess, size),
                 series: 0,
             });
         }
@@ -399,8 +402,8 @@ impl RemoteBlock {
         self.segments.get(chunk.segment() as usize).copied().unwrap_or(0)
     }
 
-    /// Of the wanted chunks those that are at hand, each with the series it is for, and the ranges to read for the others.
-    pub(super) fn at_hand(
+    /// Returns the cached chunks among `wants`, each with its series index, and a read plan for the rest.
+    pub(super) fn cached_and_plan(
         &self,
         shared: &Shared,
         wants: &[ChunkWant],
@@ -430,7 +433,8 @@ impl RemoteBlock {
         (found, plan(missing, &shared.settings.plan_bounds(streams)))
     }
 
-    /// Reads one range; gives each chunk wanted of it with the series it is for. One that is damaged is left out and noted.
+    /// Executes one fetch and returns its chunks, each with its series index. Corrupt chunks are skipped and recorded
+    /// in `gaps`.
     pub(super) async fn read(
         &self,
         shared: &Shared,
@@ -441,15 +445,15 @@ impl RemoteBlock {
     ) -> Result<Vec<(usize, Chunk)>, SelectError> {
         let path = chunks_object(self.ulid(), fetch.file);
         let bytes = shared.reads.runs(&path, &fetch.runs).await;
-        let bytes = bytes.map_err(|error| self.not_read(path.as_ref(), error));
-        let Some(bytes) = gaps.bear("a part of a block", bytes)? else {
+        let bytes = bytes.map_err(|error| self.read_error(path.as_ref(), error));
+        let Some(bytes) = gaps.tolerate("a part of a block", bytes)? else {
             return Ok(Vec::new());
         };
         let (mut chunks, mut longer) = (Vec::with_capacity(fetch.wants.len()), Vec::new());
         let mut needed = 0;
-        for (start, place, inside) in fetch.layout() {
+        for (start, position, inside) in fetch.layout() {
             // A chunk that is longer than guessed must not continue in the next run.
-            let run = bytes.slice(place);
+            let run = bytes.slice(position);
             for want in inside {
                 let ChunkWant { chunk, series, .. } = wants[want.number];
                 let offset = (want.begin - start) as usize;
@@ -463,7 +467,7 @@ impl RemoteBlock {
                         needed += frame.len;
                         // A cached slice would keep the whole buffer alive.
                         let whole = Bytes::copy_from_slice(&run[offset..offset + frame.len]);
-                        // The checksum stands behind the data.
+                        // The checksum follows the data.
                         let end = whole.len() - CHECKSUM_BYTES;
                         let data = whole.slice(end - frame.data.len()..end);
                         shared.cache.put(self.chunk_part(&chunk), whole);
@@ -484,14 +488,14 @@ impl RemoteBlock {
         drop(bytes);
         for (series, chunk, needed) in longer {
             let read = self.read_longer(shared, &chunk, needed).await;
-            if let Some((encoding, data)) = gaps.bear(A_CHUNK, read)? {
+            if let Some((encoding, data)) = gaps.tolerate(A_CHUNK, read)? {
                 chunks.push((series, chunk_of(&chunk, encoding, data)));
             }
         }
         Ok(chunks)
     }
 
-    /// Reads a chunk that is longer than was guessed.
+    /// Rereads a chunk that is longer than estimated.
     async fn read_longer(&self, shared: &Shared, chunk: &ChunkRef, needed: usize) -> Result<(u8, Bytes), SelectError> {
         let path = chunks_object(self.ulid(), chunk.segment());
         let start = u64::from(chunk.offset());
@@ -501,7 +505,7 @@ impl RemoteBlock {
                 break;
             }
             let bytes = shared.reads.range(&path, start..start + needed).await;
-            let bytes = bytes.map_err(|error| self.not_read(path.as_ref(), error))?;
+            let bytes = bytes.map_err(|error| self.read_error(path.as_ref(), error))?;
             match read_frame(&bytes, 0) {
                 Ok(frame) => return Ok((frame.encoding, frame.data)),
                 Err(FrameError::Truncated { needed: more }) => needed = more as u64,

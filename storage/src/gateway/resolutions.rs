@@ -131,23 +131,23 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
         index,
         skipped: Vec::new(),
     };
-    let near = candidates(blocks, with_neighbours(range, coarsest), resolution);
-    let mut choices = Vec::from_iter(near.iter().copied().map(choice));
-    for (place, coarse) in near.iter().map(|index| blocks[*index]).enumerate() {
+    let nearby = candidates(blocks, with_neighbours(range, coarsest), resolution);
+    let mut choices = Vec::from_iter(nearby.iter().copied().map(choice));
+    for (position, coarse) in nearby.iter().map(|index| blocks[*index]).enumerate() {
         let is_finer = |other: &Lineage| {
             (other.resolution < coarse.resolution && other.block.stream == coarse.block.stream)
                 && other.block.range.overlaps(coarse.block.range)
                 && other.sources.iter().any(|source| has(coarse, source))
         };
-        let others = (0..near.len()).filter(|_| coarse.resolution > 0);
-        let finer = Vec::from_iter(others.filter(|other| is_finer(blocks[near[*other]])));
-        let block = |other: &usize| blocks[near[*other]];
+        let others = (0..nearby.len()).filter(|_| coarse.resolution > 0);
+        let finer = Vec::from_iter(others.filter(|other| is_finer(blocks[nearby[*other]])));
+        let block = |other: &usize| blocks[nearby[*other]];
         let uncovered = uncovered_backfill(coarse, &Vec::from_iter(finer.iter().map(block)));
         for other in &finer {
             let span = whole_windows(block(other).block.range, coarse.resolution);
             let held = spans(block(other)).into_iter();
             for covered in held.flat_map(|held| outside(whole_windows(held, coarse.resolution), &uncovered)) {
-                add_interval(&mut choices[place].skipped, covered);
+                add_interval(&mut choices[position].skipped, covered);
             }
             // There the windows stand for the samples of the finer block too.
             if block(other).sources.iter().all(|source| has(coarse, source)) {

@@ -1,17 +1,17 @@
-//! Queries of one tenant over its blocks.
+//! Queries over one tenant's blocks.
 //!
-//! Which series match is known from the headers of the blocks. In a first round the entries of those are read, of all blocks at once,
-//! and series with the same labels joined; in a second their chunks. An answer that is too large for that comes piece by piece while
-//! the asker consumes it.
+//! The index headers determine which series match. A first round of reads fetches their entries from all blocks
+//! concurrently and joins series with equal labels; a second fetches their chunks. Large results are streamed in
+//! batches as the client consumes them.
 
 use super::{
     Shared,
     batch::RemoteSet,
-    block_cursor::Lane,
+    block_cursor::BlockCursor,
     choose::Chosen,
     coverage::{Read, is_uncut},
     failure::Failure,
-    merge::{Lanes, is_large},
+    merge::{CursorMerge, is_large},
     remote::RemoteBlock,
     resolutions::skipped_by,
     state::State,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     block::label_list,
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
-    external::rewrite_matchers,
+    merge::external_labels::rewrite_matchers,
     index::{Index, IndexError},
     warnings::Gaps,
 };
@@ -46,7 +46,7 @@ use std::{
 };
 use ulid::Ulid;
 
-/// What answers call a block that they lack.
+/// How warnings refer to a skipped block.
 const A_BLOCK: &str = "a block";
 
 /// How long a query waits for the sync that looks for the replacement of a missing block.
@@ -60,7 +60,7 @@ type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 enum Choice {
     /// This gateway.
     Own,
-    /// A querier, from catalogs that told it of all gaps.
+    /// A querier, from catalogs that already reported all gaps.
     Assigned,
     /// A caller that names blocks for reasons of its own.
     Named,
@@ -139,7 +139,8 @@ impl Select for TenantBlocks {
     }
 }
 
-/// The values of the label `name` in a block, or its label names. `own` are the matchers that are left for its own labels.
+/// Returns a block's values of the label `name`, or its label names if `name` is `None`. `own` holds the matchers that
+/// apply to series labels.
 async fn labels_of<'b>(
     (block, index, deleted): (&'b RemoteBlock, &'b Index, &[u32]),
     name: Option<&str>,
@@ -156,7 +157,7 @@ async fn labels_of<'b>(
         return Ok(names);
     };
     match block.visible.get(name) {
-        // The value exists where a series does.
+        // An external label's value is returned only if some series matches.
         Some(value) => {
             let ids = index.matching_except(own, deleted, pace).await?;
             Ok(Vec::from_iter(ids.first().map(|_| value)))
@@ -181,11 +182,11 @@ impl TenantBlocks {
         let gaps = Gaps::new(warnings);
         for (block, index, _) in &blocks {
             if let Some(own) = rewrite_matchers(matchers, &block.visible)
-                && let Some(deleted) = gaps.bear(A_BLOCK, block.deleted_series(&self.shared, index).await)?
+                && let Some(deleted) = gaps.tolerate(A_BLOCK, block.deleted_series(&self.shared, index).await)?
             {
                 let texts = labels_of((block, index, deleted), name, &own, &mut pace).await;
                 pace.check()?;
-                let texts = gaps.bear(A_BLOCK, texts.map_err(|error| block.suspect_index(error)))?;
+                let texts = gaps.tolerate(A_BLOCK, texts.map_err(|error| block.suspect_index(error)))?;
                 for text in label_list(texts.unwrap_or_default(), limit)?.items {
                     found.add(&text)?;
                     if pace.visit(1) {
@@ -194,7 +195,7 @@ impl TenantBlocks {
                 }
             }
         }
-        Ok(found.into_list(gaps.told()))
+        Ok(found.into_list(gaps.warnings()))
     }
 
     /// Opens the blocks that `choose` picks, and returns them with the warnings for `range`. If one has been found
@@ -265,8 +266,8 @@ impl TenantBlocks {
         }
     }
 
-    /// Those of the blocks that may hold what is asked for, each with its header. One whose header cannot be had is left out with a
-    /// warning.
+    /// Loads the headers of the blocks whose external labels match. A block whose header cannot be fetched is skipped
+    /// with a warning.
     async fn open(
         &self,
         mut blocks: Vec<Arc<RemoteBlock>>,
@@ -312,7 +313,8 @@ impl TenantBlocks {
         }
     }
 
-    /// Finds the series and where their chunks are; they come by labels, with identities if there is a `key` to make them with.
+    /// Finds the matching series and their chunk references, in label order. With a `key`, also computes series
+    /// identities.
     async fn find(&self, mut request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
         let resolution = self.resolution_for(&request);
         // As in Thanos, these match the label of a block and never that of a series.
@@ -352,38 +354,38 @@ impl TenantBlocks {
             None => Default::default(),
         };
         let gaps = Arc::new(Gaps::new(warnings));
-        let mut lanes = lanes_of(&opened, &request.matchers, &gaps).await?;
-        let mut turn = None;
-        if is_large(&lanes, &self.shared.settings)? {
-            // Nothing is held while it waits.
-            let blocks = lanes.len();
-            drop(lanes);
-            turn = Some(self.shared.turns.enter(blocks).await);
-            lanes = lanes_of(&opened, &request.matchers, &gaps).await?;
+        let mut cursors = open_cursors(&opened, &request.matchers, &gaps).await?;
+        let mut lease = None;
+        if is_large(&cursors, &self.shared.settings)? {
+            // Release the cursors' memory while waiting for admission.
+            let blocks = cursors.len();
+            drop(cursors);
+            lease = Some(self.shared.admission.enter(blocks).await);
+            cursors = open_cursors(&opened, &request.matchers, &gaps).await?;
         }
         drop(opened);
-        let blocks = lanes.iter().map(|lane| lane.block.clone()).collect();
+        let blocks = cursors.iter().map(|cursor| cursor.block.clone()).collect();
         let shape = (request.labels_only, request.limit);
         let view = View::new(&request, key);
-        let mut lanes = Lanes::new(self.shared.clone(), request, lanes, turn)?;
-        lanes.read().await?;
-        lanes.rests();
-        Ok(RemoteSet::new(lanes, view, blocks, gaps, shape))
+        let mut cursors = CursorMerge::new(self.shared.clone(), request, cursors, lease)?;
+        cursors.read().await?;
+        cursors.mark_idle();
+        Ok(RemoteSet::new(cursors, view, blocks, gaps, shape))
     }
 }
 
-/// The series that match in each of the blocks.
-async fn lanes_of(blocks: &Opened, matchers: &[Matcher], gaps: &Arc<Gaps>) -> Result<Vec<Lane>, SelectError> {
-    let (mut lanes, mut pace) = (Vec::with_capacity(blocks.len()), Pace::bounded());
+/// Opens a cursor over the matching series of each block.
+async fn open_cursors(blocks: &Opened, matchers: &[Matcher], gaps: &Arc<Gaps>) -> Result<Vec<BlockCursor>, SelectError> {
+    let (mut cursors, mut pace) = (Vec::with_capacity(blocks.len()), Pace::bounded());
     for (block, index, skipped) in blocks {
         if let Some(own) = rewrite_matchers(matchers, &block.visible) {
-            let lane = Lane::open(block.clone(), lanes.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
+            let cursor = BlockCursor::open(block.clone(), cursors.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
             pace.check()?;
-            if let Some(mut lane) = gaps.bear(A_BLOCK, lane)? {
-                lane.skipped.clone_from(skipped);
-                lanes.push(lane);
+            if let Some(mut cursor) = gaps.tolerate(A_BLOCK, cursor)? {
+                cursor.skipped.clone_from(skipped);
+                cursors.push(cursor);
             }
         }
     }
-    Ok(lanes)
+    Ok(cursors)
 }

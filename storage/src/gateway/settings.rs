@@ -1,4 +1,4 @@
-//! What can be set about a gateway.
+//! Settings of the store gateway.
 
 use super::fetch::{PlanBounds, REQUEST_BYTES};
 use crate::bucket::Selector;
@@ -9,17 +9,17 @@ use model::{
 };
 use std::{path::PathBuf, time::Duration};
 
-/// An end of the span that a gateway serves.
+/// One end of the time range that a gateway serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeBound {
-    /// A point in time.
+    /// An absolute timestamp.
     At(Timestamp),
-    /// So many milliseconds from now; negative for the past.
+    /// An offset from now in milliseconds; negative for the past.
     FromNow(i64),
 }
 
 impl TimeBound {
-    /// The point in time when it is `now`.
+    /// Resolves the bound against the current time `now`.
     pub fn at(self, now: Timestamp) -> Timestamp {
         match self {
             TimeBound::At(at) => at,
@@ -31,57 +31,59 @@ impl TimeBound {
 /// Settings of a gateway.
 #[derive(Debug, Clone)]
 pub struct GatewaySettings {
-    /// Local folder for headers of indexes and for parts of blocks. It is the gateway's alone; what it holds can be lost at any time.
+    /// Local directory for cached index headers and block parts. The gateway owns it, and its contents may be lost at
+    /// any time.
     pub cache_dir: PathBuf,
-    /// External label that says whose a block is. Series do not carry it.
+    /// The external label that names a block's tenant. It is not added to series.
     pub tenant_label: String,
-    /// Whose blocks without that label are, such as those that a sidecar uploaded.
+    /// The tenant of blocks without the tenant label, such as those uploaded by a sidecar.
     pub default_tenant: Tenant,
     /// Copy labels: hidden in the blocks of receivers, so that the copies of a series become one.
     pub replica_labels: Vec<String>,
-    /// Only blocks with samples at or after it are served, so that several gateways can share a bucket by time.
+    /// Only blocks that end at or after this time are served, so that gateways can shard a bucket by time.
     pub min_time: Option<TimeBound>,
-    /// Only blocks with samples at or before it are served.
+    /// Only blocks that start at or before this time are served.
     pub max_time: Option<TimeBound>,
-    /// Whether a manifest that is missing, damaged or behind is written anew.
+    /// Whether to rewrite a missing, corrupt or stale manifest.
     pub writes_manifest: bool,
-    /// Which blocks are served at all.
+    /// Selects the blocks to serve.
     pub selector: Selector,
-    /// Blocks younger than this are not served yet, except what a compactor made; for stores whose listings lag behind.
+    /// Minimum age of a served block, except for compacted ones. For stores with eventually consistent listings.
     pub consistency_delay: Duration,
-    /// How long a block is served on after it was marked for deletion, so that its successor is known everywhere.
+    /// How long a block is still served after it is marked for deletion, so that all readers can discover its
+    /// successor.
     pub deletion_marks_delay: Duration,
     /// The cost of a request: a gap of up to this size between two parts is read too, and discarded.
     pub gap_bytes_max: u64,
     /// Bytes of gaps read along for each byte that is needed, in percent; `u64::MAX` for no bound.
     pub waste_percent: u64,
-    /// Largest range read at once, unless a single chunk is larger.
+    /// Maximum size of a range request, unless a single chunk is larger.
     pub fetch_bytes_max: u64,
-    /// Ranges read at the same time, of all queries together; more wait.
+    /// Maximum number of concurrent range requests over all queries; further ones wait.
     pub fetches_in_flight: usize,
     /// Memory for the responses of all queries that are on their way; further requests wait.
     pub in_flight_bytes_max: u64,
-    /// Memory for entries and chunks between the bucket and those who asked for them, of all queries together. Nobody waits for it:
-    /// the less is left, the smaller the steps of a query become.
+    /// Memory shared by all queries for entries and chunks not yet delivered to the client. Queries never wait for it:
+    /// as it fills, they read smaller batches.
     pub query_memory_bytes: u64,
-    /// Memory for entries and chunks read before.
+    /// Size of the in-memory cache of entries and chunks.
     pub cache_memory_bytes: u64,
-    /// Disk for those that leave memory; 0 for none.
+    /// Size of the disk cache for parts evicted from memory; 0 disables it.
     pub cache_disk_bytes: u64,
-    /// Headers mapped at the same time, in bytes.
+    /// Maximum total size of the index headers kept open, in bytes.
     pub open_header_bytes: u64,
-    /// Blocks loaded at the same time by a sync.
+    /// Maximum number of index headers that a sync or a query loads concurrently.
     pub loads_in_flight: usize,
-    /// A query that finds more series is refused.
+    /// A query that finds more series is rejected.
     pub query_series_max: usize,
-    /// A query that finds more chunks is refused.
+    /// A query that finds more chunks is rejected.
     pub query_chunks_max: usize,
-    /// A query that would read more bytes of chunks is refused.
+    /// A query that would read more chunk bytes is rejected.
     pub query_bytes_max: u64,
 }
 
 impl GatewaySettings {
-    /// The usual settings with copies of indexes in `cache_dir`.
+    /// Returns the default settings with the cache in `cache_dir`.
     pub fn new(cache_dir: impl Into<PathBuf>) -> Self {
         Self {
             cache_dir: cache_dir.into(),

@@ -1,4 +1,4 @@
-//! What the gateway knows of the bucket since its last sync.
+//! The gateway's view of the bucket as of the last sync.
 
 use super::{
     all_tenants::{self, StoredView},
@@ -17,18 +17,18 @@ use ulid::Ulid;
 
 /// A block that cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AsideBlock {
-    /// Why.
+pub struct UnreadableBlock {
+    /// The error message.
     pub reason: String,
-    /// Why, as a word, for metrics.
+    /// The kind of failure, used as a metric label.
     pub kind: &'static str,
-    /// Whose it is, when that is known.
+    /// The block's tenant, if known.
     pub tenant: Option<Tenant>,
-    /// Its span, when that is known.
+    /// The block's time range, if known.
     pub range: Option<TimeRange>,
-    /// Whether another try may help although nothing changed in the bucket.
+    /// Whether a retry may succeed without any change in the bucket.
     pub transient: bool,
-    /// What lay in the bucket when it was tried.
+    /// The block's objects at the time of the failure.
     pub(super) listing: BlockListing,
     /// Whether no request can name its tenant, so that no response lacks its data.
     pub(super) foreign: bool,
@@ -36,7 +36,7 @@ pub struct AsideBlock {
     pub(super) content: Option<(Labels, Vec<Ulid>)>,
 }
 
-impl AsideBlock {
+impl UnreadableBlock {
     pub(super) fn new(failure: Failure, listing: BlockListing, owner: Option<(Tenant, TimeRange)>) -> Self {
         let (tenant, range) = owner.unzip();
         Self {
@@ -52,25 +52,25 @@ impl AsideBlock {
     }
 }
 
-/// Why a block that is in order is not served.
+/// Why a valid block is not served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hidden {
-    /// It was marked for deletion long enough ago.
+    /// Its deletion mark is older than the deletion marks delay.
     Marked,
-    /// A mark says that it is not to be read.
+    /// It has a no-query mark.
     NoQuery,
     /// It is younger than the consistency delay.
     Fresh,
-    /// No longer used: downsampled blocks are served.
+    /// Never reported, since downsampled blocks are served.
     Downsampled,
-    /// It lies outside of the span that is served.
+    /// It is outside the served time range.
     Outside,
-    /// The selector leaves it to another gateway.
+    /// The block selector excludes it.
     NotSelected,
 }
 
 impl Hidden {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 6] = [
         Self::Marked,
         Self::NoQuery,
@@ -80,7 +80,7 @@ impl Hidden {
         Self::NotSelected,
     ];
 
-    /// As a word, for metrics.
+    /// Returns the metric label value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Marked => "marked-for-deletion",
@@ -93,10 +93,10 @@ impl Hidden {
     }
 }
 
-/// The blocks of the bucket.
+/// A snapshot of the blocks in the bucket.
 #[derive(Default, Clone)]
 pub(super) struct State {
-    /// Of each tenant the blocks that are served, by time.
+    /// Each tenant's served blocks, sorted by start time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
     /// The blocks of [`Tenant::all`], once a read has asked for them.
     pub(super) all: OnceLock<Vec<Arc<RemoteBlock>>>,
@@ -112,14 +112,14 @@ pub(super) struct State {
     /// Deletion requests that cannot be read.
     pub(super) unreadable_deletions: Vec<Ulid>,
     /// Blocks that cannot be served.
-    pub(super) aside: BTreeMap<Ulid, AsideBlock>,
+    pub(super) unreadable: BTreeMap<Ulid, UnreadableBlock>,
     /// How many blocks are not served, by reason.
     pub(super) hidden: BTreeMap<Hidden, usize>,
-    /// Whether all this is what the manifest says, and the bucket was not looked at yet.
-    pub(super) is_believed: bool,
-    /// Whether the bucket could not be listed since the start.
-    pub(super) is_unreached: bool,
-    /// Whether the bucket is empty all at once, and these are the blocks that were in it.
+    /// Whether this state comes from the manifest and the bucket has not been listed yet.
+    pub(super) is_from_manifest: bool,
+    /// Whether every listing since startup has failed.
+    pub(super) is_unlisted: bool,
+    /// Whether the bucket suddenly appears empty. The blocks are then those last seen in it.
     pub(super) is_emptied: bool,
 }
 
@@ -151,7 +151,7 @@ impl State {
         }
     }
 
-    /// The blocks of a tenant with samples in `range`.
+    /// Returns the tenant's blocks that overlap `range`.
     pub(super) fn overlapping(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<RemoteBlock>> {
         let blocks = self.of(tenant);
         blocks
@@ -172,17 +172,17 @@ impl State {
         choose(&self.around(tenant, range), range, resolution)
     }
 
-    /// What an answer to `tenant` over `range` may lack.
+    /// Returns warnings about data that a response to `tenant` over `range` may lack.
     pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
-        self.warnings_but(tenant, range, |_| false)
+        self.warnings_except(tenant, range, |_| false)
     }
 
     /// The same apart from the blocks for which `is_needless` holds.
-    pub(super) fn warnings_but(
+    pub(super) fn warnings_except(
         &self,
         tenant: &Tenant,
         range: TimeRange,
-        is_needless: impl Fn(&AsideBlock) -> bool,
+        is_needless: impl Fn(&UnreadableBlock) -> bool,
     ) -> Vec<String> {
         let mut warnings = self.block_warnings(tenant, range, is_needless);
         if !self.overlapping(tenant, range).is_empty() {
@@ -192,7 +192,7 @@ impl State {
         warnings
     }
 
-    /// What a read of the known blocks must say.
+    /// Returns the warning for reads of known blocks while the bucket appears empty.
     pub(super) fn emptied_warning(&self) -> Option<&'static str> {
         let text = "the bucket is empty, although it had blocks in this time range; their data may be missing";
         self.is_emptied.then_some(text)
@@ -200,13 +200,13 @@ impl State {
 
     /// Why blocks may be unknown, if the bucket was not listed since the start.
     pub(super) fn listing_warning(&self) -> Option<&'static str> {
-        if self.is_believed {
+        if self.is_from_manifest {
             return Some(
                 "the bucket has not been listed since start-up; blocks newer than its manifest may be missing",
             );
         }
         let text = "the bucket could not be listed since start-up; its data is missing";
-        self.is_unreached.then_some(text)
+        self.is_unlisted.then_some(text)
     }
 
     /// Which of the known blocks a response lacks, apart from those for which `is_needless` holds.
@@ -214,9 +214,9 @@ impl State {
         &self,
         tenant: &Tenant,
         range: TimeRange,
-        is_needless: impl Fn(&AsideBlock) -> bool,
+        is_needless: impl Fn(&UnreadableBlock) -> bool,
     ) -> Vec<String> {
-        let concerns = |block: &AsideBlock| {
+        let concerns = |block: &UnreadableBlock| {
             (!block.foreign || tenant.is_all())
                 && !is_needless(block)
                 && block
@@ -225,16 +225,16 @@ impl State {
                     .is_none_or(|owner| owner == tenant || tenant.is_all())
                 && block.range.is_none_or(|held| held.overlaps(range))
         };
-        // A tenant must not learn what another's block says, so a block of unknown owner is named without its reason.
-        let tell = |(ulid, block): (&Ulid, &AsideBlock)| match block.tenant {
+        // The reason could leak another tenant's data, so omit it if the block's owner is unknown.
+        let format_warning = |(ulid, block): (&Ulid, &UnreadableBlock)| match block.tenant {
             Some(_) => format!("block {ulid} is missing from the result: {}", block.reason),
             None => format!("block {ulid} cannot be read and may be missing from the result"),
         };
         let mut warnings: Vec<String> = self
-            .aside
+            .unreadable
             .iter()
             .filter(|(_, block)| concerns(block))
-            .map(tell)
+            .map(format_warning)
             .collect();
         let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
         warnings.extend(self.unreadable_deletions.iter().map(unreadable));

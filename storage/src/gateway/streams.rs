@@ -31,7 +31,7 @@ impl<'a> Streams<'a> {
 
     /// The tenant of a block and its visible external labels.
     pub(super) fn owner(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
-        let invalid = |error: &dyn std::fmt::Display| Failure::lasting("labels", format!("{META_FILE}: {error}"));
+        let invalid = |error: &dyn std::fmt::Display| Failure::permanent("labels", format!("{META_FILE}: {error}"));
         let Some(thanos) = &meta.thanos else {
             return Ok((self.settings.default_tenant.clone(), Labels::empty()));
         };

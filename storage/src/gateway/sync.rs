@@ -1,19 +1,19 @@
-//! Looking through the bucket: which blocks there are, which of them are served, and what is wrong with the others.
+//! Bucket sync: discovers blocks, decides which to serve, and records why the others are not served.
 //!
-//! At the first look the manifest is believed, and blocks are served after one request. Every other look lists the bucket, reads the
-//! descriptions that are not known yet, and serves what it found at once; then it loads the index headers of the newest
-//! blocks. Descriptions that are known are kept in the cache folder, in the form of a manifest.
+//! The first sync trusts the manifest, so that blocks are served without a listing. Every other sync lists the bucket,
+//! reads the `meta.json` of new blocks and serves them immediately, then loads the index headers of the newest blocks.
+//! Known metadata is saved in the cache directory in the manifest format.
 
 use super::{
     Shared,
     all_tenants::StoredView,
-    cache_file::Copy,
+    cache_file::CacheFile,
     choose::replaced,
     coverage::recent_writers,
     failure::Failure,
     history::anchors,
     remote::RemoteBlock,
-    state::{AsideBlock, Hidden, State},
+    state::{UnreadableBlock, Hidden, State},
     streams::Streams,
 };
 use crate::{
@@ -33,59 +33,60 @@ use std::{
 };
 use ulid::Ulid;
 
-/// Descriptions and marks read at the same time.
+/// Maximum concurrent reads of `meta.json` files and marks.
 const READS_IN_FLIGHT: usize = 32;
 
-/// How long a bucket that is empty all at once is taken for the wrong one. A writer puts a new block into the right one much sooner.
-const EMPTY_DOUBTED_MS: i64 = 24 * 3_600_000;
+/// How long a suddenly empty bucket is suspected of being the wrong one. A writer uploads a new block to the right one
+/// much sooner.
+const EMPTY_GRACE_MS: i64 = 24 * 3_600_000;
 
-/// What a sync found.
+/// The result of a sync.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SyncReport {
-    /// Blocks that are served now.
+    /// Number of served blocks.
     pub blocks: usize,
-    /// Of those, blocks that were not served before.
+    /// Number of newly served blocks.
     pub added: usize,
-    /// Blocks that were served before and are not any more.
+    /// Number of blocks that are no longer served.
     pub dropped: usize,
-    /// Blocks that cannot be read.
+    /// Number of unreadable blocks.
     pub aside: usize,
-    /// Blocks whose upload is not complete.
+    /// Number of blocks with an incomplete upload.
     pub partial: usize,
     /// Always 0: downsampled blocks are served.
     pub left_out: usize,
-    /// Blocks that are in order and not served for another reason: see [`Hidden`].
+    /// Number of valid blocks that are not served; see [`Hidden`].
     pub hidden: usize,
-    /// Whether all of this is what the manifest says, and the bucket was not looked at.
+    /// Whether the result comes from the manifest rather than a listing.
     pub from_manifest: bool,
 }
 
-/// What is known from one sync to the next. Held by the sync that runs.
+/// State carried from one sync to the next, locked by the running sync.
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// Whether a sync ran.
+    /// Whether a sync has started.
     begun: bool,
-    /// Whether the bucket could be listed.
+    /// Whether a listing has ever succeeded.
     listed: bool,
-    /// Since when the bucket is empty although it had blocks.
+    /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
-    /// Complete blocks whose description was read.
+    /// Complete blocks whose `meta.json` has been read.
     pub(super) known: BTreeMap<Ulid, Arc<ManifestBlock>>,
     /// Deletion requests, ascending by id.
     pub(super) deletions: Vec<Arc<DeletionRequest>>,
     /// Deletion requests that cannot be read.
     unreadable_deletions: Vec<Ulid>,
-    /// The manifest of the bucket as it was seen or written last, and what it looked like from outside.
+    /// The blocks and the tag of the bucket's manifest, as last read or written.
     manifest: Option<(Vec<Arc<ManifestBlock>>, String)>,
-    /// What the cache folder holds.
+    /// The blocks whose metadata is saved in the cache directory.
     saved: Vec<Ulid>,
 }
 
-/// What becomes of a block.
+/// Whether and why a block is served, hidden or unreadable.
 enum Verdict {
     Served(Arc<RemoteBlock>),
     Hidden(Hidden),
-    Aside(AsideBlock),
+    Unreadable(UnreadableBlock),
 }
 
 impl Shared {
@@ -98,10 +99,10 @@ impl Shared {
             self.clean_temporary();
             self.headers.recall();
             self.recall(&mut ledger);
-            self.recall_history(&ledger.saved, || self.sort_out(&ledger, &BTreeMap::new()));
-            if self.believe_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
-                let mut state = self.sort_out(&ledger, &BTreeMap::new());
-                state.is_believed = true;
+            self.recall_history(&ledger.saved, || self.build_state(&ledger, &BTreeMap::new()));
+            if self.load_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
+                let mut state = self.build_state(&ledger, &BTreeMap::new());
+                state.is_from_manifest = true;
                 let report = SyncReport {
                     from_manifest: true,
                     ..SyncReport::default()
@@ -123,7 +124,7 @@ impl Shared {
             self.freshness.failed();
             if !ledger.listed {
                 let mut state = State::clone(&self.state());
-                state.is_unreached = true;
+                state.is_unlisted = true;
                 let before = served(&state);
                 self.install(state, SyncReport::default(), &before);
             }
@@ -142,25 +143,25 @@ impl Shared {
         if complete.is_empty() {
             self.forget_purged(&mut ledger).await;
         }
-        if complete.is_empty() && self.doubts_emptiness(&mut ledger) {
-            let mut state = self.sort_out(&ledger, &BTreeMap::new());
+        if complete.is_empty() && self.is_suspiciously_empty(&mut ledger) {
+            let mut state = self.build_state(&ledger, &BTreeMap::new());
             state.is_emptied = true;
             self.freshness.listed(started, self.env.clock.monotonic());
             return Ok(self.install(state, report, &before));
         }
         ledger.emptied = None;
-        let failures = self.describe(&mut ledger, complete).await;
-        let state = self.sort_out(&ledger, &failures);
+        let failures = self.refresh_metadata(&mut ledger, complete).await;
+        let state = self.build_state(&ledger, &failures);
         let unloaded = self
             .state()
-            .aside
+            .unreadable
             .iter()
             .filter(|(_, block)| block.content.is_some())
             .map(|(ulid, _)| *ulid)
             .collect();
         self.install(state, report, &before);
         self.freshness.listed(started, self.env.clock.monotonic());
-        self.remember(&mut ledger);
+        self.save_metadata(&mut ledger);
         if !failures.values().any(|(_, failure)| failure.transient) {
             self.record_listing(started_at, &Vec::from_iter(ledger.known.keys().copied()));
         }
@@ -203,9 +204,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether a bucket without any block is more likely another one, such as a folder that is not mounted: it had blocks, and no mark
-    /// said that they would go.
-    fn doubts_emptiness(&self, ledger: &mut Ledger) -> bool {
+    /// Returns whether an empty bucket is probably the wrong one, such as an unmounted directory: it had blocks that
+    /// were not marked for deletion.
+    fn is_suspiciously_empty(&self, ledger: &mut Ledger) -> bool {
         let marked = |block: &Arc<ManifestBlock>| block.deletion_time.is_some();
         let blocks = ledger.known.values().filter(|block| !marked(block)).count();
         if blocks == 0 {
@@ -219,11 +220,11 @@ impl Shared {
                  responses warn until it has blocks again, for at most a day"
             );
         }
-        now.saturating_sub(*ledger.emptied.get_or_insert(now)) < EMPTY_DOUBTED_MS
+        now.saturating_sub(*ledger.emptied.get_or_insert(now)) < EMPTY_GRACE_MS
     }
 
-    /// Takes in what the manifest of the bucket says; whether there is one that can be used.
-    async fn believe_manifest(&self, ledger: &mut Ledger) -> bool {
+    /// Loads the bucket's manifest into `ledger`. Returns whether there was a usable one.
+    async fn load_manifest(&self, ledger: &mut Ledger) -> bool {
         match read_manifest(&*self.bucket).await {
             Ok(None) => false,
             Ok(Some((manifest, tag))) => {
@@ -239,8 +240,8 @@ impl Shared {
         }
     }
 
-    /// Brings what is known up to what was listed; gives the blocks whose description or mark cannot be read.
-    async fn describe(
+    /// Updates `ledger` to match the listing. Returns the blocks whose `meta.json` cannot be read.
+    async fn refresh_metadata(
         &self,
         ledger: &mut Ledger,
         complete: BTreeMap<Ulid, BlockListing>,
@@ -248,7 +249,7 @@ impl Shared {
         ledger.known.retain(|ulid, _| complete.contains_key(ulid));
         let reads = complete.into_values().map(|listing| {
             let known = ledger.known.get(&listing.ulid).cloned();
-            async { (listing.ulid, self.describe_one(known, listing).await) }
+            async { (listing.ulid, self.refresh_block(known, listing).await) }
         });
         let reads: Vec<_> = reads.collect();
         let mut reads = futures::stream::iter(reads).buffer_unordered(READS_IN_FLIGHT);
@@ -265,7 +266,7 @@ impl Shared {
         failures
     }
 
-    async fn describe_one(
+    async fn refresh_block(
         &self,
         known: Option<Arc<ManifestBlock>>,
         listing: BlockListing,
@@ -297,9 +298,9 @@ impl Shared {
         };
         let deletion_time = match mark {
             Ok(time) => time,
-            // A mark that is no mark still says what somebody wanted; it counts from the beginning.
+            // An invalid mark still shows the intent to delete. Treat its delay as expired.
             Err(BucketError::Invalid { .. }) => Some(0),
-            // Until it can be read the block is served on.
+            // Keep serving the block until the mark can be read.
             Err(BucketError::Store { .. }) => None,
         };
         let BlockListing { files, modified, .. } = listing;
@@ -311,8 +312,8 @@ impl Shared {
         }))
     }
 
-    /// Decides about every block, from what is known; asks nobody.
-    fn sort_out(&self, ledger: &Ledger, failures: &BTreeMap<Ulid, (BlockListing, Failure)>) -> State {
+    /// Classifies every known block and builds the new state, without accessing the bucket.
+    fn build_state(&self, ledger: &Ledger, failures: &BTreeMap<Ulid, (BlockListing, Failure)>) -> State {
         let before = self.state();
         let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
         let now = self.env.clock.now();
@@ -332,29 +333,29 @@ impl Shared {
         );
         for (ulid, block) in &ledger.known {
             let held = served.get(ulid).map(|held| Arc::clone(held));
-            match self.judge(&streams, &ledger.deletions, block, held, before.aside.get(ulid), now) {
+            match self.classify(&streams, &ledger.deletions, block, held, before.unreadable.get(ulid), now) {
                 Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
                 Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
-                Verdict::Aside(aside) => drop(state.aside.insert(*ulid, aside)),
+                Verdict::Unreadable(unreadable) => drop(state.unreadable.insert(*ulid, unreadable)),
             }
         }
         for (ulid, (listing, failure)) in failures {
-            let aside = AsideBlock::new(failure.clone(), listing.clone(), None);
-            state.aside.insert(*ulid, aside);
+            let unreadable = UnreadableBlock::new(failure.clone(), listing.clone(), None);
+            state.unreadable.insert(*ulid, unreadable);
         }
         state
     }
 
-    fn judge(
+    fn classify(
         &self,
         streams: &Streams<'_>,
         requests: &[Arc<DeletionRequest>],
         block: &Arc<ManifestBlock>,
         held: Option<Arc<RemoteBlock>>,
-        aside: Option<&AsideBlock>,
+        unreadable: Option<&UnreadableBlock>,
         now: Timestamp,
     ) -> Verdict {
-        if let Some(why) = self.is_hidden(block, now) {
+        if let Some(why) = self.hidden_reason(block, now) {
             return Verdict::Hidden(why);
         }
         let owner = match self.stored_view.get().map(Arc::as_ref) {
@@ -375,15 +376,15 @@ impl Shared {
             return Verdict::Served(held);
         }
         let listing = block.listing();
-        if let Some(aside) = aside.filter(|aside| !aside.transient && aside.listing == listing) {
-            return Verdict::Aside(aside.clone());
+        if let Some(unreadable) = unreadable.filter(|unreadable| !unreadable.transient && unreadable.listing == listing) {
+            return Verdict::Unreadable(unreadable.clone());
         }
         let owner = match owner {
             Ok(owner) => owner,
             Err(failure) => {
-                return Verdict::Aside(AsideBlock {
+                return Verdict::Unreadable(UnreadableBlock {
                     foreign: streams.is_foreign(&block.meta),
-                    ..AsideBlock::new(failure, listing, None)
+                    ..UnreadableBlock::new(failure, listing, None)
                 });
             }
         };
@@ -399,14 +400,14 @@ impl Shared {
                 deletions,
             ))),
             Err(failure) => {
-                let whose = (owner.0, block.meta.range());
-                Verdict::Aside(AsideBlock::new(failure, listing, Some(whose)))
+                let owner_and_range = (owner.0, block.meta.range());
+                Verdict::Unreadable(UnreadableBlock::new(failure, listing, Some(owner_and_range)))
             }
         }
     }
 
-    /// Why a block is not served although nothing is wrong with it.
-    fn is_hidden(&self, block: &ManifestBlock, now: Timestamp) -> Option<Hidden> {
+    /// Returns the reason to hide a valid block, if any.
+    fn hidden_reason(&self, block: &ManifestBlock, now: Timestamp) -> Option<Hidden> {
         let (meta, settings) = (&block.meta, &self.settings);
         let delay = settings.deletion_marks_delay.as_millis() as i64;
         let marked = block.deletion_time.map(|seconds| seconds.saturating_mul(1000));
@@ -417,10 +418,10 @@ impl Shared {
             return Some(Hidden::NoQuery);
         }
         let source = meta.thanos.as_ref().map_or("", |thanos| &*thanos.source);
-        // What a compactor made replaces blocks that are about to go.
+        // Compacted blocks skip the consistency delay, because their inputs are about to be deleted.
         let is_compacted =
             matches!(source, "compactor" | "compactor.repair" | "bucket.repair") || !meta.compaction.parents.is_empty();
-        // Whichever is older: the block's own clock may be ahead of ours, or the store's.
+        // Use the earlier of the two times, since the writer's or the store's clock may be ahead of ours.
         let made = i64::try_from(meta.ulid.timestamp_ms())
             .unwrap_or(i64::MAX)
             .min(block.modified);
@@ -436,7 +437,7 @@ impl Shared {
         (!settings.selector.selects(meta)).then_some(Hidden::NotSelected)
     }
 
-    /// Makes a state the one that queries see, and tells how it differs from what was served `before` the sync.
+    /// Publishes `state` to queries, and reports how it differs from the blocks served `before` the sync.
     fn install(&self, mut state: State, mut report: SyncReport, before: &BTreeSet<Ulid>) -> SyncReport {
         for blocks in state.by_tenant.values_mut() {
             blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
@@ -447,18 +448,18 @@ impl Shared {
         report.blocks = now.len();
         report.added = now.difference(before).count();
         report.dropped = before.difference(&now).count();
-        report.aside = state.aside.len();
+        report.aside = state.unreadable.len();
         report.hidden = state.hidden.values().sum();
-        let told = self.state();
-        let (old, new) = ((&told.by_tenant, &told.replaced), (&state.by_tenant, &state.replaced));
-        state.reversals = told.reversals.clone().after(old, new);
-        for (ulid, block) in &state.aside {
-            if told.aside.get(ulid).is_none_or(|known| known.reason != block.reason) {
+        let previous = self.state();
+        let (old, new) = ((&previous.by_tenant, &previous.replaced), (&state.by_tenant, &state.replaced));
+        state.reversals = previous.reversals.clone().after(old, new);
+        for (ulid, block) in &state.unreadable {
+            if previous.unreadable.get(ulid).is_none_or(|known| known.reason != block.reason) {
                 tracing::warn!(block = %ulid, reason = block.reason, "skipping an unreadable block");
             }
         }
-        self.tell(&state, &report);
-        let is_known = state.is_believed || !state.is_unreached;
+        self.update_metrics(&state, &report);
+        let is_known = state.is_from_manifest || !state.is_unlisted;
         *self.state.write() = Arc::new(state);
         if is_known {
             self.history.lock().recalled = None;
@@ -467,7 +468,7 @@ impl Shared {
         report
     }
 
-    fn tell(&self, state: &State, report: &SyncReport) {
+    fn update_metrics(&self, state: &State, report: &SyncReport) {
         let metrics = &self.metrics;
         metrics.blocks.set(report.blocks as i64);
         metrics.blocks_partial.set(report.partial as i64);
@@ -480,15 +481,16 @@ impl Shared {
             gauge.set(state.hidden(why) as i64);
         }
         for kind in Failure::KINDS {
-            let count = state.aside.values().filter(|block| block.kind == kind).count();
+            let count = state.unreadable.values().filter(|block| block.kind == kind).count();
             metrics
-                .blocks_aside
+                .blocks_unreadable
                 .get_or_create(&[("reason", kind)])
                 .set(count as i64);
         }
     }
 
-    /// Loads the headers of the newest blocks, and those that could not be used before; sets blocks aside for which that fails.
+    /// Loads the headers of the newest blocks and of those that failed before. Blocks whose header fails to load become
+    /// unreadable.
     async fn prepare(&self, failed: &BTreeSet<Ulid>) -> State {
         let state = self.state();
         let preloaded = self.preloaded(&state);
@@ -499,10 +501,10 @@ impl Shared {
                 || block.status.suspect.load(Ordering::Relaxed)
         };
         let work = state.blocks().filter(needs).cloned().map(|block| async move {
-            let anew = block.status.suspect.load(Ordering::Relaxed);
-            let outcome = self.load_header(&block.known, anew).await;
+            let force = block.status.suspect.load(Ordering::Relaxed);
+            let outcome = self.load_header(&block.known, force).await;
             block.status.prepared.store(true, Ordering::Relaxed);
-            block.status.renewed.store(anew, Ordering::Relaxed);
+            block.status.renewed.store(force, Ordering::Relaxed);
             block.status.suspect.store(false, Ordering::Relaxed);
             (block, outcome.err().filter(|failure| failure.kind != Failure::LOCAL))
         });
@@ -514,19 +516,20 @@ impl Shared {
             .into_iter()
             .filter_map(|(block, failure)| Some((block, failure?)))
         {
-            let whose = (block.tenant.clone(), block.meta().range());
+            let owner_and_range = (block.tenant.clone(), block.meta().range());
             if let Some(blocks) = state.by_tenant.get_mut(&block.tenant) {
                 blocks.retain(|other| other.ulid() != block.ulid());
             }
-            let mut aside = AsideBlock::new(failure, block.known.listing(), Some(whose));
-            aside.content = Some((block.visible.clone(), block.sources.clone()));
-            state.aside.insert(block.ulid(), aside);
+            let mut unreadable = UnreadableBlock::new(failure, block.known.listing(), Some(owner_and_range));
+            unreadable.content = Some((block.visible.clone(), block.sources.clone()));
+            state.unreadable.insert(block.ulid(), unreadable);
         }
         state.by_tenant.retain(|_, blocks| !blocks.is_empty());
         state
     }
 
-    /// Writes the manifest when it does not say what is known. Every gateway of a bucket writes the same one, whatever part it serves.
+    /// Rewrites the manifest if it differs from the known blocks. Every gateway writes the same content, whichever
+    /// shard it serves.
     async fn renew_manifest(&self, ledger: &mut Ledger) {
         let blocks: Vec<Arc<ManifestBlock>> = ledger.known.values().cloned().collect();
         let tag = manifest_tag(&*self.bucket).await.ok().flatten();
@@ -552,9 +555,9 @@ impl Shared {
     }
 }
 
-/// The cache folder.
+/// Persistence in the cache directory.
 impl Shared {
-    /// Takes in the descriptions that were saved, if they can be read.
+    /// Loads the saved block metadata, if it is readable.
     fn recall(&self, ledger: &mut Ledger) {
         let Ok(bytes) = self.env.fs.read(&self.settings.cache_dir.join(MANIFEST_FILE)) else {
             return;
@@ -569,8 +572,8 @@ impl Shared {
         }
     }
 
-    /// Saves the descriptions when there are others than before. A failure costs the next start time.
-    fn remember(&self, ledger: &mut Ledger) {
+    /// Saves the block metadata if the set of blocks changed. A failure only slows the next startup.
+    fn save_metadata(&self, ledger: &mut Ledger) {
         if ledger.saved.iter().eq(ledger.known.keys()) {
             return;
         }
@@ -583,7 +586,7 @@ impl Shared {
             .to_bytes()
             .map_err(|error| error.to_string())
             .and_then(|bytes| {
-                let write = Copy::begin(self, &path).and_then(|mut copy| {
+                let write = CacheFile::begin(self, &path).and_then(|mut copy| {
                     copy.append(&bytes)?;
                     copy.finish()
                 });
@@ -599,11 +602,11 @@ impl Shared {
     fn clean_cache(&self, ledger: &Ledger) {
         let state = self.state();
         let wanted = served(&state);
-        let is_aside = |ulid: &Ulid| ledger.known.contains_key(ulid) && state.aside.contains_key(ulid);
-        self.headers.retain(|ulid| wanted.contains(ulid) || is_aside(ulid));
+        let is_unreadable = |ulid: &Ulid| ledger.known.contains_key(ulid) && state.unreadable.contains_key(ulid);
+        self.headers.retain(|ulid| wanted.contains(ulid) || is_unreadable(ulid));
     }
 
-    /// Removes what copies left behind when the process ended in between.
+    /// Removes the temporary files of downloads that a crash interrupted.
     fn clean_temporary(&self) {
         let (fs, dir) = (&self.env.fs, &self.settings.cache_dir);
         let remove = |dir: PathBuf| {
@@ -624,7 +627,7 @@ fn served(state: &State) -> BTreeSet<Ulid> {
     state.blocks().map(|block| block.ulid()).collect()
 }
 
-/// Sizes of a block's segments, which must be numbered from 1 on.
+/// Returns the sizes of a block's segments, which must be numbered consecutively from 1.
 fn segment_sizes(listing: &BlockListing) -> Result<Vec<u64>, Failure> {
     let prefix = format!("{CHUNKS_DIR}/");
     let segments = listing
@@ -637,7 +640,7 @@ fn segment_sizes(listing: &BlockListing) -> Result<Vec<u64>, Failure> {
         let expected = segment_name(sizes.len() as u32);
         if name != expected {
             let reason = format!("chunk segment {expected} is missing, found {name}");
-            return Err(Failure::lasting("chunks", reason));
+            return Err(Failure::permanent("chunks", reason));
         }
         sizes.push(size);
     }

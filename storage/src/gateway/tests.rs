@@ -1,4 +1,4 @@
-//! The gateway over a bucket in memory: blocks come, go and break.
+//! Tests of the gateway over an in-memory bucket whose blocks are added, removed and corrupted.
 
 mod absent;
 mod coverage;
@@ -31,10 +31,10 @@ use model::{
 use object_store::{ObjectStoreExt as _, PutPayload, memory::InMemory};
 use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
 
-/// Numbers that count up, and work that runs at once.
-struct Still;
+/// A sequential RNG, and a spawner that runs work inline.
+struct Inline;
 
-impl Rng for Still {
+impl Rng for Inline {
     fn next_u64(&self) -> u64 {
         // Deletion requests need distinct ids.
         static NEXT: AtomicU64 = AtomicU64::new(4);
@@ -42,7 +42,7 @@ impl Rng for Still {
     }
 }
 
-impl Spawn for Still {
+impl Spawn for Inline {
     fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
         block_on(task);
     }
@@ -60,7 +60,7 @@ impl Spawn for Still {
     }
 }
 
-/// A bucket, a gateway over it, and a folder to make blocks in.
+/// A bucket, a gateway over it, and a directory for local blocks.
 struct World {
     dir: tempfile::TempDir,
     bucket: Arc<InMemory>,
@@ -88,7 +88,7 @@ impl World {
         self.dir.path().join("local")
     }
 
-    /// Writes a local block of the two hours from `hour` on and gives its folder.
+    /// Writes a local two-hour block starting at `hour`, and returns its ID and directory.
     fn write(
         &self,
         number: u128,
@@ -128,7 +128,7 @@ impl World {
         block_on(self.gateway.sync()).unwrap()
     }
 
-    fn read(&self, tenant: &str, matchers: Vec<Matcher>, range: TimeRange) -> Result<Answer, SelectError> {
+    fn read(&self, tenant: &str, matchers: Vec<Matcher>, range: TimeRange) -> Result<QueryResult, SelectError> {
         let select = self.gateway.tenant(&Tenant::new(tenant).unwrap());
         let mut set = block_on(select.select(SelectRequest::new(matchers, range)))?;
         let mut found = Vec::new();
@@ -142,7 +142,7 @@ impl World {
         Ok((found, set.warnings()))
     }
 
-    /// Another gateway over the same bucket and the same cache folder.
+    /// Returns a new gateway with the same bucket and cache directory.
     fn restarted(&self) -> Self {
         let settings = GatewaySettings::new(self.dir.path().join("cache"));
         Self {
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// Blocks with a folder in the cache.
+    /// Returns the number of blocks with a directory in the cache.
     fn cached_blocks(&self) -> usize {
         let entries = Disk.list(&self.dir.path().join("cache")).unwrap();
         entries
@@ -174,21 +174,21 @@ impl World {
                 .timestamp_millis()
         };
         let before = written();
-        // What is written within the same millisecond does not look new.
+        // Rewrite until the modification time changes, which is how the gateway detects the change.
         while written() == before {
             block_on(self.bucket.put(&path, PutPayload::from(bytes.clone()))).unwrap();
         }
     }
 }
 
-type Answer = (Vec<(String, Vec<i64>)>, Vec<String>);
+type QueryResult = (Vec<(String, Vec<i64>)>, Vec<String>);
 
 fn gateway(bucket: Arc<InMemory>, settings: GatewaySettings) -> Gateway {
     let env = Env {
         clock: TestClock::with(1_700_000_000_000, Sleep::Skip),
-        rng: Arc::new(Still),
+        rng: Arc::new(Inline),
         fs: Arc::new(Disk),
-        spawn: Arc::new(Still),
+        spawn: Arc::new(Inline),
     };
     Gateway::new(env, bucket, settings, &mut Registry::default())
 }
@@ -209,7 +209,7 @@ fn up(job: &str, times: &[i64]) -> (Labels, Vec<Chunk>) {
 }
 
 #[test]
-fn series_of_several_blocks_and_replicas_become_one_and_carry_external_labels() {
+fn series_merge_across_blocks_and_replicas_with_external_labels() {
     let world = World::new();
     let (a, b) = (
         [("tenant_id", "t"), ("replica", "a"), ("zone", "z")],
@@ -235,7 +235,7 @@ fn series_of_several_blocks_and_replicas_become_one_and_carry_external_labels() 
         [x.clone(), (r#"{__name__="up", job="y", zone="z"}"#.to_owned(), vec![5])]
     );
     assert!(warnings.is_empty());
-    // Only the blocks in the range are asked, only samples inside given.
+    // Only blocks and samples within the range are returned.
     let (found, _) = world.read("t", vec![], TimeRange::new(2, 3)).unwrap();
     assert_eq!(found, [(x.0.clone(), vec![2, 3])]);
     // Matchers see visible external labels only, as in the head.
@@ -266,7 +266,7 @@ fn series_of_several_blocks_and_replicas_become_one_and_carry_external_labels() 
 }
 
 #[test]
-fn a_tenant_sees_its_own_blocks_only() {
+fn tenant_sees_only_its_own_blocks() {
     let world = World::new();
     world.upload(1, 0, &[("tenant_id", "a")], &[up("of-a", &[1])]);
     world.upload(2, 0, &[("tenant_id", "b")], &[up("of-b", &[1])]);
@@ -295,7 +295,7 @@ fn a_tenant_sees_its_own_blocks_only() {
 }
 
 #[test]
-fn an_upload_goes_on_where_it_broke_off_and_is_never_half_visible() {
+fn interrupted_upload_is_invisible_and_resumes() {
     let world = World::new();
     let (ulid, dir) = world.write(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     let chunks = Disk.read(&dir.join("chunks/000001")).unwrap();
@@ -329,7 +329,7 @@ fn an_upload_goes_on_where_it_broke_off_and_is_never_half_visible() {
 }
 
 #[test]
-fn a_block_without_labels_or_with_deletions_is_not_uploaded() {
+fn upload_rejects_blocks_without_labels_or_with_tombstones() {
     let world = World::new();
     let (_, dir) = world.write(1, 0, &[], &[up("x", &[1])]);
     assert!(
@@ -357,7 +357,7 @@ fn a_block_without_labels_or_with_deletions_is_not_uploaded() {
 }
 
 #[test]
-fn marked_and_vanished_blocks_are_no_longer_served_and_leave_the_cache() {
+fn marked_and_deleted_blocks_are_dropped_and_evicted_from_cache() {
     let world = World::new();
     let first = world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     let second = world.upload(2, 0, &[("tenant_id", "t")], &[up("y", &[1])]);
@@ -372,16 +372,16 @@ fn marked_and_vanished_blocks_are_no_longer_served_and_leave_the_cache() {
 }
 
 #[test]
-fn a_broken_block_is_set_aside_told_of_and_taken_back_when_mended() {
+fn corrupt_block_is_skipped_with_a_warning_until_repaired() {
     let world = World::new();
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     let broken = world.upload(2, 0, &[("tenant_id", "t")], &[up("y", &[2])]);
     world.damage(broken, "index", 12);
     let report = world.sync();
     assert_eq!((report.blocks, report.aside), (1, 1));
-    let (ulid, aside) = world.gateway.aside().remove(0);
+    let (ulid, block) = world.gateway.unreadable_blocks().remove(0);
     assert_eq!(ulid, broken);
-    assert!(aside.reason.contains("symbol table"), "{}", aside.reason);
+    assert!(block.reason.contains("symbol table"), "{}", block.reason);
     let (found, warnings) = world.read("t", vec![], TimeRange::ALL).unwrap();
     assert_eq!(found.len(), 1);
     assert!(
@@ -406,7 +406,7 @@ fn a_broken_block_is_set_aside_told_of_and_taken_back_when_mended() {
 }
 
 #[test]
-fn a_damaged_description_concerns_everybody_and_says_nothing_of_its_content() {
+fn corrupt_meta_warns_all_tenants_without_leaking_content() {
     let world = World::new();
     let broken = world.upload(1, 0, &[("tenant_id", "secret")], &[up("x", &[1])]);
     block_on(
@@ -424,7 +424,7 @@ fn a_damaged_description_concerns_everybody_and_says_nothing_of_its_content() {
 }
 
 #[test]
-fn a_damaged_chunk_is_left_out_and_told() {
+fn corrupt_chunk_is_skipped_with_a_warning() {
     let world = World::new();
     let ulid = world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1, 2, 3]), up("y", &[1, 2, 3])]);
     world.damage(ulid, "chunks/000001", 15);
@@ -444,12 +444,12 @@ fn a_damaged_chunk_is_left_out_and_told() {
 }
 
 #[test]
-fn a_damaged_local_copy_is_fetched_anew() {
+fn corrupt_cached_header_is_downloaded_again() {
     let world = World::new();
     let ulid = world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1]), up("y", &[2])]);
     world.sync();
-    let asked = || vec![Matcher::equal("job", "x")];
-    let right = world.read("t", asked(), TimeRange::ALL).unwrap();
+    let matchers_for_x = || vec![Matcher::equal("job", "x")];
+    let right = world.read("t", matchers_for_x(), TimeRange::ALL).unwrap();
     assert_eq!(right.0.len(), 1);
     let copy = world.dir.path().join("cache").join(ulid.to_string()).join("header");
     let intact = Disk.read(&copy).unwrap();
@@ -461,15 +461,15 @@ fn a_damaged_local_copy_is_fetched_anew() {
         Disk.create(&copy).unwrap().append(&broken).unwrap();
         let restarted = world.restarted();
         assert_eq!(restarted.sync().blocks, 1, "bit {bit}");
-        // Most damage is found when the header is opened; that of a list, when a query reads it.
-        let (found, warnings) = restarted.read("t", asked(), TimeRange::ALL).unwrap();
+        // Most corruption is detected when the header is opened; in a postings list, only when a query reads it.
+        let (found, warnings) = restarted.read("t", matchers_for_x(), TimeRange::ALL).unwrap();
         match warnings.is_empty() {
             true => assert_eq!(found, right.0, "bit {bit}"),
             false => lacking += 1,
         }
         restarted.sync();
         assert_eq!(
-            restarted.read("t", asked(), TimeRange::ALL).unwrap(),
+            restarted.read("t", matchers_for_x(), TimeRange::ALL).unwrap(),
             right,
             "bit {bit}"
         );
@@ -482,7 +482,7 @@ fn a_damaged_local_copy_is_fetched_anew() {
 }
 
 #[test]
-fn damaged_parts_in_the_cache_are_read_anew() {
+fn corrupt_cached_parts_are_fetched_again() {
     let world = World::new();
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1, 2]), up("y", &[2, 3])]);
     world.sync();
@@ -499,7 +499,7 @@ fn damaged_parts_in_the_cache_are_read_anew() {
 }
 
 #[test]
-fn damage_of_saved_descriptions_is_noticed() {
+fn corrupt_cached_metadata_is_detected_on_restart() {
     let world = World::new();
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     world.sync();
@@ -521,7 +521,7 @@ fn damage_of_saved_descriptions_is_noticed() {
 }
 
 #[test]
-fn chunks_longer_than_guessed_are_read_again_and_near_ones_together() {
+fn underestimated_chunks_are_reread_and_nearby_reads_coalesced() {
     let world = World::new();
     let long: Vec<i64> = (0..60_000).collect();
     let values: Vec<f64> = long.iter().map(|at| (*at as f64).sqrt()).collect();
@@ -531,7 +531,7 @@ fn chunks_longer_than_guessed_are_read_again_and_near_ones_together() {
     let mut series = vec![(labels(&[("a", "long")]), vec![chunk])];
     series.extend(many);
     let (_, dir) = world.write(1, 0, &[("tenant_id", "t")], &series);
-    // Without the sizes that the writer notes, as Thanos's level-1 blocks come.
+    // Remove the index stats, as in Thanos's level-1 blocks.
     let path = dir.join(META_FILE);
     let mut meta = BlockMeta::from_json(&Disk.read(&path).unwrap()).unwrap();
     meta.thanos.as_mut().unwrap().index_stats = Default::default();
@@ -544,7 +544,7 @@ fn chunks_longer_than_guessed_are_read_again_and_near_ones_together() {
         .read("t", vec![Matcher::equal("a", "long")], TimeRange::ALL)
         .unwrap();
     assert_eq!(found[0].1, long);
-    // The header, the entry, the chunk as long as was guessed, and the chunk.
+    // Four reads: the header, the entry, the chunk at its estimated length, and the whole chunk.
     assert_eq!(metrics.fetches.get(), 4);
     let (found, _) = world
         .read("t", vec![Matcher::equal("__name__", "up")], TimeRange::ALL)
@@ -554,7 +554,7 @@ fn chunks_longer_than_guessed_are_read_again_and_near_ones_together() {
 }
 
 #[test]
-fn queries_beyond_their_bounds_are_refused() {
+fn queries_over_series_or_byte_limits_are_rejected() {
     let series: Vec<_> = (0..10).map(|job| up(&format!("j{job}"), &[1, 2])).collect();
     for (change, ok) in [
         (
@@ -571,10 +571,10 @@ fn queries_beyond_their_bounds_are_refused() {
         let world = World::with(change);
         world.upload(1, 0, &[("tenant_id", "t")], &series);
         world.sync();
-        let answer = world.read("t", vec![], TimeRange::ALL);
+        let result = world.read("t", vec![], TimeRange::ALL);
         match ok {
-            true => assert_eq!(answer.unwrap().0.len(), 10),
-            false => assert!(matches!(answer, Err(SelectError::Limit(_))), "{answer:?}"),
+            true => assert_eq!(result.unwrap().0.len(), 10),
+            false => assert!(matches!(result, Err(SelectError::Limit(_))), "{result:?}"),
         }
     }
 }

@@ -8,8 +8,9 @@ use std::{
 };
 
 impl Gateway {
-    /// For each range, a hash of the tenant's blocks in it, with their labels and pending deletions. Gateways with the
-    /// same view of the bucket agree on it, unless one saw a change undone. `None` while the bucket fails or blocks in the ranges are missing.
+    /// Returns, for each range, a hash of the tenant's blocks in it with their labels and pending deletions. Gateways
+    /// with the same view of the bucket agree on it, unless one saw a change reverted. Returns `None` while the bucket
+    /// is failing or blocks in the ranges are missing.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let (shared, state) = (&self.shared, self.shared.state());
         let Some(hull) = ranges

@@ -1,18 +1,18 @@
-//! What an answer shows of each series besides its samples.
+//! Label projection and series identities for query results.
 //!
-//! The blocks of a bucket are merged by all labels, since that needs no more of each block than a window of its series, however many
-//! they are. So whoever wants identities and few labels gets them from the merged series, once for all blocks that have it.
+//! The blocks are merged by full label sets, which needs only a window of series per block however many blocks there
+//! are. Identities and projected labels are then computed once per merged series rather than once per block.
 
 use model::{identity::Identity, label::Labels, select::SelectRequest};
 use std::sync::Arc;
 
-/// Makes of the labels of a series what the asker wants to know of them.
+/// Maps a series' labels to the identity and labels that the caller requested.
 pub(super) struct View {
-    /// What identities are made with, if they are wanted.
+    /// The hash key for identities, if they are requested.
     key: Option<u64>,
-    /// Names of the labels that are shown; `None` for all.
+    /// Names of the labels to return; `None` for all.
     shown: Option<Arc<[String]>>,
-    /// What was shown last: the next series mostly shows the same.
+    /// The previous projected label set, reused because consecutive series usually share it.
     last: Labels,
 }
 
@@ -21,13 +21,13 @@ impl View {
         let shown = request.hints.labels.clone();
         Self {
             key,
-            // Who merges by labels needs them all.
+            // A caller that merges by labels needs all of them.
             shown: shown.filter(|_| key.is_some() || !request.sorted),
             last: Labels::empty(),
         }
     }
 
-    /// What tells apart the series with these labels, and those of them that are shown.
+    /// Returns the identity and the projected labels of a series.
     pub(super) fn of(&mut self, labels: Labels) -> (Identity, Labels) {
         let identity = self.key.map(|key| Identity::of(&labels, key)).unwrap_or_default();
         let Some(names) = &self.shown else {

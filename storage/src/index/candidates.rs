@@ -1,21 +1,22 @@
-//! Which values a regular expression can match at all, read off the expression before any value is looked at.
+//! Derives from a matcher's expression which label values it can match, without looking at any values.
 //!
-//! Postings evaluation looks a few literals up instead of trying every value. The head uses it as well.
+//! Postings evaluation, in blocks and in the head, uses this to look up a few literals or a prefix instead of testing
+//! every value.
 
 use model::matcher::Matcher;
 use regex_syntax::hir::literal::{ExtractKind, Extractor};
 use std::sync::Arc;
 
-/// So many beginnings of an expression are followed at most.
+/// Maximum number of prefix literals extracted from an expression.
 const LITERALS_MAX: usize = 256;
 
-/// Longest literal that is followed; a longer one still gives a prefix.
+/// Maximum length of an extracted literal. A longer one is truncated, which still gives a prefix.
 const LITERAL_BYTES_MAX: usize = 1024;
 
 /// A longer expression is not parsed again for each block: its tree is hundreds of times as large.
 const EXPRESSION_BYTES_MAX: usize = 4096;
 
-/// The values that the text of a matcher (its value or expression, whether negated or not) can describe.
+/// The values that a matcher's value or expression can match, ignoring negation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Candidates<'m> {
     /// Only these, sorted and distinct.
@@ -26,7 +27,7 @@ pub enum Candidates<'m> {
     Any,
 }
 
-/// Reads off what `matcher` compares with. For `!=` and `!~` the answer is about the values that are excluded.
+/// Returns the values that `matcher` can match. For `!=` and `!~`, these are the values it excludes.
 pub fn candidates(matcher: &Matcher) -> Candidates<'_> {
     match (matcher.literals(), matcher.translated()) {
         (Some(literals), _) => Candidates::Literals(literals),
@@ -35,7 +36,7 @@ pub fn candidates(matcher: &Matcher) -> Candidates<'_> {
     }
 }
 
-/// What all values begin with that an expression matches.
+/// Returns the common prefix of all values that `expression` matches, if it is not empty.
 fn prefix(expression: &str) -> Option<Vec<u8>> {
     if expression.len() > EXPRESSION_BYTES_MAX {
         return None;
@@ -57,7 +58,7 @@ mod tests {
     use model::matcher::MatchOp;
 
     #[test]
-    fn expressions_are_read() {
+    fn candidates_extracts_literals_and_prefixes() {
         let prefix = |text: &str| Candidates::Prefix(text.as_bytes().to_vec());
         let texts: [Arc<str>; 2] = ["a&x".into(), "b&x".into()];
         for (expression, expected) in [

@@ -1,34 +1,35 @@
-//! From matchers to series: the part of a query that the index answers.
+//! Evaluates matchers against the postings of an index.
 //!
-//! A matcher that refuses the empty string includes the series of the values it accepts; one that accepts it excludes the series
-//! of the values it refuses, since a series without the label passes. Cheap and selective ones go first. When few series are
-//! left, an expression over many values is not evaluated here but left to be tried on the labels of those few.
+//! A matcher that rejects the empty string includes the series of the values it accepts. One that accepts it excludes
+//! the series of the values it rejects, since series without the label match. Cheap and selective matchers run first.
+//! Once few series remain, a matcher that would test many values is deferred and checked against those series' labels
+//! instead.
 
 use super::{Candidates, Index, IndexError, candidates, postings::Postings};
 use model::matcher::{MatchOp, Matcher, Pace};
 
-/// What the index says about a set of matchers.
+/// The result of evaluating matchers against an index.
 #[derive(Debug, Clone)]
 pub struct Matching {
-    /// Series that may match, ascending, that is sorted by labels.
+    /// Candidate series IDs in ascending order, which is also label order.
     pub ids: Vec<u32>,
-    /// Matchers that were not evaluated: to be tried on each of those series.
+    /// Deferred matchers, which the caller must check against each candidate.
     pub rest: Vec<Matcher>,
 }
 
-/// Lookups of at most so many values are done without asking whether they pay off.
+/// A matcher that tests at most this many values is never deferred.
 const CHEAP_VALUES: usize = 256;
 
 /// How one matcher is evaluated.
 struct Plan<'a> {
     matcher: &'a Matcher,
-    /// Whether it takes series away (it accepts a series without the label) or brings them in.
+    /// Whether the matcher excludes series (it matches series without the label) rather than including them.
     excludes: bool,
-    /// The values worth trying.
+    /// The values to test.
     scope: Candidates<'a>,
-    /// Whether every value is wanted, which saves trying them.
+    /// Whether every value is selected, so that none needs testing.
     always: bool,
-    /// How many values will be tried at most.
+    /// Upper bound on the number of values to test.
     cost: usize,
 }
 
@@ -36,7 +37,8 @@ impl<'a> Plan<'a> {
     fn new(matcher: &'a Matcher, index: &Index) -> Self {
         let excludes = matcher.matches_empty();
         let negated = matches!(matcher.op, MatchOp::NotEqual | MatchOp::NotRegex);
-        // What is looked for is what the text describes when both or neither turn the meaning around.
+        // The selected values are those that the pattern matches if negation and exclusion are both absent or cancel
+        // out.
         let scope = if negated == excludes {
             candidates(matcher)
         } else {
@@ -48,7 +50,7 @@ impl<'a> Plan<'a> {
         };
         let values = index.table.value_count(&matcher.name);
         let scope = match scope {
-            // More texts than values: the values are asked for, not the texts.
+            // With more literals than values, scanning the values is cheaper.
             Candidates::Literals(literals) if literals.len() > values => Candidates::Any,
             _ if always => Candidates::Any,
             scope => scope,
@@ -66,7 +68,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether the series with this value are brought in, or taken away.
+    /// Returns whether the postings of `value` are selected for inclusion or exclusion.
     fn wants(&self, value: &str, pace: &mut Pace) -> bool {
         !value.is_empty() && (self.always || pace.matches(self.matcher, value) != self.excludes)
     }
@@ -111,8 +113,8 @@ impl<'a> Plan<'a> {
         for offset in offsets {
             let list = index.postings(offset)?;
             total += list.len();
-            // A series has one value of a name, so the lists of a name are disjoint; a broken index must not make us gather
-            // more than there is.
+            // A series has one value per name, so these lists are disjoint. Do not let a corrupt index make us collect
+            // more IDs than there are series.
             if total > index.series_count() {
                 return Err(IndexError::malformed(
                     "postings list",
@@ -132,7 +134,7 @@ impl Index {
         Pace::at_once(async |pace| self.evaluate(matchers, true, pace).await)
     }
 
-    /// Evaluates `matchers`; with `defer`, dear ones are left over when few series are.
+    /// Evaluates `matchers`. With `defer`, expensive ones are left in `rest` once few series remain.
     pub(crate) async fn evaluate(
         &self,
         matchers: &[Matcher],
@@ -140,9 +142,9 @@ impl Index {
         pace: &mut Pace,
     ) -> Result<Matching, IndexError> {
         let mut plans: Vec<Plan<'_>> = matchers.iter().map(|matcher| Plan::new(matcher, self)).collect();
-        // Those that bring in before those that take away, each from cheap to dear.
+        // Including matchers first, then excluding ones, each in order of cost.
         plans.sort_by_key(|plan| (plan.excludes, plan.cost));
-        let (cheap, dear): (Vec<_>, Vec<_>) = plans.into_iter().partition(|plan| plan.cost <= CHEAP_VALUES);
+        let (cheap, expensive): (Vec<_>, Vec<_>) = plans.into_iter().partition(|plan| plan.cost <= CHEAP_VALUES);
         let mut found = Found { index: self, ids: None };
         let mut included = Vec::new();
         for plan in cheap.iter().filter(|plan| !plan.excludes) {
@@ -157,7 +159,7 @@ impl Index {
             found.exclude(&lists, total)?;
         }
         let mut rest = Vec::new();
-        for plan in dear {
+        for plan in expensive {
             let few = found.ids.as_deref().filter(|ids| ids.len() <= plan.cost);
             // Scans try the remaining matchers without yielding.
             if defer && few.is_some_and(|ids| Pace::is_brief(plan.matcher, ids.len() * (rest.len() + 1))) {
@@ -200,17 +202,17 @@ impl Index {
     }
 }
 
-/// Series found so far.
+/// The candidate set during evaluation.
 struct Found<'a> {
     index: &'a Index,
-    /// `None` stands for all.
+    /// `None` means all series.
     ids: Option<Vec<u32>>,
 }
 
 impl Found<'_> {
-    /// Keeps only series of `lists`.
+    /// Intersects the candidates with the union of `lists`, which hold `total` IDs.
     fn include(&mut self, lists: &[Postings<'_>], total: usize) {
-        // Lists of one label that name as many series as there are name all of them.
+        // The lists of one label are disjoint, so this total means that they cover every series.
         if total == self.index.series_count() {
             return;
         }
@@ -249,19 +251,19 @@ impl Found<'_> {
     }
 }
 
-/// The ids of all lists, ascending.
+/// Returns the sorted union of `lists`.
 fn union(lists: &[Postings<'_>], total: usize) -> Vec<u32> {
     let mut ids = Vec::with_capacity(total);
     for list in lists {
         ids.extend(list.iter());
     }
-    // The stable sort finds the runs that the lists are.
+    // The stable sort exploits the already sorted runs.
     ids.sort();
     ids.dedup();
     ids
 }
 
-/// Keeps of the ascending `ids` those that are among the ascending `others`, or those that are not.
+/// Retains the `ids` that are in `others` if `keep`, or those that are not otherwise. Both must be sorted.
 fn retain_sorted(ids: &mut Vec<u32>, others: &[u32], keep: bool) {
     let mut rest = others;
     ids.retain(|&id| {

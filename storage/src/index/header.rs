@@ -1,7 +1,8 @@
-//! The part of an index that finds series, without the series themselves: what the gateway keeps of each block.
+//! Index headers: an index without its series entries, which the gateway caches for each block.
 //!
-//! Symbols, postings lists and their table answer which series match; the entries of the few that do are read from the bucket. In
-//! blocks of a day and more, entries are most of an index. Every part is covered by the checksum that the index gave it:
+//! The symbols, postings lists and postings offset table determine which series match, and only those series' entries
+//! are then read from the bucket. In blocks of a day or more, entries make up most of the index. Each part keeps its
+//! checksum from the index:
 //!
 //! ```text
 //! magic "NXHD" | version 1 | three zero bytes | size of the index (8, big-endian)
@@ -10,19 +11,19 @@
 //! the index from its postings up to the table of contents
 //! ```
 
-use super::{Index, IndexError, MAGIC, SERIES_ALIGNMENT, TOC_BYTES, Toc, VERSION, reader::Places};
+use super::{Index, IndexError, MAGIC, SERIES_ALIGNMENT, TOC_BYTES, Toc, VERSION, reader::SectionOffsets};
 use crate::cursor::Cursor;
 use model::env::Mapped;
 use std::ops::Range;
 
 const PART: &str = "index header";
 const HEADER_MAGIC: &[u8; 8] = b"NXHD\x01\0\0\0";
-/// What comes before the parts of the index.
+/// Size of the header's fixed prefix: magic, index size and table of contents.
 const FIXED_BYTES: u64 = 8 + 8 + TOC_BYTES as u64;
-/// So much of the next entry tells where its first chunk is, mostly.
+/// Bytes of the next series entry to fetch; usually enough to reach its first chunk reference.
 const HINT_BYTES: u64 = 512;
 
-/// Which ranges of an index make its header.
+/// The byte ranges of an index that make up its header.
 #[derive(Debug, Clone, Copy)]
 pub struct HeaderPlan {
     toc: Toc,
@@ -39,17 +40,17 @@ impl HeaderPlan {
         Ok(Self { toc, size })
     }
 
-    /// The index up to its series.
+    /// Returns the byte range before the series section.
     pub fn before_series(&self) -> Range<u64> {
         0..self.toc.series
     }
 
-    /// The index from its postings on, without the table of contents.
+    /// Returns the byte range from the postings up to the table of contents.
     pub fn behind_series(&self) -> Range<u64> {
         self.toc.postings..self.size - TOC_BYTES as u64
     }
 
-    /// What a header begins with; both ranges of the index follow.
+    /// Returns the header's fixed prefix, which the two ranges follow.
     pub fn begin(&self) -> Vec<u8> {
         let mut bytes = HEADER_MAGIC.to_vec();
         bytes.extend(self.size.to_be_bytes());
@@ -83,16 +84,16 @@ impl Index {
         if postings.checked_add(behind.end - behind.start) != Some(bytes.len() as u64) {
             return Err(truncated());
         }
-        let places = Places {
+        let sections = SectionOffsets {
             symbols: FIXED_BYTES + toc.symbols,
             postings,
             table: postings + (toc.postings_table - toc.postings),
             has_series: false,
         };
-        Self::assemble(bytes, toc, &places)
+        Self::assemble(bytes, toc, &sections)
     }
 
-    /// Where in the index the entries of the ascending `ids` lie.
+    /// Returns the byte ranges in the index of the entries of the ascending `ids`.
     pub fn entry_ranges(&self, ids: &[u32]) -> Result<Vec<EntryRange>, IndexError> {
         let section = self.series_section();
         let Some(mut rest) = self.all()? else {
@@ -124,13 +125,14 @@ impl Index {
     }
 }
 
-/// Where the entry of a series lies in an index.
+/// The location of a series entry in an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryRange {
-    /// The series.
+    /// The series ID.
     pub id: u32,
-    /// From its begin to where the next entry begins.
+    /// From the start of this entry to the start of the next.
     pub range: Range<u64>,
-    /// The series behind it, unless that is asked for as well, and where enough of its entry ends to tell where its first chunk is.
+    /// The next series' ID, and the offset to read up to in order to find its first chunk. `None` if there is no next
+    /// series or it is requested too.
     pub behind: Option<(u32, u64)>,
 }

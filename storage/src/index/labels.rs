@@ -4,9 +4,9 @@ use super::{Index, IndexError, RawSeries};
 use model::matcher::{Matcher, Pace};
 use std::collections::BTreeSet;
 
-/// When a matching series stands for more than this many of all series, going through the lists of the label's values is cheaper
-/// than reading each matching series.
-const LISTS_PAY_OFF: usize = 64;
+/// Reading each matching series is cheaper than scanning the label's postings if fewer than one in this many series
+/// match.
+const POSTINGS_SCAN_RATIO: usize = 64;
 
 /// Series that are read between two chances to yield.
 const STEP_SERIES: usize = 4096;
@@ -52,7 +52,7 @@ impl Index {
             }
         }
         let reader = self.series();
-        // Numbers ascend with the symbols they stand for.
+        // Symbol numbers sort like their strings.
         numbers.into_iter().map(|number| reader.name(number)).collect()
     }
 
@@ -65,7 +65,7 @@ impl Index {
         Ok(())
     }
 
-    /// Names of which some list holds one of `ids`.
+    /// Returns the label names that have a postings list containing any of `ids`.
     async fn names_by_lists(&self, ids: &[u32], pace: &mut Pace) -> Result<Vec<&str>, IndexError> {
         let mut names = Vec::new();
         for name in self.label_names() {
@@ -96,14 +96,14 @@ impl Index {
         deleted: &[u32],
         pace: &mut Pace,
     ) -> Result<Vec<&str>, IndexError> {
-        // Conditions on this very label can be tried on its values.
+        // Matchers on this label alone can be applied directly to its values.
         let (own, ids) = match matchers.iter().all(|matcher| &*matcher.name == name) && deleted.is_empty() {
             true => (matchers, None),
             false => (&[][..], Some(self.matching_except(matchers, deleted, pace).await?)),
         };
         if let Some(ids) = &ids
             && self.has_series
-            && ids.len().saturating_mul(LISTS_PAY_OFF) < self.series_count()
+            && ids.len().saturating_mul(POSTINGS_SCAN_RATIO) < self.series_count()
         {
             return self.values_of(name, ids);
         }

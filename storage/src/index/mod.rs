@@ -1,8 +1,8 @@
-//! The index of a block: which series there are, which labels they have, where their chunks lie.
+//! The index of a block: its series, their labels and their chunk references.
 //!
-//! `BlockWriter` writes it, blocks on disk and the gateway's local copies are read through [`Index`]. It is Prometheus's index
-//! version 2 in the form without label-index sections. A reader trusts no byte: lengths and checksums are verified, and damage
-//! is an [`IndexError`] that says where.
+//! `BlockWriter` writes it. [`Index`] reads both local blocks and the gateway's cached headers. The format is
+//! Prometheus's index version 2 without label index sections. Readers verify all lengths and checksums, and report
+//! corruption as an [`IndexError`] with its offset.
 
 mod escapes;
 mod symbols;
@@ -33,50 +33,50 @@ use crate::cursor::Cursor;
 const MAGIC: u32 = 0xBAAA_D700;
 /// The version that is written and read.
 const VERSION: u8 = 2;
-/// Magic and version.
+/// Size of the magic number and version.
 const HEADER_BYTES: u64 = 5;
-/// Six offsets and a checksum at the end.
+/// Size of the table of contents at the end of the file: six offsets and a checksum.
 const TOC_BYTES: usize = 6 * 8 + 4;
-/// Series begin at multiples of this, so that 32 bits can name 64 GiB of them.
+/// Alignment of series entries, which lets 32-bit IDs address 64 GiB.
 const SERIES_ALIGNMENT: u64 = 16;
-/// Postings lists begin at multiples of this.
+/// Alignment of postings lists.
 const POSTINGS_ALIGNMENT: u64 = 4;
-/// Of so many symbols or postings offsets one is remembered in memory; the others are found by walking from it.
+/// One in this many symbol or postings table offsets is kept in memory; the others are found by scanning from it.
 const SAMPLING: usize = 32;
 
-/// Why an index cannot be read.
+/// An error reading an index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// The file does not begin like an index.
+    /// The magic number is wrong.
     #[error("not an index: it begins with {0:#010x}")]
     Magic(u32),
-    /// The index has a version that is not read here.
+    /// The index version is not supported.
     #[error("index version {0} is not supported, only version 2 is")]
     Version(u8),
     /// A part ends too early or points outside the file.
     #[error("{part} at offset {offset} is truncated or points outside the index")]
     Truncated {
-        /// What was being read.
+        /// The part of the index being read.
         part: &'static str,
-        /// Where it begins.
+        /// The part's byte offset.
         offset: u64,
     },
-    /// A part is not what was written.
+    /// A part does not match its checksum.
     #[error("{part} at offset {offset} fails its checksum")]
     Checksum {
-        /// What was being read.
+        /// The part of the index being read.
         part: &'static str,
-        /// Where it begins.
+        /// The part's byte offset.
         offset: u64,
     },
-    /// A part passes its checksum and contradicts itself.
+    /// A part has invalid content.
     #[error("{part} at offset {offset}: {reason}")]
     Malformed {
-        /// What was being read.
+        /// The part of the index being read.
         part: &'static str,
-        /// Where it begins.
+        /// The part's byte offset.
         offset: u64,
-        /// What is wrong.
+        /// Why the content is invalid.
         reason: &'static str,
     },
 }
@@ -91,7 +91,7 @@ impl IndexError {
     }
 }
 
-/// Where the sections of an index begin.
+/// The table of contents: the offset of each section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Toc {
     symbols: u64,
@@ -112,7 +112,7 @@ impl Toc {
         Self::parse(&bytes[start..], start as u64)
     }
 
-    /// Reads the table from its own bytes, which lie at `offset` of the index, at its end.
+    /// Parses and validates the table of contents in `bytes`, which are located at `offset` in the index.
     fn parse(bytes: &[u8], offset: u64) -> Result<Self, IndexError> {
         let truncated = IndexError::truncated("table of contents", offset);
         let mut cursor = Cursor::new(bytes);
@@ -161,15 +161,15 @@ impl Toc {
             self.postings,
             self.postings_table,
         ];
-        for (place, offset) in bytes.chunks_exact_mut(8).zip(offsets) {
-            place.copy_from_slice(&offset.to_be_bytes());
+        for (slot, offset) in bytes.chunks_exact_mut(8).zip(offsets) {
+            slot.copy_from_slice(&offset.to_be_bytes());
         }
         let sum = crc32c::crc32c(&bytes[..TOC_BYTES - 4]);
         bytes[TOC_BYTES - 4..].copy_from_slice(&sum.to_be_bytes());
         bytes
     }
 
-    /// Where the series end: at the label indices of old writers, else at the postings.
+    /// Returns the end of the series section: the label indices if an old writer added them, otherwise the postings.
     fn series_end(&self) -> u64 {
         self.label_indices.min(self.postings)
     }

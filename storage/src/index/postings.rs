@@ -1,4 +1,4 @@
-//! Postings: for each label value the ids of the series that have it, and the table that finds them.
+//! Postings lists (the series IDs for each label value) and the offset table that locates them.
 
 use super::{IndexError, SAMPLING, escapes::Escapes};
 use crate::cursor::{Cursor, checked_section};
@@ -7,7 +7,7 @@ use std::ops::Range;
 const TABLE: &str = "postings offset table";
 const LIST: &str = "postings list";
 
-/// Ascending series ids, as they lie in the file: big-endian, 32 bits each.
+/// A postings list in its file format: ascending big-endian 32-bit series IDs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Postings<'a>(&'a [[u8; 4]]);
 
@@ -35,9 +35,9 @@ impl<'a> Postings<'a> {
         self.0.iter().map(|id| u32::from_be_bytes(*id))
     }
 
-    /// The ids from the first that is at least `id` on.
+    /// Returns the suffix that starts at the first ID not less than `id`.
     pub(super) fn from(&self, id: u32) -> Self {
-        // Gallop: the next one wanted is mostly near.
+        // Galloping search, since the target is usually close.
         let mut step = 1;
         while self.0.get(step).is_some_and(|at| u32::from_be_bytes(*at) < id) {
             step *= 2;
@@ -47,7 +47,7 @@ impl<'a> Postings<'a> {
         Self(&self.0[skip..])
     }
 
-    /// Keeps of the ascending `ids` those that are here (or with `keep` false those that are not).
+    /// Retains the ascending `ids` that are in this list if `keep`, or those that are not otherwise.
     pub(super) fn retain(&self, ids: &mut Vec<u32>, keep: bool) {
         let mut rest = *self;
         ids.retain(|&id| {
@@ -57,7 +57,7 @@ impl<'a> Postings<'a> {
         });
     }
 
-    /// Whether any of the ascending `ids` is here.
+    /// Returns whether this list contains any of the ascending `ids`.
     pub(super) fn intersects(&self, ids: &[u32]) -> bool {
         let (mut rest, mut ids) = (*self, ids);
         while let (Some(first), Some(&id)) = (rest.0.first(), ids.first()) {
@@ -75,28 +75,29 @@ impl<'a> Postings<'a> {
     }
 }
 
-/// A label name of the table: where its values are.
+/// The location of one label name's entries in the offset table.
 #[derive(Debug)]
 struct Name {
     name: String,
-    /// Its part of [`PostingsTable::samples`].
+    /// The name's range in [`PostingsTable::samples`].
     samples: Range<usize>,
     /// Number of values.
     values: usize,
-    /// Where in the content its entries end.
+    /// End offset of the name's entries in the table content.
     end: u32,
 }
 
-/// Where each list lies. Of every name the offset of each 32nd entry is kept; the others are walked to in the file.
+/// The postings offset table. Keeps the offset of every 32nd entry of each name in memory and scans the file for the
+/// others.
 #[derive(Debug)]
 pub(super) struct PostingsTable {
-    /// The entries inside the index, without length, count and checksum.
+    /// Byte range of the entries, excluding the length, count and checksum.
     content: Range<usize>,
     /// Ascending by name.
     names: Vec<Name>,
     /// Offset into the content of the entries 0, 32, 64, … of each name.
     samples: Vec<u32>,
-    /// Where the list of all series is.
+    /// Offset of the list of all series.
     all: Option<u64>,
     escapes: Escapes,
 }
@@ -176,7 +177,7 @@ impl PostingsTable {
         last.end = end;
     }
 
-    /// Where the list of all series is.
+    /// Returns the offset of the list of all series.
     pub(super) fn all(&self) -> Option<u64> {
         self.all
     }
@@ -199,13 +200,13 @@ impl PostingsTable {
         self.name(name).map_or(0, |name| name.values)
     }
 
-    /// Where the list of `name` with `value` is.
+    /// Returns the offset of the postings list for `name` and `value`.
     pub(super) fn find(&self, bytes: &[u8], name: &str, value: &str) -> Option<u64> {
         let (found, list) = self.values_from(bytes, name, value.as_bytes()).next()?;
         (found == value).then_some(list)
     }
 
-    /// The values of `name` from the first that is at least `from` on, each with where its list is.
+    /// Iterates over the values of `name` that are not less than `from`, each with its postings offset.
     pub(super) fn values_from<'a>(
         &'a self,
         bytes: &'a [u8],
@@ -219,13 +220,13 @@ impl PostingsTable {
                 let below = samples.partition_point(|&sample| {
                     entry_at(content, sample).is_some_and(|e| self.escapes.bytes(e.value) <= from)
                 });
-                // An empty range of samples cannot be: a name is noted with its first value.
+                // `samples` is never empty, since a name's first value is always sampled.
                 let start = samples.get(below.saturating_sub(1)).copied().unwrap_or(name.end);
                 content.get(start as usize..name.end as usize).unwrap_or_default()
             }
             None => &[],
         });
-        // The table was walked when it was opened, so an entry that cannot be read does not occur.
+        // `open` validated the table, so every entry can be read.
         std::iter::from_fn(move || read_entry(&mut cursor))
             .skip_while(move |entry| self.escapes.bytes(entry.value) < from)
             .filter_map(|entry| Some((self.escapes.text(entry.value)?, entry.list)))
@@ -248,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn set_operations_are_those_of_sets(
+        fn retain_and_intersects_match_set_operations(
             a in proptest::collection::btree_set(0u32..300, 0..100),
             b in proptest::collection::btree_set(0u32..300, 0..100),
         ) {
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_with_a_wrong_count_is_refused() {
+    fn postings_with_bad_count_checksum_or_length_are_rejected() {
         let mut content = 2u32.to_be_bytes().to_vec();
         content.extend([0, 0, 0, 1]);
         let mut bytes = (content.len() as u32).to_be_bytes().to_vec();

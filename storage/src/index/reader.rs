@@ -16,12 +16,12 @@ use model::{
 };
 use std::{cell::RefCell, ops::Range};
 
-/// An open index, or the header of one ([`Index::open_header`]). In memory is only what finds things: samples of symbol and postings
-/// offsets.
+/// An open index or index header ([`Index::open_header`]). Only sampled symbol and postings offsets are held on the
+/// heap.
 pub struct Index {
     pub(super) bytes: Mapped,
     toc: Toc,
-    /// Where in `bytes` the postings lie, and whether the series are there too.
+    /// Offset of the postings in `bytes`. `has_series` is false for an index header.
     pub(super) postings_at: u64,
     pub(super) has_series: bool,
     symbols: Symbols,
@@ -30,7 +30,8 @@ pub struct Index {
 }
 
 impl Index {
-    /// Opens an index; checks header, table of contents, symbols and the postings offset table. Series and lists are checked when read.
+    /// Opens an index and verifies its header, table of contents, symbols and postings offset table. Series entries and
+    /// postings lists are verified when read.
     pub fn open(bytes: Mapped) -> Result<Self, IndexError> {
         let mut cursor = Cursor::new(&bytes);
         let magic = cursor.be32().ok_or(IndexError::truncated("header", 0))?;
@@ -43,24 +44,24 @@ impl Index {
             _ => return Err(IndexError::truncated("header", HEADER_BYTES - 1)),
         }
         let toc = Toc::read(&bytes)?;
-        let places = Places {
+        let sections = SectionOffsets {
             symbols: toc.symbols,
             postings: toc.postings,
             table: toc.postings_table,
             has_series: true,
         };
-        Self::assemble(bytes, toc, &places)
+        Self::assemble(bytes, toc, &sections)
     }
 
-    /// Opens what lies at `places` of `bytes`.
-    pub(super) fn assemble(bytes: Mapped, toc: Toc, places: &Places) -> Result<Self, IndexError> {
-        let symbols = Symbols::open(&bytes, places.symbols)?;
-        let table = PostingsTable::open(&bytes, places.table)?;
+    /// Opens an index whose sections are at the given offsets in `bytes`.
+    pub(super) fn assemble(bytes: Mapped, toc: Toc, sections: &SectionOffsets) -> Result<Self, IndexError> {
+        let symbols = Symbols::open(&bytes, sections.symbols)?;
+        let table = PostingsTable::open(&bytes, sections.table)?;
         let mut index = Self {
             bytes,
             toc,
-            postings_at: places.postings,
-            has_series: places.has_series,
+            postings_at: sections.postings,
+            has_series: sections.has_series,
             symbols,
             table,
             series_count: 0,
@@ -79,7 +80,7 @@ impl Index {
         self.bytes.len() as u64
     }
 
-    /// The whole index as it lies in its file.
+    /// Returns the bytes of the index file.
     pub(crate) fn content(&self) -> Mapped {
         self.bytes.clone()
     }
@@ -89,7 +90,7 @@ impl Index {
         self.table.all().map(|offset| self.postings(offset)).transpose()
     }
 
-    /// The list at `offset` of the index.
+    /// Returns the postings list at `offset` in the original index file.
     pub(super) fn postings(&self, offset: u64) -> Result<Postings<'_>, IndexError> {
         let inside = offset
             .checked_sub(self.toc.postings)
@@ -97,12 +98,12 @@ impl Index {
         Postings::open(&self.bytes, self.postings_at.saturating_add(inside))
     }
 
-    /// Where the series begin, and where they end.
+    /// Returns the byte range of the series section.
     pub(super) fn series_section(&self) -> Range<u64> {
         self.toc.series..self.toc.series_end()
     }
 
-    /// Bytes of the entry of a series, on average.
+    /// Returns the mean size of a series entry in bytes.
     pub fn entry_bytes_mean(&self) -> u64 {
         let section = self.series_section();
         section.end.saturating_sub(section.start) / (self.series_count as u64).max(1)
@@ -113,7 +114,7 @@ impl Index {
         (0..self.symbols.count()).filter_map(|number| self.symbols.get(&self.bytes, number))
     }
 
-    /// The number of a symbol, if there is one like it.
+    /// Returns the number of `symbol`, if it exists.
     pub(super) fn symbol_number(&self, symbol: &str) -> Option<u32> {
         self.symbols.find(&self.bytes, symbol)
     }
@@ -128,12 +129,12 @@ impl Index {
         self.table.values_from(&self.bytes, name, b"").map(|(value, _)| value)
     }
 
-    /// Begins to read series.
+    /// Returns a reader for the series entries.
     pub fn series(&self) -> SeriesReader<'_> {
         self.series_of(self)
     }
 
-    /// Begins to read series whose entries are kept elsewhere.
+    /// Returns a reader for series entries that come from `entries`, such as those fetched from a bucket.
     pub fn series_of<'a>(&'a self, entries: &'a dyn SeriesBytes) -> SeriesReader<'a> {
         SeriesReader {
             index: self,
@@ -144,17 +145,17 @@ impl Index {
     }
 }
 
-/// Where the parts of an index lie in the bytes at hand.
-pub(super) struct Places {
+/// The section offsets within an index file or an index header.
+pub(super) struct SectionOffsets {
     pub(super) symbols: u64,
     pub(super) postings: u64,
     pub(super) table: u64,
     pub(super) has_series: bool,
 }
 
-/// Gives the entries of series.
+/// A source of series entries.
 pub trait SeriesBytes {
-    /// The bytes from where the entry of series `id` begins, at least to its end; `None` when they are not at hand.
+    /// Returns bytes that start with the entry of series `id`, or `None` if it is not available.
     fn entry(&self, id: u32) -> Option<&[u8]>;
 }
 
@@ -170,12 +171,12 @@ impl SeriesBytes for Index {
     }
 }
 
-/// Reads series of an index; remembers symbols from one to the next.
+/// Reads series entries, caching recently used symbols.
 pub struct SeriesReader<'a> {
     index: &'a Index,
     entries: &'a dyn SeriesBytes,
     recent: RecentSymbols<'a>,
-    /// Kept for its memory.
+    /// Reused to avoid allocations.
     builder: RefCell<LabelsBuilder>,
 }
 
@@ -194,17 +195,17 @@ impl<'a> SeriesReader<'a> {
             match (self.symbol(name, series), self.symbol(value, series)) {
                 (Ok(name), Ok(value)) => builder.push(name, value),
                 (Err(error), _) | (_, Err(error)) => {
-                    // What was pushed must not get into the next label set.
+                    // Reset the builder, so that these labels do not leak into the next set.
                     builder.build_sorted();
                     return Err(error);
                 }
             }
         }
-        // Names ascend because their numbers were checked to, and the symbol table is sorted.
+        // The names are sorted: their numbers were verified to ascend, and the symbol table is sorted.
         Ok(builder.build_sorted())
     }
 
-    /// The label set of those of a series' names and values that are given by number.
+    /// Builds a label set from `pairs`, a subset of the series' name and value symbol numbers.
     pub(super) fn labels_of(
         &self,
         series: &RawSeries,
@@ -214,7 +215,7 @@ impl<'a> SeriesReader<'a> {
         shared.labels(pairs, |number| self.symbol(number, series))
     }
 
-    /// What tells a series apart.
+    /// Returns the identity hash of a series.
     pub(super) fn identity(&self, series: &RawSeries, identifier: &mut Identifier) -> Result<Identity, IndexError> {
         identifier.identify(&series.labels, |number| self.symbol(number, series))
     }
@@ -249,7 +250,7 @@ impl<'a> SeriesReader<'a> {
         series.labels.iter().map(|&(name, _)| name)
     }
 
-    /// The symbol of a number that came from [`Self::name_numbers`].
+    /// Resolves a symbol number from [`Self::name_numbers`].
     pub fn name(&self, number: u32) -> Result<&'a str, IndexError> {
         let missing = IndexError::malformed(
             "series",
@@ -261,8 +262,9 @@ impl<'a> SeriesReader<'a> {
             .ok_or(missing)
     }
 
-    /// The first chunk of the series that follows in the index. Writers lay chunks down in this order, so it mostly tells where
-    /// the last chunk of `series` ends; when it does not, whoever reads finds that out from the chunk itself.
+    /// Returns the first chunk of the next series in the index. Writers store chunks in series order, so its offset
+    /// usually marks the end of the last chunk of `series`. If not, the reader finds out from that chunk's length
+    /// field.
     pub fn chunk_behind(&self, series: &RawSeries) -> Option<ChunkRef> {
         let offset = series.end.next_multiple_of(SERIES_ALIGNMENT);
         let next = u32::try_from(offset / SERIES_ALIGNMENT).ok()?;

@@ -1,4 +1,4 @@
-//! Walking the series that match, a batch at a time, so that a large answer needs no large memory.
+//! Iterates over matching series in batches, so that large results need little memory.
 
 use super::{ChunkRef, Describer, Index, IndexError, Matching, RawSeries, SeriesBytes, reader::SeriesReader};
 use model::{
@@ -13,44 +13,45 @@ use std::ops::Range;
 /// How many series ahead entries are prefetched.
 const PREFETCH_AHEAD: usize = 8;
 
-/// A series that matches and has samples in the asked range.
+/// A matching series with a chunk that overlaps the query range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundSeries {
-    /// Its id in the index.
+    /// The series ID in the index.
     pub id: u32,
-    /// Its labels as the index holds them, or those of them that are shown.
+    /// The stored labels, or the subset selected by [`Scan::showing`].
     pub labels: Labels,
-    /// What tells it apart, by the labels in the index, if that was asked for.
+    /// The identity hash of all stored labels, if requested with [`Scan::identifying`].
     pub identity: Identity,
-    /// Its chunks that reach into the range; none when only labels were asked for.
+    /// The chunks that overlap the range; empty for a labels-only scan.
     pub chunks: Vec<ChunkRef>,
-    /// The chunk behind the last of `chunks`, of this series or the next one: where the last chunk likely ends.
+    /// The chunk after the last of `chunks`, in this series or the next. Its offset is the likely end of that last
+    /// chunk.
     pub behind: Option<ChunkRef>,
 }
 
-/// A walk over the matching series of one index.
+/// A scan over the matching series of one index.
 pub struct Scan {
     ids: Vec<u32>,
     rest: Vec<Matcher>,
     range: TimeRange,
     labels_only: bool,
-    /// Next of `ids` to look at.
+    /// Index of the next candidate in `ids`.
     position: usize,
-    shown: Option<Shown>,
+    shown: Option<Projection>,
     identifier: Option<Identifier>,
     /// Whether [`FoundSeries::behind`] is looked up.
     finds_next_chunks: bool,
 }
 
-/// The labels that are shown, where not all are.
-struct Shown {
-    /// Their numbers.
+/// A projection of series labels onto some names.
+struct Projection {
+    /// Symbol numbers of the names to keep.
     names: Vec<u32>,
     shared: SharedLabels,
     pairs: Vec<(u32, u32)>,
 }
 
-impl Shown {
+impl Projection {
     fn labels(&mut self, reader: &SeriesReader<'_>, series: &RawSeries) -> Result<Labels, IndexError> {
         self.pairs.clear();
         let shown = series.labels.iter().filter(|pair| self.names.contains(&pair.0));
@@ -60,12 +61,12 @@ impl Shown {
 }
 
 impl Scan {
-    /// Evaluates `matchers`. Series without a chunk that reaches into `range` will be left out.
+    /// Evaluates `matchers` and starts a scan, which skips series that have no chunk overlapping `range`.
     pub fn new(index: &Index, matchers: &[Matcher], range: TimeRange, labels_only: bool) -> Result<Self, IndexError> {
         Ok(Self::over(index.matching(matchers)?, range, labels_only))
     }
 
-    /// A walk over series found before.
+    /// Starts a scan over already evaluated matchers.
     pub fn over(matching: Matching, range: TimeRange, labels_only: bool) -> Self {
         Self {
             ids: matching.ids,
@@ -79,9 +80,9 @@ impl Scan {
         }
     }
 
-    /// The same, with series that show only their labels with these names, if any are named.
+    /// Restricts the returned labels to `names`, if given.
     pub fn showing(mut self, index: &Index, names: Option<&[String]>) -> Self {
-        self.shown = names.map(|names| Shown {
+        self.shown = names.map(|names| Projection {
             names: names.iter().filter_map(|name| index.symbol_number(name)).collect(),
             shared: SharedLabels::default(),
             pairs: Vec::new(),
@@ -89,7 +90,7 @@ impl Scan {
         self
     }
 
-    /// The same, with identities made with `key`, if there is one.
+    /// Computes series identities with `key`, if given.
     pub fn identifying(mut self, key: Option<u64>) -> Self {
         self.identifier = key.map(Identifier::new);
         self
@@ -128,18 +129,18 @@ impl Scan {
         Ok(())
     }
 
-    /// How many series may still come at most.
+    /// Returns an upper bound on the number of remaining series.
     pub fn series_max(&self) -> usize {
         self.ids.len() - self.position
     }
 
-    /// Up to `count` further series, ascending by labels; fewer, and at last none, when there are no more.
+    /// Returns the next `count` series in label order. A shorter or empty batch means that the scan has ended.
     pub fn next_batch(&mut self, index: &Index, count: usize) -> Result<Vec<FoundSeries>, IndexError> {
         self.next_batch_of(index, index, count, &mut Err)
     }
 
-    /// Like [`Self::next_batch`], with the entries of the series taken from elsewhere. Of a series that cannot be read `damaged` says
-    /// whether to go on without it.
+    /// Like [`Self::next_batch`], reading series entries from `entries`. `damaged` is called for each unreadable
+    /// series: `Ok` skips it, and `Err` fails the batch.
     pub fn next_batch_of(
         &mut self,
         index: &Index,
@@ -153,7 +154,7 @@ impl Scan {
             let Some(&id) = self.ids.get(self.position) else { break };
             self.position += 1;
             self.prefetch(index);
-            match self.look(id, &reader, &mut series) {
+            match self.read_if_matching(id, &reader, &mut series) {
                 Ok(found) => batch.extend(found),
                 Err(error) => damaged(error)?,
             }
@@ -174,8 +175,8 @@ impl Scan {
             .for_each(prefetch_all);
     }
 
-    /// The series `id`, if it belongs to the answer; reads it into `series`.
-    fn look(
+    /// Reads series `id` into `series`, and returns it if it matches.
+    fn read_if_matching(
         &mut self,
         id: u32,
         reader: &SeriesReader<'_>,
@@ -211,7 +212,7 @@ impl Scan {
     }
 }
 
-/// Which of the ascending chunks reach into `range`.
+/// Returns the index range of the sorted `chunks` that overlap `range`.
 fn overlapping(chunks: &[ChunkRef], range: TimeRange) -> Range<usize> {
     let start = chunks.partition_point(|chunk| chunk.max_time < range.min);
     let end = chunks.partition_point(|chunk| chunk.min_time <= range.max);

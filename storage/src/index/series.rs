@@ -1,4 +1,4 @@
-//! A series of the index: symbol numbers of its labels, and where its chunks are.
+//! Series entries: the symbol numbers of a series' labels, and its chunk references.
 
 use super::IndexError;
 use crate::{chunk, cursor::Cursor};
@@ -6,24 +6,24 @@ use model::time::{TimeRange, Timestamp};
 
 const PART: &str = "series";
 
-/// Where a chunk is, and when.
+/// The location and time range of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRef {
     /// Timestamp of its first sample.
     pub min_time: Timestamp,
     /// Timestamp of its last sample.
     pub max_time: Timestamp,
-    /// Number of its segment file, from 0, in the upper 32 bits, and the offset in that file in the lower.
+    /// The zero-based segment number in the upper 32 bits and the byte offset in the lower 32.
     pub reference: u64,
 }
 
 impl ChunkRef {
-    /// Number of its segment file, from 0.
+    /// Returns the zero-based segment number.
     pub const fn segment(&self) -> u32 {
         (self.reference >> 32) as u32
     }
 
-    /// Where in the segment file it begins.
+    /// Returns the byte offset in the segment file.
     pub const fn offset(&self) -> u32 {
         self.reference as u32
     }
@@ -34,18 +34,18 @@ impl ChunkRef {
     }
 }
 
-/// A series as it lies in the index. Kept by a reader from series to series to save memory.
+/// A decoded series entry with unresolved symbols. Readers reuse one value to avoid allocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RawSeries {
     /// Symbol numbers of names and values; names ascend.
     pub(super) labels: Vec<(u32, u32)>,
     /// Its chunks, ascending by time, not overlapping.
     pub chunks: Vec<ChunkRef>,
-    /// Where in the index the entry ends.
+    /// End offset of the entry in the index.
     pub(super) end: u64,
 }
 
-/// Reads the entry that `bytes` begin with and checks it; `offset` is where it lies in the index.
+/// Decodes and verifies the entry at the start of `bytes`, which is located at `offset` in the index.
 pub(super) fn read(bytes: &[u8], offset: u64, series: &mut RawSeries) -> Result<(), IndexError> {
     let truncated = || IndexError::truncated(PART, offset);
     let mut cursor = Cursor::new(bytes);
@@ -77,7 +77,8 @@ pub fn is_entry_intact(bytes: &[u8]) -> bool {
     content.is_some_and(|content| cursor.be32() == Some(crc32c::crc32c(content)))
 }
 
-/// The first chunk of the entry that `bytes` begin with. Nothing is checked and the entry may be cut off behind it: it is a hint.
+/// Returns the first chunk of the entry at the start of `bytes`. This is only a hint: the checksum is not verified, and
+/// the rest of the entry may be missing.
 pub(super) fn first_chunk(bytes: &[u8]) -> Option<ChunkRef> {
     let mut cursor = Cursor::new(bytes);
     cursor.uvarint()?;
@@ -126,7 +127,7 @@ fn read_chunks(cursor: &mut Cursor<'_>, series: &mut RawSeries) -> Option<()> {
     Some(())
 }
 
-/// The next chunk, which is told by what it differs from the one before.
+/// Reads a chunk reference, which is delta-encoded against `previous`.
 fn read_chunk(cursor: &mut Cursor<'_>, previous: Option<ChunkRef>) -> Option<ChunkRef> {
     let min_time = match previous {
         None => cursor.varint()?,
@@ -144,7 +145,8 @@ fn read_chunk(cursor: &mut Cursor<'_>, previous: Option<ChunkRef>) -> Option<Chu
     })
 }
 
-/// Writes the content of an entry, without length and checksum, over what `out` holds. Chunks ascend and do not overlap.
+/// Replaces the contents of `out` with an encoded entry, without its length and checksum. Chunks must be sorted and
+/// disjoint.
 pub(super) fn write(out: &mut Vec<u8>, labels: &[(u32, u32)], chunks: &[ChunkRef]) {
     out.clear();
     chunk::put_uvarint(out, labels.len() as u64);

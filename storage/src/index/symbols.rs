@@ -1,4 +1,5 @@
-//! The symbol table: every label name and value once, sorted, named by number elsewhere in the index.
+//! The symbol table: all label names and values, sorted and deduplicated. The rest of the index refers to them by
+//! number.
 
 use super::{IndexError, SAMPLING, escapes::Escapes};
 use crate::cursor::{Cursor, checked_section};
@@ -6,10 +7,10 @@ use std::{borrow::Cow, cell::RefCell, cmp::Ordering, ops::Range};
 
 const PART: &str = "symbol table";
 
-/// Where the symbols lie; of every 32nd the offset is kept.
+/// The symbol table, with the offset of every 32nd symbol kept in memory.
 #[derive(Debug)]
 pub(super) struct Symbols {
-    /// The strings inside the index, without length, count and checksum.
+    /// Byte range of the strings, excluding the length, count and checksum.
     content: Range<usize>,
     /// Offset into the content of symbols 0, 32, 64, …
     samples: Vec<u32>,
@@ -53,7 +54,7 @@ impl Symbols {
         self.count
     }
 
-    /// The number of a symbol, if there is one like it.
+    /// Returns the number of `symbol`, if it exists.
     pub(super) fn find(&self, bytes: &[u8], symbol: &str) -> Option<u32> {
         let (mut low, mut high) = (0, self.count);
         while low < high {
@@ -67,7 +68,7 @@ impl Symbols {
         None
     }
 
-    /// The symbol of that number; `None` when there is none. `bytes` is the index that the table was opened on.
+    /// Returns the symbol with this number, if it exists. `bytes` must be the index that the table was opened on.
     pub(super) fn get<'a>(&'a self, bytes: &'a [u8], number: u32) -> Option<&'a str> {
         if number >= self.count {
             return None;
@@ -82,10 +83,10 @@ impl Symbols {
     }
 }
 
-/// Symbols looked up lately, of one reader: names and many values repeat from series to series.
+/// A per-reader cache of recent symbols. Names and many values repeat from series to series.
 #[derive(Debug, Default)]
 pub(super) struct RecentSymbols<'a> {
-    /// Slot `number % 1024` holds the symbol looked up last of those that fall on it.
+    /// Direct-mapped slots, indexed by `number % RECENT_SLOTS`.
     slots: RefCell<Vec<Option<(u32, &'a str)>>>,
 }
 

@@ -1,4 +1,4 @@
-//! An index whose bytes lie although every checksum is right: still no panic, and no memory beyond its size.
+//! Tests that an index with invalid content but valid checksums causes no panic and no oversized allocation.
 
 use super::*;
 use crate::disk::Disk;
@@ -40,7 +40,7 @@ fn small_index() -> Vec<u8> {
     bytes
 }
 
-/// Asks an index everything there is to ask.
+/// Runs every kind of read against an index.
 fn exercise(bytes: Vec<u8>) {
     let size = bytes.len();
     let Ok(index) = Index::open(Mapped::new(bytes)) else {
@@ -71,7 +71,7 @@ fn exercise(bytes: Vec<u8>) {
     }
 }
 
-/// The checksummed parts of the index: content, and where the checksum is.
+/// Returns each checksummed part of the index as its content range and its checksum offset.
 fn checksummed(bytes: &[u8]) -> Vec<(Range<usize>, usize)> {
     let toc = Toc::read(bytes).unwrap();
     let be32 = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
@@ -100,7 +100,7 @@ fn checksummed(bytes: &[u8]) -> Vec<(Range<usize>, usize)> {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn index_round_trips() {
     let bytes = small_index();
     let index = Index::open(Mapped::new(bytes)).unwrap();
     assert_eq!(index.series_count(), 70);
@@ -125,7 +125,7 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn other_files_are_refused_by_name() {
+fn wrong_magic_and_version_have_specific_errors() {
     let mut bytes = small_index();
     bytes[4] = 3;
     assert_eq!(
@@ -151,14 +151,14 @@ fn every_truncation_is_an_error() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn lies_with_right_checksums_never_panic(
+    fn invalid_content_with_valid_checksums_never_panics(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
         let mut bytes = small_index();
         let parts = checksummed(&bytes);
-        for (part, place, value) in changes {
+        for (part, position, value) in changes {
             let (content, sum) = part.get(&parts).clone();
-            bytes[content.start + place.index(content.len())] = value;
+            bytes[content.start + position.index(content.len())] = value;
             let crc = crc32c::crc32c(&bytes[content]).to_be_bytes();
             bytes[sum..sum + 4].copy_from_slice(&crc);
         }

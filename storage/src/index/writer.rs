@@ -1,7 +1,8 @@
-//! Writing an index front to back, series by series in label order.
+//! Writes an index sequentially, series by series in label order.
 //!
-//! In memory are the symbols and, for each label of each series, one number; postings are laid out from those at the end, a bounded
-//! part at a time. A series comes either as texts or, cheaper, as the numbers of its symbols: no text is hashed or compared then.
+//! The writer holds the symbols and one integer per label of each series. At the end it builds the postings from these,
+//! in bounded parts. Series are added either with label strings or, more cheaply, with symbol numbers, which avoids
+//! hashing and comparing strings.
 
 use super::{ChunkRef, HEADER_BYTES, MAGIC, POSTINGS_ALIGNMENT, SERIES_ALIGNMENT, Toc, VERSION, series};
 use crate::{
@@ -19,7 +20,7 @@ use std::{
     path::Path,
 };
 
-/// Why an index cannot be written.
+/// An error writing an index.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexWriteError {
     /// The file could not be written.
@@ -37,48 +38,48 @@ pub enum IndexWriteError {
     /// Chunks of a series overlap or are not in order of time.
     #[error("chunks of series {0} overlap or are out of order")]
     ChunkOrder(Labels),
-    /// A number of the format is not wide enough.
+    /// The index exceeds a limit of the format.
     #[error("{0}; write several smaller blocks instead")]
     TooLarge(&'static str),
 }
 
-/// What was written.
+/// Statistics of a written index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IndexStats {
     /// Number of series.
     pub series: u64,
     /// Size of the file in bytes.
     pub size: u64,
-    /// Size of the largest series entry in bytes, with all that surrounds it.
+    /// Size of the largest series entry in bytes, including its length, checksum and padding.
     pub series_max_size: u64,
 }
 
-/// Stands behind the labels of each series in the flat list.
+/// Terminates each series in the flat list of pair numbers.
 const SERIES_END: u32 = u32::MAX;
 
-/// Entries of posting lists that are laid out at once: 16 MiB. Each part costs a pass over the labels of all series.
+/// Maximum number of postings IDs built at once (16 MiB). Each part costs one pass over the labels of all series.
 const LIST_IDS_MAX: usize = 4 << 20;
 
-/// An index being written.
+/// Writes an index file.
 pub struct IndexWriter {
     out: Sink,
     symbols: SymbolNumbers,
     toc: Toc,
     pair_numbers: PairNumbers,
-    /// Pair numbers of every series one after the other, each series closed by [`SERIES_END`].
+    /// The pair numbers of all series, concatenated, each series terminated by [`SERIES_END`].
     series_pairs: Vec<u32>,
     /// Id of every series.
     series_ids: Vec<u32>,
     series_max_size: u64,
-    /// The labels of the series before: neighbours share most of them.
+    /// The label pairs of the previous series, most of which the next one shares.
     previous: Vec<Pair>,
-    /// The labels of the series at hand, as symbols and with their numbers.
+    /// The current series' labels as symbol numbers; `pairs` adds their pair numbers.
     symbol_pairs: Vec<(u32, u32)>,
     pairs: Vec<Pair>,
     scratch: Vec<u8>,
 }
 
-/// A label pair of the series at hand.
+/// A label's name and value symbols, and its pair number.
 #[derive(Debug, Clone, Copy)]
 struct Pair {
     name: u32,
@@ -87,7 +88,7 @@ struct Pair {
 }
 
 impl IndexWriter {
-    /// Creates the file and writes the symbols, which must ascend and hold every label text of the series to come.
+    /// Creates the file and writes `symbols`, which must be sorted and include every label name and value to be added.
     pub fn create<S: AsRef<str>>(
         fs: &dyn Fs,
         path: &Path,
@@ -124,13 +125,13 @@ impl IndexWriter {
         })
     }
 
-    /// Makes room for so many series with so many labels in all; saves what growing would take beyond.
+    /// Reserves memory for `series` series with `labels` labels in total, to avoid over-allocation while growing.
     pub fn expect(&mut self, series: usize, labels: usize) {
         self.series_ids.reserve_exact(series);
         self.series_pairs.reserve_exact(series + labels);
     }
 
-    /// The labels of which `pairs` are the symbols, for messages.
+    /// Resolves symbol numbers to labels, for error messages.
     pub(crate) fn labels(&self, pairs: &[(u32, u32)]) -> Labels {
         let mut builder = LabelsBuilder::default();
         for &(name, value) in pairs
@@ -154,7 +155,7 @@ impl IndexWriter {
         added
     }
 
-    /// Like [`Self::add_series`], with the numbers that names and values have among the symbols, counted from 0.
+    /// Like [`Self::add_series`], with label names and values given as zero-based symbol numbers.
     pub fn add_numbered_series(&mut self, pairs: &[(u32, u32)], chunks: &[ChunkRef]) -> Result<(), IndexWriteError> {
         if let Some(&(name, value)) = pairs
             .iter()
@@ -162,7 +163,7 @@ impl IndexWriter {
         {
             return Err(IndexWriteError::UnknownSymbol(format!("number {}", name.max(value))));
         }
-        // Symbols ascend, so their numbers compare as their texts do.
+        // Symbols are sorted, so comparing numbers compares the strings.
         let before = self.previous.iter().map(|pair| (pair.name, pair.value));
         if !self.series_ids.is_empty() && before.cmp(pairs.iter().copied()).is_ge() {
             return Err(IndexWriteError::SeriesOrder(self.labels(pairs)));
@@ -188,7 +189,7 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Fills `self.pairs`.
+    /// Looks up or assigns the pair number of each label, and stores the result in `self.pairs`.
     fn number_pairs(&mut self, pairs: &[(u32, u32)]) -> Result<(), IndexWriteError> {
         self.pairs.clear();
         for (index, &(name, value)) in pairs.iter().enumerate() {
@@ -211,7 +212,7 @@ impl IndexWriter {
     pub(crate) fn complete(mut self, durability: Durability) -> Result<IndexStats, IndexWriteError> {
         let series = self.series_ids.len() as u64;
         self.out.align(POSTINGS_ALIGNMENT)?;
-        // Old readers look for label indices here and find the empty space before the postings.
+        // Old readers expect a label indices section; give them an empty one before the postings.
         self.toc.label_indices = self.out.position();
         self.toc.postings = self.out.position();
         let table = self.write_postings()?;
@@ -227,7 +228,7 @@ impl IndexWriter {
         })
     }
 
-    /// Writes every list and gives the content of the offset table.
+    /// Writes all postings lists and returns the content of the offset table.
     fn write_postings(&mut self) -> Result<Vec<u8>, IndexWriteError> {
         let order = std::mem::take(&mut self.pair_numbers).into_order();
         let entries = u32::try_from(order.len() + 1)
@@ -237,13 +238,13 @@ impl IndexWriter {
         let offset = self.write_list(&all)?;
         put_entry(&mut table, "", "", offset);
         let pairs = std::mem::take(&mut self.series_pairs);
-        let places = Places::new(&order, &pairs);
+        let ranks = Ranks::new(&order, &pairs);
         let mut begin = 0;
         while begin < order.len() {
-            let end = places.part_from(begin);
-            let lists = places.lay_out(begin..end, &pairs, &all);
-            for (place, ((name, value), _)) in (begin..end).zip(&order[begin..end]) {
-                let offset = self.write_list(lists.get(place))?;
+            let end = ranks.part_from(begin);
+            let lists = ranks.lay_out(begin..end, &pairs, &all);
+            for (rank, ((name, value), _)) in (begin..end).zip(&order[begin..end]) {
+                let offset = self.write_list(lists.get(rank))?;
                 put_entry(&mut table, self.symbols.get(*name), self.symbols.get(*value), offset);
             }
             begin = end;
@@ -271,17 +272,17 @@ fn put_entry(table: &mut Vec<u8>, name: &str, value: &str, offset: u64) {
     put_uvarint(table, offset);
 }
 
-/// The number of each label pair, pairs being numbered as they come.
+/// Numbers the distinct label pairs in order of first appearance.
 #[derive(Default)]
 struct PairNumbers {
-    /// By value: the first name that came with it, and the number of the pair. Few values have several names, and neighbours in a
-    /// block have values that are neighbours here.
+    /// Indexed by value symbol: the first name seen with that value, and the pair's number. Few values occur under
+    /// several names, and adjacent series have nearby value symbols, so this is cache-friendly.
     first: Vec<(u32, u32)>,
     others: HashMap<(u32, u32), u32>,
     next: u32,
 }
 
-/// Stands for the name of a value that has not come.
+/// Sentinel name of a value that has not been seen yet.
 const NO_NAME: u32 = u32::MAX;
 
 impl PairNumbers {
@@ -320,28 +321,28 @@ impl PairNumbers {
     }
 }
 
-/// Which list of the index each label pair has: its place in the order of the lists.
-struct Places {
-    /// By the number of the pair.
-    places: Vec<u32>,
-    /// Series of each list, by place.
+/// Maps each label pair to its rank: the position of its postings list in the index.
+struct Ranks {
+    /// The rank of each pair, indexed by pair number.
+    ranks: Vec<u32>,
+    /// The length of each postings list, indexed by rank.
     counts: Vec<u32>,
 }
 
-impl Places {
+impl Ranks {
     fn new(order: &[((u32, u32), u32)], series_pairs: &[u32]) -> Self {
-        let mut places = vec![0u32; order.len()];
-        for (place, (_, number)) in (0u32..).zip(order) {
-            places[*number as usize] = place;
+        let mut ranks = vec![0u32; order.len()];
+        for (rank, (_, number)) in (0u32..).zip(order) {
+            ranks[*number as usize] = rank;
         }
         let mut counts = vec![0u32; order.len()];
         for &pair in series_pairs.iter().filter(|&&pair| pair != SERIES_END) {
-            counts[places[pair as usize] as usize] += 1;
+            counts[ranks[pair as usize] as usize] += 1;
         }
-        Self { places, counts }
+        Self { ranks, counts }
     }
 
-    /// The end of the lists from `begin` on that may be laid out at once; at least one.
+    /// Returns the end of the run of lists from `begin` that fits in `LIST_IDS_MAX`. The run has at least one list.
     fn part_from(&self, begin: usize) -> usize {
         let (mut end, mut ids) = (begin, 0);
         while end < self.counts.len() && (end == begin || ids + self.counts[end] as usize <= LIST_IDS_MAX) {
@@ -351,7 +352,7 @@ impl Places {
         end
     }
 
-    /// The lists at some places, laid out one after the other.
+    /// Builds the postings lists with the ranks in `part`.
     fn lay_out(&self, part: std::ops::Range<usize>, series_pairs: &[u32], series_ids: &[u32]) -> Lists {
         let mut start = 0;
         let mut next = self.counts[part.clone()].to_vec();
@@ -365,13 +366,13 @@ impl Places {
                 series += 1;
                 continue;
             }
-            let place = (self.places[pair as usize] as usize).wrapping_sub(part.start);
-            if let Some(next) = next.get_mut(place) {
+            let rank = (self.ranks[pair as usize] as usize).wrapping_sub(part.start);
+            if let Some(next) = next.get_mut(rank) {
                 ids[*next as usize] = series_ids[series];
                 *next += 1;
             }
         }
-        // Each start has moved to where its list ends.
+        // Each write position has advanced to the end of its list.
         Lists {
             first: part.start,
             ids,
@@ -380,18 +381,18 @@ impl Places {
     }
 }
 
-/// Lists laid out one after the other.
+/// Consecutive postings lists in one buffer.
 struct Lists {
-    /// Place of the first one.
+    /// Rank of the first list.
     first: usize,
     ids: Vec<u32>,
-    /// Where in `ids` each one ends.
+    /// End offset of each list in `ids`.
     ends: Vec<u32>,
 }
 
 impl Lists {
-    fn get(&self, place: usize) -> &[u32] {
-        let index = place - self.first;
+    fn get(&self, rank: usize) -> &[u32] {
+        let index = rank - self.first;
         let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.ids[start as usize..self.ends[index] as usize]
     }
@@ -402,14 +403,14 @@ struct SymbolNumbers {
     text: String,
     /// End of each symbol in `text`.
     ends: Vec<usize>,
-    /// Numbers by the hash of their symbol, filled when the first text is looked for. The hasher is keyed, since senders choose
-    /// label texts.
+    /// Symbol numbers by string hash, built on the first lookup. The hasher is keyed because clients control the label
+    /// strings.
     table: HashTable<u32>,
     hasher: RandomState,
 }
 
 impl SymbolNumbers {
-    /// Takes in the symbols; gives also the content of their section.
+    /// Collects the symbols, and also returns the encoded symbol table section.
     fn gather<S: AsRef<str>>(symbols: impl IntoIterator<Item = S>) -> Result<(Self, Vec<u8>), IndexWriteError> {
         let mut gathered = Self {
             text: String::new(),
@@ -454,7 +455,7 @@ impl SymbolNumbers {
         symbol(&self.text, &self.ends, number)
     }
 
-    /// How many there are.
+    /// Returns the number of symbols.
     fn len(&self) -> u32 {
         self.ends.len() as u32
     }

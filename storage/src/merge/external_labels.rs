@@ -1,7 +1,7 @@
-//! External labels: what a source adds to each of its series.
+//! External labels: labels that a source adds to all of its series.
 //!
-//! [`WithExternalLabels`] wraps any [`Select`], such as the head; the gateway does the same for the blocks of a bucket. An external
-//! label takes the place of a series' own label of that name, as in Thanos.
+//! [`WithExternalLabels`] wraps any [`Select`], such as the head; the gateway does the same for bucket blocks. As in
+//! Thanos, an external label overrides a series label of the same name.
 
 use super::{
     Conflict, MergedSamples,
@@ -23,12 +23,12 @@ use std::sync::Arc;
 
 pub use model::external::rewrite_matchers;
 
-/// A series' labels with the external ones, which win.
+/// Returns `labels` with the `external` labels added, overriding those of the same name.
 pub fn with_external(labels: &Labels, external: &Labels) -> Labels {
     labels.overridden_by(external)
 }
 
-/// Another source whose series carry external labels as well.
+/// Wraps a source and adds external labels to its series.
 pub struct WithExternalLabels {
     inner: Arc<dyn Select>,
     external: Labels,
@@ -118,7 +118,7 @@ impl WithExternalLabels {
         let Some(value) = self.external.get(&name) else {
             return self.inner.label_values(name, own, range, limit).await;
         };
-        // The value exists where a series does, and a series has names.
+        // Return the external value only if some series matches, which a label names query reveals.
         let mut list = self.inner.label_names(own, range, 1).await?;
         if !list.items.is_empty() {
             list.items = vec![value.to_owned()];
@@ -229,7 +229,7 @@ mod tests {
         Labels::new(pairs.iter().copied()).unwrap()
     }
 
-    /// A source of fixed series with one sample each, which shows no more labels than it must.
+    /// A source of fixed one-sample series that drops labels whenever the hints allow.
     struct Fixed(Vec<(Labels, i64)>);
 
     impl Fixed {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn series_are_sorted_by_their_new_labels_and_colliding_ones_united() {
+    fn series_are_resorted_and_colliding_ones_merged() {
         let select = wrapped();
         let mut set = block_on(select.select(SelectRequest::new(vec![], TimeRange::ALL))).unwrap();
         let series = drain(&mut *set);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn series_stay_apart_when_a_question_looks_at_few_of_their_labels() {
+    fn label_projection_does_not_merge_distinct_series() {
         let mut request = SelectRequest::new(vec![], TimeRange::ALL);
         (request.sorted, request.hints.labels) = (false, Some([].into()));
         let mut set = block_on(wrapped().select(request)).unwrap();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn matchers_on_external_labels_are_answered_here() {
+    fn matchers_on_external_labels_are_evaluated_by_the_wrapper() {
         let select = wrapped();
         let count = |matcher: Matcher| {
             let mut set = block_on(select.select(SelectRequest::new(vec![matcher], TimeRange::ALL))).unwrap();
@@ -361,7 +361,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_labels_is_the_union_where_external_ones_win(
+        fn external_labels_override_series_labels(
             own in proptest::collection::btree_map("[a-e]", "[0-9]", 0..5),
             external in proptest::collection::btree_map("[a-e]", "[x-z]", 0..5),
         ) {

@@ -11,30 +11,30 @@ use model::{
 };
 use std::sync::Arc;
 
-/// With more series than this in the table, who can do so merges by labels instead, which holds less at a time.
+/// Above this many series in the table, callers should use the sorted merge if they can, since it needs less memory.
 pub const JOINED_SERIES_MAX: usize = 1 << 19;
 
-/// Parts of series by identity.
+/// The hash table of the join: the parts of each series, keyed by identity.
 #[derive(Default)]
 pub struct JoinTable {
-    places: HashTable<u32>,
-    /// In the order of coming; `None` once taken.
+    slots: HashTable<u32>,
+    /// Entries in insertion order. An entry's series is `None` once taken.
     entries: Vec<Entry>,
-    /// All entries before were taken.
+    /// All entries before this index have been taken.
     taken: usize,
     account: Option<Arc<dyn Account>>,
-    /// What is left in the table of what was held for it.
+    /// Bytes charged for the parts still in the table.
     held: usize,
 }
 
-/// What a part takes besides its labels and chunks: its entry, its place in the table, and the handle of its samples.
+/// Memory per part besides its labels and chunks: its entry, its hash slot and its boxed samples.
 const PART_BYTES: usize = size_of::<Entry>() + 8 + 64;
 
 fn part_bytes(series: &Series) -> usize {
     PART_BYTES + series.labels.text_len() + series.samples.held_bytes()
 }
 
-/// Counts series that will be added to a table, before they are; they come and go in thousands.
+/// Charges `account` for a batch of series before they are added to a table. Batching avoids a charge per series.
 pub fn hold(account: Option<&Arc<dyn Account>>, series: &[(Identity, Series)]) -> Result<(), SelectError> {
     match account {
         Some(account) => account.hold(series.iter().map(|(_, series)| part_bytes(series)).sum()),
@@ -44,22 +44,22 @@ pub fn hold(account: Option<&Arc<dyn Account>>, series: &[(Identity, Series)]) -
 
 struct Entry {
     identity: Identity,
-    series: Option<Parted>,
+    series: Option<SeriesParts>,
 }
 
 /// A series with all of its parts, in the order in which they were added.
-pub struct Parted {
-    /// Its labels, as the first part shows them.
+pub struct SeriesParts {
+    /// The labels of the first part.
     pub labels: Labels,
     first: Box<dyn Samples>,
-    /// Most series have one part, and an empty vector takes no memory.
+    /// Further parts. Most series have only one, and an empty vector does not allocate.
     more: Vec<Box<dyn Samples>>,
-    /// What was held for it.
+    /// Bytes charged for all parts.
     bytes: usize,
 }
 
-impl Parted {
-    /// The series; `join` makes one of several parts.
+impl SeriesParts {
+    /// Converts to a series, calling `join` to merge the parts if there are several.
     pub fn into_series(self, join: impl FnOnce(Vec<Box<dyn Samples>>) -> Box<dyn Samples>) -> Series {
         let Self {
             labels, first, more, ..
@@ -72,14 +72,15 @@ impl Parted {
         Series { labels, samples }
     }
 
-    /// Its parts.
+    /// Returns the parts in insertion order.
     fn into_parts(self) -> Vec<Box<dyn Samples>> {
         std::iter::once(self.first).chain(self.more).collect()
     }
 }
 
 impl JoinTable {
-    /// An empty table for series that were counted in `account` by [`hold`]; they are counted off as they leave.
+    /// Creates an empty table for series that [`hold`] charged to `account`. Each charge is released when its series
+    /// leaves the table.
     pub fn counted(account: Option<Arc<dyn Account>>) -> Self {
         let mut table = Self::default();
         table.account = account;
@@ -108,49 +109,50 @@ impl JoinTable {
         let bytes = part_bytes(&series);
         self.held += bytes;
         let entries = &mut self.entries;
-        let same = |&place: &u32| entries[place as usize].identity == identity;
-        if let Some(&place) = self.places.find(identity.low, same)
-            && let Some(known) = &mut entries[place as usize].series
+        let same = |&index: &u32| entries[index as usize].identity == identity;
+        if let Some(&index) = self.slots.find(identity.low, same)
+            && let Some(known) = &mut entries[index as usize].series
         {
             known.more.push(series.samples);
             known.bytes += bytes;
             return;
         }
-        let place = entries.len() as u32;
+        let index = entries.len() as u32;
         entries.push(Entry {
             identity,
-            series: Some(Parted {
+            series: Some(SeriesParts {
                 labels: series.labels,
                 first: series.samples,
                 more: Vec::new(),
                 bytes,
             }),
         });
-        let hash = |&place: &u32| entries[place as usize].identity.low;
-        self.places.insert_unique(identity.low, place, hash);
+        let hash = |&index: &u32| entries[index as usize].identity.low;
+        self.slots.insert_unique(identity.low, index, hash);
     }
 
     /// Takes the parts of a series, if there are any.
-    fn take(&mut self, identity: Identity) -> Option<Parted> {
+    fn take(&mut self, identity: Identity) -> Option<SeriesParts> {
         let entries = &mut self.entries;
-        let same = |&place: &u32| entries[place as usize].identity == identity;
-        let place = *self.places.find(identity.low, same)?;
-        let parted = entries[place as usize].series.take()?;
-        self.release(parted.bytes);
-        Some(parted)
+        let same = |&index: &u32| entries[index as usize].identity == identity;
+        let index = *self.slots.find(identity.low, same)?;
+        let found = entries[index as usize].series.take()?;
+        self.release(found.bytes);
+        Some(found)
     }
 
-    /// Puts what the table has of a series before the samples of `series`; `join` makes one of several parts.
+    /// Removes the table's parts of `identity` and merges them with `series` by calling `join`, the table's parts
+    /// first.
     pub fn complete(
         &mut self,
         identity: Identity,
         series: Series,
         join: impl FnOnce(Vec<Box<dyn Samples>>) -> Box<dyn Samples>,
     ) -> Series {
-        let Some(parted) = self.take(identity) else {
+        let Some(found) = self.take(identity) else {
             return series;
         };
-        let mut parts = parted.into_parts();
+        let mut parts = found.into_parts();
         parts.push(series.samples);
         Series {
             labels: series.labels,
@@ -158,8 +160,8 @@ impl JoinTable {
         }
     }
 
-    /// Takes the next of the series that were not taken yet, in the order in which they were added.
-    pub fn take_left(&mut self) -> Option<(Identity, Parted)> {
+    /// Removes and returns the next remaining series, in insertion order.
+    pub fn take_left(&mut self) -> Option<(Identity, SeriesParts)> {
         loop {
             let entry = self.entries.get_mut(self.taken)?;
             self.taken += 1;
@@ -178,6 +180,9 @@ impl Drop for JoinTable {
     }
 }
 
+#[doc(hidden)]
+pub use SeriesParts as Parted;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,7 +194,7 @@ mod tests {
         let labels = Labels::new([("pod", pod)]).unwrap();
         let samples = Box::new(ChunkSamples::new(vec![encode_floats(&[at], &[1.0])], "test".into()));
         let series = Series {
-            // All look alike.
+            // All series have the same labels, so only the identity distinguishes them.
             labels: Labels::empty(),
             samples,
         };
@@ -205,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn series_find_their_parts_and_the_rest_comes_in_order() {
+    fn parts_group_by_identity_and_the_rest_drain_in_insertion_order() {
         let mut table = JoinTable::default();
         assert!(table.is_empty());
         for (pod, at) in [("b", 1), ("a", 1), ("c", 1), ("a", 2), ("b", 2), ("d", 2)] {
@@ -249,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_table_holds_is_counted_until_it_leaves() {
+    fn memory_is_charged_until_a_series_leaves_the_table() {
         let counted = Arc::new(Counted::default());
         let account: Option<Arc<dyn Account>> = Some(counted.clone());
         let held = || counted.0.load(Ordering::Relaxed);

@@ -216,12 +216,12 @@ fn fill_stale_floats(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffe
     differ
 }
 
-/// Whether these are two values; a stale marker is none.
+/// Returns whether two values conflict. A stale marker conflicts with nothing.
 fn are_different(our: f64, their: f64) -> bool {
     our.to_bits() != their.to_bits() && !is_stale(our) && !is_stale(their)
 }
 
-/// Appends the two in the order of time; `ours` is preferred. Whether values differ.
+/// Appends both inputs in time order, preferring `ours` at equal timestamps. Returns whether any values conflict.
 fn interleave(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
     let plain = |samples: &SampleBuffer| samples.histograms.is_empty() && samples.starts.is_empty();
     if plain(ours) && plain(theirs) && buffer.starts.is_empty() {
@@ -248,7 +248,7 @@ fn interleave_floats(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &Sa
     differ
 }
 
-/// Floats and histograms, with or without start timestamps.
+/// The general case: floats and histograms, with or without start timestamps.
 fn interleave_all(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
     let mut differ = false;
     let mut ours = Cursor::new(ours);
@@ -279,7 +279,7 @@ fn push_float(buffer: &mut SampleBuffer, samples: &SampleBuffer, index: usize) {
     buffer.push_float_started(samples.timestamps[index], samples.values[index], start);
 }
 
-/// Walks the two columns of a buffer in the order of time.
+/// Iterates over a buffer's floats and histograms in time order.
 struct Cursor<'a> {
     samples: &'a SampleBuffer,
     float: usize,
@@ -355,7 +355,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Appends all that is left.
+    /// Appends the remaining samples to `buffer`.
     fn append_to(self, buffer: &mut SampleBuffer) {
         let Cursor {
             samples,
@@ -385,7 +385,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// A scratch buffer that grew beyond so many samples is not kept (a month at 15 s has 172,800).
+/// Scratch buffers that grew beyond this many samples are not reused (a month at 15 s has 172,800).
 const SCRATCH_SAMPLES_MAX: usize = 1 << 16;
 
 thread_local! {

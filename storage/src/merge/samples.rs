@@ -122,7 +122,7 @@ pub fn distinct(mut chunks: Vec<Chunk>) -> Vec<Chunk> {
         key(a).cmp(&key(b)).then_with(|| a.data.cmp(&b.data))
     });
     let mut kept: Vec<Chunk> = Vec::with_capacity(chunks.len());
-    // Where the chunks begin in `kept` that overlap, and how far they reach.
+    // The index in `kept` at which the current group of overlapping chunks starts, and the group's maximum time.
     let (mut begin, mut reach) = (0, None);
     let close = |kept: &mut Vec<Chunk>, begin: usize| {
         if kept[begin..].windows(2).all(|pair| pair[0] == pair[1]) {

@@ -2,7 +2,7 @@
 //!
 //! An unsorted input is an error, because it would yield a series twice.
 
-use super::{Conflict, MergedSamples, SeriesMerge, VotedSamples, stragglers::answers};
+use super::{Conflict, MergedSamples, SeriesMerge, VotedSamples, stragglers::await_responses};
 use futures::future::BoxFuture;
 use model::{
     label::Labels,
@@ -10,33 +10,33 @@ use model::{
 };
 use std::vec;
 
-/// Series in a batch of the merged answer: large enough to hide the cost of a call, small enough to stream.
+/// Series per output batch: large enough to amortize a call, small enough to stream.
 const BATCH_SERIES: usize = 512;
 
 /// A batch ends early once its chunks are this large.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// What to do when an input fails after the answer began.
+/// The policy for an input that fails while the response is streaming.
 pub trait OnFailure: Send + Sync {
-    /// Decides about the error of input number `input`: `Ok` goes on without it, `Err` ends the answer.
+    /// Handles an error from `input`. `Ok` continues without that input, and `Err` fails the response.
     fn failed(&mut self, input: usize, error: SelectError) -> Result<(), SelectError>;
 
-    /// What was left out so far, in words.
+    /// Returns warnings about the inputs skipped so far.
     fn warnings(&self) -> Vec<String>;
 
-    /// Ends when nobody should wait any longer for those of the inputs `missing` that are silent, the others having failed just now; `None`
-    /// where they are needed.
+    /// Returns a grace period, after which the inputs in `missing` that have not responded are abandoned. The others in
+    /// `missing` have just failed. Returns `None` if the inputs are required.
     fn patience(&self, _missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Decides like [`Self::failed`] about an input that was silent for too long.
+    /// Like [`Self::failed`], for an input abandoned after the grace period.
     fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
         self.failed(input, SelectError::Unavailable("timed out".to_owned()))
     }
 }
 
-/// Every failure ends the answer.
+/// A policy that fails the response on any error.
 pub struct FailAlways;
 
 impl OnFailure for FailAlways {
@@ -49,11 +49,11 @@ impl OnFailure for FailAlways {
     }
 }
 
-/// The merge of several sorted answers; equal labels become one series with the union of the samples.
+/// Merges sorted series sets. Series with equal labels become one, with the union of their samples.
 pub struct MergedSet<F: OnFailure> {
     inputs: Vec<Input>,
-    /// Inputs before this one are of one process.
-    near: usize,
+    /// The number of leading inputs that belong to one process and share a vote.
+    local_count: usize,
     /// The first input that is a share of the bucket, and the number of processes that can read the bucket.
     shares: Option<(usize, usize)>,
     merge: SeriesMerge<Part>,
@@ -61,9 +61,9 @@ pub struct MergedSet<F: OnFailure> {
     pending: Option<(Labels, Vec<Part>)>,
     on_failure: F,
     warnings: Vec<String>,
-    /// Blocks that the inputs that have ended looked into.
+    /// The blocks queried by the inputs that have ended.
     blocks: Vec<String>,
-    /// How many series may still be given out.
+    /// Number of series that the limit still allows.
     left: usize,
     /// Chunk bytes of the batch that is being made.
     batch_bytes: usize,
@@ -77,7 +77,7 @@ struct Input {
     /// `None` after the end.
     set: Option<Box<dyn SeriesSet>>,
     batch: vec::IntoIter<Series>,
-    /// Whether its next series is among the heads.
+    /// Whether the input's next series is in the merge heap.
     has_head: bool,
 }
 
@@ -108,7 +108,8 @@ impl Input {
 }
 
 impl<F: OnFailure> MergedSet<F> {
-    /// Merges `sets`, each sorted, earlier ones preferred; `None` stands for an input that has already failed. `limit` 0 means none.
+    /// Merges the sorted `sets`, preferring earlier ones in a conflict. `None` is an input that has already failed. A
+    /// `limit` of 0 means unlimited.
     pub fn new(sets: Vec<Option<Box<dyn SeriesSet>>>, limit: usize, on_failure: F) -> Self {
         let inputs: Vec<Input> = sets
             .into_iter()
@@ -120,7 +121,7 @@ impl<F: OnFailure> MergedSet<F> {
             .collect();
         Self {
             merge: SeriesMerge::default(),
-            near: inputs.len(),
+            local_count: inputs.len(),
             shares: None,
             inputs,
             pending: None,
@@ -133,19 +134,19 @@ impl<F: OnFailure> MergedSet<F> {
         }
     }
 
-    /// The same where only the first `near` inputs are of one process, and each of the others is of its own: where their values differ,
-    /// most processes decide.
-    pub fn of_processes(mut self, near: usize) -> Self {
-        self.near = near;
+    /// Declares that the first `local_count` inputs belong to one process and each other input to its own. Conflicting
+    /// values are then resolved by a majority of processes.
+    pub fn of_processes(mut self, local_count: usize) -> Self {
+        self.local_count = local_count;
         self
     }
 
-    /// The same where the inputs from `first` on are shares of a bucket that `gateways` processes can read, and each
-    /// input before is the local data of one process, unless [`Self::of_processes`] joins some. See [`VotedSamples`].
+    /// Declares that the inputs from `first` on are shares of a bucket that `gateways` processes can read. Each earlier
+    /// input is the local data of one process, unless [`Self::of_processes`] groups some. See [`VotedSamples`].
     pub fn with_bucket_shares(mut self, first: usize, gateways: usize) -> Self {
         self.shares = Some((first, gateways));
-        if self.near == self.inputs.len() {
-            self.near = 0;
+        if self.local_count == self.inputs.len() {
+            self.local_count = 0;
         }
         self
     }
@@ -153,12 +154,12 @@ impl<F: OnFailure> MergedSet<F> {
     fn join(&self, mut parts: Vec<Part>) -> Box<dyn Samples> {
         let samples = |parts: Vec<Part>| parts.into_iter().map(|(_, samples)| samples).collect();
         let Some((first, gateways)) = self.shares else {
-            let near = parts.partition_point(|(input, _)| *input < self.near);
-            return MergedSamples::join_processes(samples(parts), near);
+            let local_count = parts.partition_point(|(input, _)| *input < self.local_count);
+            return MergedSamples::join_processes(samples(parts), local_count);
         };
         let shares = parts.split_off(parts.partition_point(|(input, _)| *input < first));
         let bucket = (!shares.is_empty()).then(|| MergedSamples::of(samples(shares), Conflict::Majority));
-        let others = parts.split_off(parts.partition_point(|(input, _)| *input < self.near));
+        let others = parts.split_off(parts.partition_point(|(input, _)| *input < self.local_count));
         let own = (!parts.is_empty()).then(|| MergedSamples::join(samples(parts)));
         let local = own.into_iter().chain(others.into_iter().map(|(_, samples)| samples));
         let local = local.map(|samples| (samples, 1));
@@ -215,15 +216,15 @@ impl<F: OnFailure> MergedSet<F> {
         Ok(())
     }
 
-    /// Asks all inputs without a head for their next batch, at the same time.
+    /// Concurrently requests the next batch from every input that has no series in the merge heap.
     async fn fill_heads(&mut self) -> Result<(), SelectError> {
-        let asked = self.inputs.iter_mut().enumerate().filter(|(_, input)| !input.has_head);
-        let asked = asked.filter_map(|(index, input)| input.set.as_mut().map(|set| (index, set)));
-        let asked = asked.map(|(index, set)| (index, set.next()));
-        let is_failure = |answer: &Option<Result<_, _>>| matches!(answer, Some(Err(_)));
-        let answers = answers(asked, is_failure, |missing| self.on_failure.patience(missing));
-        for (index, answer) in answers.await {
-            match answer {
+        let requests = self.inputs.iter_mut().enumerate().filter(|(_, input)| !input.has_head);
+        let requests = requests.filter_map(|(index, input)| input.set.as_mut().map(|set| (index, set)));
+        let requests = requests.map(|(index, set)| (index, set.next()));
+        let is_failure = |response: &Option<Result<_, _>>| matches!(response, Some(Err(_)));
+        let responses = await_responses(requests, is_failure, |missing| self.on_failure.patience(missing));
+        for (index, response) in responses.await {
+            match response {
                 Some(Some(Ok(batch))) => self.begin(index, batch)?,
                 Some(None) => self.end(index),
                 Some(Some(Err(error))) => {

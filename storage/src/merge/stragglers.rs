@@ -6,34 +6,37 @@ use futures::{
 };
 use std::{future::Future, pin::pin};
 
-/// What the futures of `asked` give, with their numbers. Whenever one has answered, `patience` is asked about all that are missing: silent
-/// still, or answered with a failure. When the future that it gives ends before the next answer, the silent ones are given up, and `None`
-/// stands for them.
-pub async fn answers<F: Future>(
-    asked: impl IntoIterator<Item = (usize, F)>,
+/// Awaits the numbered futures in `requests` concurrently and returns their outputs. Before each wait, `grace_period`
+/// is called with the numbers of those that are pending or have failed. If the future it returns completes before the
+/// next response, the pending requests are abandoned and yield `None`.
+pub async fn await_responses<F: Future>(
+    requests: impl IntoIterator<Item = (usize, F)>,
     is_failure: impl Fn(&F::Output) -> bool,
-    patience: impl Fn(&[usize]) -> Option<BoxFuture<'static, ()>>,
+    grace_period: impl Fn(&[usize]) -> Option<BoxFuture<'static, ()>>,
 ) -> Vec<(usize, Option<F::Output>)> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut waiting = FuturesUnordered::new();
-    for (place, (number, answer)) in asked.into_iter().enumerate() {
-        answers.push((number, None));
-        waiting.push(async move { (place, answer.await) });
+    for (index, (number, response)) in requests.into_iter().enumerate() {
+        responses.push((number, None));
+        waiting.push(async move { (index, response.await) });
     }
     while !waiting.is_empty() {
-        let missing = answers
+        let missing = responses
             .iter()
-            .filter(|(_, answer)| answer.as_ref().is_none_or(&is_failure));
+            .filter(|(_, response)| response.as_ref().is_none_or(&is_failure));
         let missing: Vec<usize> = missing.map(|(number, _)| *number).collect();
-        let next = match patience(&missing) {
+        let next = match grace_period(&missing) {
             None => waiting.next().await,
-            Some(enough) => match select(pin!(waiting.next()), enough).await {
+            Some(timeout) => match select(pin!(waiting.next()), timeout).await {
                 Either::Left((next, _)) => next,
                 Either::Right(_) => None,
             },
         };
-        let Some((place, answer)) = next else { break };
-        answers[place].1 = Some(answer);
+        let Some((index, response)) = next else { break };
+        responses[index].1 = Some(response);
     }
-    answers
+    responses
 }
+
+#[doc(hidden)]
+pub use await_responses as answers;

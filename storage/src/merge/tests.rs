@@ -48,7 +48,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_known_of_a_reset_is_forgotten_where_another_sample_comes_between() {
+fn reset_hint_is_cleared_when_the_merge_changes_the_predecessor() {
     use ResetHint::{Gauge, NotReset, Unknown};
     let run = |samples: &[(i64, f64, ResetHint)]| {
         let sample = |&(at, count, reset_hint)| HistogramSample {
@@ -75,26 +75,26 @@ fn what_is_known_of_a_reset_is_forgotten_where_another_sample_comes_between() {
     let hints = out.histograms.iter().map(|sample| sample.histogram.reset_hint);
     let expected = [Unknown, Unknown, Unknown, NotReset, Unknown, Gauge];
     assert_eq!(hints.collect::<Vec<_>>(), expected);
-    // Behind what was there before, too.
+    // The same applies to a part appended after the existing samples.
     merge_samples(&run(&[(70, 50.0, NotReset), (80, 60.0, NotReset)]), &mut out);
     let hints = out.histograms[6..].iter().map(|sample| sample.histogram.reset_hint);
     assert_eq!(hints.collect::<Vec<_>>(), [Unknown, NotReset]);
 }
 
 #[test]
-fn what_most_replicas_have_is_read() {
-    // A replica that was away began its chunks elsewhere, and took what the others had refused.
-    let (kept, refused) = (
+fn replica_conflicts_are_resolved_by_majority() {
+    // A replica that was down cut its chunks differently and accepted a value that the others rejected.
+    let (kept, rejected) = (
         encode_floats(&[10, 20, 30], &[1.0, 2.0, 3.0]),
         encode_floats(&[5, 20, 30], &[1.0, 7.0, 3.0]),
     );
-    let late = encode_floats(&[50], &[5.0]);
+    let later = encode_floats(&[50], &[5.0]);
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
-        let held = [&kept, &refused, &kept];
-        let mut chunks = vec![late.clone(), late.clone()];
-        chunks.extend(order.map(|place| held[place].clone()));
+        let held = [&kept, &rejected, &kept];
+        let mut chunks = vec![later.clone(), later.clone()];
+        chunks.extend(order.map(|index| held[index].clone()));
         let chunks = distinct(chunks);
-        assert_eq!(chunks, [&refused, &kept, &kept, &late].map(Chunk::clone));
+        assert_eq!(chunks, [&rejected, &kept, &kept, &later].map(Chunk::clone));
         let mut read = SampleBuffer::default();
         read.push_float(1, 1.0);
         let samples = ChunkSamples::new(chunks, "test".into());
@@ -105,7 +105,7 @@ fn what_most_replicas_have_is_read() {
 }
 
 #[test]
-fn a_timestamp_is_a_float_or_a_histogram_never_both() {
+fn merge_keeps_one_sample_type_per_timestamp() {
     let histogram = |at| HistogramSample {
         at,
         start: 0,

@@ -11,38 +11,39 @@ use model::{
 };
 use std::cmp::Ordering;
 
-/// Puts the union of `replicas` in the place of what `out` holds from its float number `floats` and its histogram number `histograms` on.
+/// Truncates `out` to `floats` floats and `histograms` histograms, then appends the union of `replicas` with conflicts
+/// resolved by majority.
 pub fn elect(replicas: &[SampleBuffer], (floats, histograms): (usize, usize), out: &mut SampleBuffer) {
     out.timestamps.truncate(floats);
     out.values.truncate(floats);
     out.starts.truncate(floats);
     out.histograms.truncate(histograms);
-    let mut voices: Vec<Voice<'_>> = replicas.iter().flat_map(voices_of).collect();
-    // Stable, so that of equal values that of the first replica is taken, with what else it knows.
-    voices.sort_by_key(|voice| voice.at);
-    for voices in voices.chunk_by(|a, b| a.at == b.at) {
-        if let Some(elected) = elected(voices) {
+    let mut votes: Vec<Vote<'_>> = replicas.iter().flat_map(votes_of).collect();
+    // Sort stably, so that among equal values the first replica's sample and its metadata win.
+    votes.sort_by_key(|vote| vote.at);
+    for votes in votes.chunk_by(|a, b| a.at == b.at) {
+        if let Some(elected) = elected(votes) {
             elected.push_to(out);
         }
     }
 }
 
-/// What a replica says of a moment.
-struct Voice<'a> {
+/// One replica's sample at one timestamp.
+struct Vote<'a> {
     at: Timestamp,
     samples: &'a SampleBuffer,
     index: usize,
     histogram: Option<&'a Histogram>,
 }
 
-fn voices_of(samples: &SampleBuffer) -> impl Iterator<Item = Voice<'_>> {
-    let floats = samples.timestamps.iter().enumerate().map(|(index, at)| Voice {
+fn votes_of(samples: &SampleBuffer) -> impl Iterator<Item = Vote<'_>> {
+    let floats = samples.timestamps.iter().enumerate().map(|(index, at)| Vote {
         at: *at,
         samples,
         index,
         histogram: None,
     });
-    let histograms = samples.histograms.iter().enumerate().map(|(index, sample)| Voice {
+    let histograms = samples.histograms.iter().enumerate().map(|(index, sample)| Vote {
         at: sample.at,
         samples,
         index,
@@ -51,26 +52,26 @@ fn voices_of(samples: &SampleBuffer) -> impl Iterator<Item = Voice<'_>> {
     floats.chain(histograms)
 }
 
-fn elected<'a, 'b>(voices: &'b [Voice<'a>]) -> Option<&'b Voice<'a>> {
-    let (first, others) = voices.split_first()?;
+fn elected<'a, 'b>(votes: &'b [Vote<'a>]) -> Option<&'b Vote<'a>> {
+    let (first, others) = votes.split_first()?;
     if others.iter().all(|other| first.order(other).is_eq()) {
-        return voices.iter().find(|voice| voice.start() != 0).or(Some(first));
+        return votes.iter().find(|vote| vote.start() != 0).or(Some(first));
     }
-    // Those that say the same stand side by side, the first replica before the others.
-    let mut sorted: Vec<&Voice<'_>> = voices.iter().collect();
+    // Group equal values, keeping replica order within each group.
+    let mut sorted: Vec<&Vote<'_>> = votes.iter().collect();
     sorted.sort_by(|a, b| a.order(b));
-    let sides = sorted.chunk_by(|a, b| a.order(b).is_eq());
-    // Of equally many the last is found, which has the greatest value.
-    let winner = sides.max_by_key(|side| (side.first().is_some_and(|voice| !is_stale(voice.number())), side.len()))?;
+    let groups = sorted.chunk_by(|a, b| a.order(b).is_eq());
+    // On a tie `max_by_key` returns the last group, which has the greatest value.
+    let winner = groups.max_by_key(|group| (group.first().is_some_and(|vote| !is_stale(vote.number())), group.len()))?;
     winner
         .iter()
-        .find(|voice| voice.start() != 0)
+        .find(|vote| vote.start() != 0)
         .or(winner.first())
         .copied()
 }
 
-impl Voice<'_> {
-    /// The value, of a histogram its sum, which also tells whether it is stale.
+impl Vote<'_> {
+    /// Returns the float value or the histogram's sum, either of which identifies a stale marker.
     fn number(&self) -> f64 {
         self.histogram
             .map_or_else(|| self.samples.values[self.index], |histogram| histogram.sum)
@@ -99,10 +100,10 @@ impl Voice<'_> {
     }
 }
 
-/// Some fixed order of histograms, in which those are equal that say the same. Where the buckets lie is passed over, as is what is known of
-/// resets: both depend on the neighbours in a chunk.
+/// An arbitrary but fixed order of histograms by value. It ignores spans, empty buckets and reset hints, which depend
+/// on the other samples in a chunk.
 pub fn histogram_order(a: &Histogram, b: &Histogram) -> Ordering {
-    let numbers = |of: &Histogram| [of.count, of.sum, of.zero_count, of.zero_threshold].map(in_order);
+    let numbers = |of: &Histogram| [of.count, of.sum, of.zero_count, of.zero_threshold].map(sort_key);
     numbers(a)
         .cmp(&numbers(b))
         .then_with(|| a.schema.cmp(&b.schema))
@@ -114,11 +115,11 @@ fn filled(counts: &[f64]) -> impl Iterator<Item = i64> {
     counts
         .iter()
         .filter(|count| **count != 0.0)
-        .map(|count| in_order(*count))
+        .map(|count| sort_key(*count))
 }
 
-/// A number for each float, in the order of [`f64::total_cmp`].
-fn in_order(value: f64) -> i64 {
+/// Maps a float to an integer that sorts like [`f64::total_cmp`].
+fn sort_key(value: f64) -> i64 {
     let bits = value.to_bits() as i64;
     bits ^ ((bits >> 63) as u64 >> 1) as i64
 }

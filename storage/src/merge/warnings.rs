@@ -3,40 +3,40 @@
 use model::select::SelectError;
 use parking_lot::Mutex;
 
-/// What answers call a chunk that they lack.
+/// How warnings refer to a skipped chunk.
 pub(crate) const A_CHUNK: &str = "a chunk";
 
-/// Damaged parts that an answer names. A block may have lost all of its chunks.
-const NAMED_MAX: usize = 8;
+/// Maximum number of corrupt parts reported per response, since every chunk of a block may be corrupt.
+const REPORTED_MAX: usize = 8;
 
-/// What one answer lacks.
+/// The warnings about data missing from one response.
 pub(crate) struct Gaps {
-    told: Mutex<Vec<String>>,
-    told_max: usize,
+    warnings: Mutex<Vec<String>>,
+    warnings_max: usize,
 }
 
 impl Gaps {
-    /// Begins with what is `known` before anything was read.
+    /// Starts with the warnings `known` before any data is read.
     pub(crate) fn new(known: Vec<String>) -> Self {
         Self {
-            told_max: known.len() + NAMED_MAX,
-            told: Mutex::new(known),
+            warnings_max: known.len() + REPORTED_MAX,
+            warnings: Mutex::new(known),
         }
     }
 
-    /// Notes that `part` of a block is left out.
+    /// Records that `part` of a block was skipped because of `error`.
     pub(crate) fn note(&self, part: &str, error: &SelectError) {
-        let mut told = self.told.lock();
-        if told.len() < self.told_max {
+        let mut warnings = self.warnings.lock();
+        if warnings.len() < self.warnings_max {
             let text = format!("{part} is missing from the result: {error}");
-            if !told.contains(&text) {
-                told.push(text);
+            if !warnings.contains(&text) {
+                warnings.push(text);
             }
         }
     }
 
-    /// Gives what there is of `part`. If it is damaged, that is noted and nothing given; other errors are for the asker.
-    pub(crate) fn bear<T>(&self, part: &str, found: Result<T, SelectError>) -> Result<Option<T>, SelectError> {
+    /// Turns a corruption error in `found` into a warning about `part` and returns `None`. Other errors are passed on.
+    pub(crate) fn tolerate<T>(&self, part: &str, found: Result<T, SelectError>) -> Result<Option<T>, SelectError> {
         match found {
             Ok(found) => Ok(Some(found)),
             Err(error @ SelectError::Corrupt(_)) => {
@@ -47,8 +47,8 @@ impl Gaps {
         }
     }
 
-    /// All that was noted.
-    pub(crate) fn told(&self) -> Vec<String> {
-        self.told.lock().clone()
+    /// Returns the recorded warnings.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warnings.lock().clone()
     }
 }

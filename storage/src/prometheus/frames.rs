@@ -1,4 +1,4 @@
-//! Segments of Prometheus's log: pages of 32 KiB with fragments of records.
+//! Segments of Prometheus's WAL: 32 KiB pages that hold record fragments.
 //!
 //! ```text
 //! fragment: type (bits 0-2: 0 end of page, 1 whole, 2 first, 3 middle, 4 last; bit 3 snappy; bit 4 zstd) | length (2) | CRC32C (4) | data
@@ -9,10 +9,10 @@ use std::borrow::Cow;
 /// Size of a page. No fragment crosses the end of one.
 const PAGE_BYTES: usize = 32 << 10;
 
-/// Bytes in front of a fragment's data.
+/// Size of a fragment header.
 const HEADER_BYTES: usize = 7;
 
-/// A record of more bytes is not believed.
+/// A larger record is treated as corrupt.
 pub(super) const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// How a record is compressed.
@@ -24,19 +24,19 @@ pub enum WalCompression {
     Zstd,
 }
 
-/// Undoes a compression; `None` when the bytes make no sense or become too many. What can be decompressed is up to the caller.
+/// Decompresses a record, or returns `None` if it is invalid or too large. The caller chooses which codecs to support.
 pub(super) type Decompress<'a> = dyn FnMut(WalCompression, &[u8]) -> Option<Vec<u8>> + 'a;
 
-/// What reading a segment met besides records.
+/// The corruption found in a segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Damage {
-    /// Places where something was lost.
-    pub(super) places: u64,
+    /// Number of positions at which data was lost.
+    pub(super) losses: u64,
     /// Whether the segment ends inside a record, as after a crash.
     pub(super) torn: bool,
 }
 
-/// Hands over each record of a segment. After damage it goes on with the next page.
+/// Calls `visit` for each record of a segment. After a corrupt fragment, resumes at the next page.
 pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut visit: impl FnMut(&[u8])) -> Damage {
     let mut damage = Damage::default();
     let mut record: Option<(u8, Vec<u8>)> = None;
@@ -46,9 +46,9 @@ pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut vi
             match fragment(rest) {
                 Fragment::End => break,
                 Fragment::Torn => {
-                    // A page that is whole and holds half a fragment was damaged; the last page may just not be complete.
+                    // An invalid fragment in a full page is corruption; in a short last page it may be a torn write.
                     if page.len() == PAGE_BYTES {
-                        damage.places += 1;
+                        damage.losses += 1;
                     } else {
                         damage.torn = true;
                     }
@@ -57,15 +57,15 @@ pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut vi
                 }
                 Fragment::Data { kind, data, len } => {
                     rest = &rest[len..];
-                    let goes_on = add(&mut record, kind, data);
-                    if !goes_on {
-                        damage.places += 1;
+                    let is_valid = add(&mut record, kind, data);
+                    if !is_valid {
+                        damage.losses += 1;
                         record = None;
                     } else if kind & 7 == 1 || kind & 7 == 4 {
                         let (kind, whole) = record.take().unwrap_or_default();
-                        match unpacked(kind, &whole, decompress) {
+                        match decompressed(kind, &whole, decompress) {
                             Some(content) => visit(&content),
-                            None => damage.places += 1,
+                            None => damage.losses += 1,
                         }
                     }
                 }
@@ -79,7 +79,7 @@ pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut vi
 enum Fragment<'a> {
     /// Nothing more in this page.
     End,
-    /// What is there is no fragment.
+    /// The fragment is truncated or invalid.
     Torn,
     Data {
         kind: u8,
@@ -113,7 +113,7 @@ fn fragment(rest: &[u8]) -> Fragment<'_> {
     }
 }
 
-/// Adds a fragment to its record; `false` when it does not belong behind what is there.
+/// Appends a fragment to the current record. Returns `false` if it is out of sequence or makes the record too large.
 fn add(record: &mut Option<(u8, Vec<u8>)>, kind: u8, data: &[u8]) -> bool {
     match (kind & 7, &mut *record) {
         (1 | 2, None) => *record = Some((kind, data.to_vec())),
@@ -123,7 +123,7 @@ fn add(record: &mut Option<(u8, Vec<u8>)>, kind: u8, data: &[u8]) -> bool {
     true
 }
 
-fn unpacked<'a>(kind: u8, bytes: &'a [u8], decompress: &mut Decompress<'_>) -> Option<Cow<'a, [u8]>> {
+fn decompressed<'a>(kind: u8, bytes: &'a [u8], decompress: &mut Decompress<'_>) -> Option<Cow<'a, [u8]>> {
     let compression = match (kind & 8 != 0, kind & 16 != 0) {
         (false, false) => return Some(Cow::Borrowed(bytes)),
         (true, _) => WalCompression::Snappy,
@@ -136,7 +136,7 @@ fn unpacked<'a>(kind: u8, bytes: &'a [u8], decompress: &mut Decompress<'_>) -> O
 mod tests {
     use super::*;
 
-    /// Lays records into pages as Prometheus does.
+    /// Encodes records into pages as Prometheus does.
     pub(crate) fn segment(records: &[Vec<u8>]) -> Vec<u8> {
         let mut out: Vec<u8> = Vec::new();
         for record in records {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_over_pages() {
+    fn records_round_trip_across_page_boundaries() {
         let mut bytes = segment(&records());
         assert_eq!(read(&bytes), (records(), Damage::default()));
         bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_costs_what_is_damaged() {
+    fn bit_flips_never_invent_records_and_losses_are_reported() {
         let (whole, mut seed) = (segment(&records()), 1u64);
         for _ in 0..2000 {
             let mut bytes = whole.clone();
@@ -207,7 +207,7 @@ mod tests {
                 "invented at {at}"
             );
             let lost = found.len() < records().len();
-            assert!(!lost || damage != Damage::default(), "a loss at {at} is told");
+            assert!(!lost || damage != Damage::default(), "a loss at {at} is reported");
         }
     }
 }

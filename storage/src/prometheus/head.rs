@@ -5,7 +5,7 @@
 use super::{
     frames::{Decompress, WalCompression, read_segment},
     head_chunks::{self, HeadChunk},
-    records::{Entry, Unread, read_record},
+    records::{Entry, RecordError, read_record},
     series::{HeadSeries, Mapped, Value, samples_in},
     summary::{Skip, Summary},
 };
@@ -21,18 +21,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What reading the logs met.
+/// Statistics and damage from replaying the WAL and the out-of-order log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadReport {
     /// Segments that were read, those of checkpoints included.
     pub segments: u64,
     /// Records that were read.
     pub records: u64,
-    /// Records of kinds that are not needed (exemplars, metadata, markers) or not known.
+    /// Skipped records: unneeded types (exemplars, metadata, markers) and unknown ones.
     pub records_passed: u64,
-    /// Samples of series that no record names.
+    /// Samples whose series has no series record.
     pub samples_of_unknown_series: u64,
-    /// Places where something was lost, in words.
+    /// A description of each data loss.
     pub damage: Vec<String>,
     /// Oldest and newest time of all samples, those outside of the range included.
     pub span: Option<(Timestamp, Timestamp)>,
@@ -124,7 +124,7 @@ fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<DirEntry>> {
     }
 }
 
-/// The segments of a log in the order in which they are to be read: those of the newest checkpoint, then those behind it.
+/// Returns a log's segments in replay order: those in the newest checkpoint, then the later ones.
 fn segments(fs: &dyn Fs, dir: &Path, log: Log, report: &mut HeadReport) -> io::Result<Vec<PathBuf>> {
     let entries = list(fs, dir)?;
     let (mut paths, mut segments) = (Vec::new(), numbered(&entries, dir, ""));
@@ -219,9 +219,9 @@ impl Replay {
             self.report.records += 1;
             match read_record(record, |entry| self.entry(log, entry)) {
                 Ok(()) => {}
-                Err(Unread::Passed) => self.report.records_passed += 1,
-                Err(Unread::Damaged) => wrong += 1,
-                Err(Unread::Unknown(kind)) => {
+                Err(RecordError::Skipped) => self.report.records_passed += 1,
+                Err(RecordError::Damaged) => wrong += 1,
+                Err(RecordError::Unknown(kind)) => {
                     self.report.records_passed += 1;
                     let text = format!("{}: records of the unknown type {kind}", path.display());
                     if !self.report.damage.contains(&text) {
@@ -230,11 +230,11 @@ impl Replay {
                 }
             }
         });
-        let (places, path) = (damage.places + wrong, path.display());
-        if places > 0 {
+        let (losses, path) = (damage.losses + wrong, path.display());
+        if losses > 0 {
             self.report
                 .damage
-                .push(format!("{path}: {places} regions cannot be read"));
+                .push(format!("{path}: {losses} regions cannot be read"));
         }
         if damage.torn {
             self.report.damage.push(format!("{path}: ends inside a record"));

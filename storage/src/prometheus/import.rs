@@ -1,5 +1,5 @@
-//! Bringing along what a Prometheus holds: its blocks and the samples of its head become blocks with external labels, ready for a
-//! bucket.
+//! Imports a Prometheus data directory: converts its blocks and head samples into blocks with external labels, ready
+//! for upload.
 
 use super::{
     frames::WalCompression,
@@ -26,10 +26,10 @@ use std::{
 };
 use ulid::Ulid;
 
-/// Gives an id to the block with these series of the window that begins at some time.
+/// Returns the ID of a new block, given its window's start time and its series.
 type NewUlid<'a> = dyn Fn(Timestamp, &[(Labels, Vec<Chunk>)]) -> Ulid + 'a;
 
-/// Undoes a compression; `None` when the bytes make no sense.
+/// Decompresses a WAL record, or returns `None` if it is invalid.
 type Decompress<'a> = dyn FnMut(WalCompression, &[u8]) -> Option<Vec<u8>> + 'a;
 
 /// The encoded series of one block range.
@@ -38,11 +38,11 @@ type Window = BTreeMap<Labels, Vec<Chunk>>;
 /// Blocks with these hints hold only some samples of their time range, so the head may have others.
 const PARTIAL_HINTS: [&str; 3] = ["from-out-of-order", "from-stale-series", "from-selected-series"];
 
-/// What is brought along, and to where.
+/// The source and destination of an import.
 pub struct Import<'a> {
-    /// Files.
+    /// The file system.
     pub fs: Arc<dyn Fs>,
-    /// Data folder of a Prometheus that does not run.
+    /// The data directory of a stopped Prometheus.
     pub data: &'a Path,
     /// An existing folder for the new blocks.
     pub folder: &'a Path,
@@ -50,26 +50,26 @@ pub struct Import<'a> {
     pub labels: BTreeMap<String, String>,
 }
 
-/// What came of it.
+/// The result of an import.
 #[derive(Debug, Default)]
 pub struct Imported {
-    /// The new blocks in the folder. One that was a block before has the id that it had.
+    /// The blocks written. A converted block keeps its original ID.
     pub blocks: Vec<BlockMeta>,
-    /// What reading the logs met.
+    /// The report from replaying the head.
     pub head: HeadReport,
-    /// Blocks that could not be read and are missing, in words.
+    /// A description of each block that was skipped as unreadable.
     pub unreadable: Vec<String>,
 }
 
-/// Why nothing could be brought along.
+/// An error that aborts an import.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The folder could not be read.
     #[error("read {path}: {error}")]
     Read {
-        /// What should be read.
+        /// The path being read.
         path: String,
-        /// What went wrong.
+        /// The underlying error.
         error: io::Error,
     },
     /// A new block could not be written.
@@ -81,9 +81,9 @@ pub enum ImportError {
 }
 
 impl Import<'_> {
-    /// Writes the new blocks. `new_ulid` gives an id to the block that is made of a window of the head: the same one for the same content, so
-    /// that an import can be repeated, and another one for any other; `decompress` undoes what Prometheus compressed.
-    /// Memory: symbols of one block, and the head in compressed form.
+    /// Writes the new blocks. `new_ulid` assigns the ID of each block made from the head. It must depend only on the
+    /// content and differ for different content, so that an import can be repeated. `decompress` decompresses WAL
+    /// records. Holds one block's symbols and the encoded head in memory.
     pub fn run(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
         Ok(self.run_selected(&mut |_| Ok(true), new_ulid, decompress)?.0)
     }
@@ -185,7 +185,8 @@ impl Import<'_> {
         Ok((blocks, replaced))
     }
 
-    /// A block of the Prometheus with external labels and without what was deleted; `None` when nothing is left.
+    /// Copies a Prometheus block, adding external labels and dropping tombstoned samples. Returns `None` if nothing
+    /// remains.
     fn rewrite(&self, block: &Block) -> Result<Option<BlockMeta>, ImportError> {
         let mut symbols = BTreeSet::new();
         each_series(block, true, |series| {
@@ -203,7 +204,7 @@ impl Import<'_> {
         Ok(writer.finish()?)
     }
 
-    /// A block of what the head has in a window and no block has.
+    /// Writes a block with the head's samples in one window, except those already in the `old` blocks.
     fn write_window(
         &self,
         old: &[Block],
@@ -304,7 +305,7 @@ fn add_symbols(symbols: &mut BTreeSet<String>, labels: &Labels) {
     }
 }
 
-/// What of `samples` has a timestamp that `known` has not.
+/// Returns the `samples` whose timestamps are not in `known`.
 fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
     let is_known = |at: Timestamp| {
         known.timestamps.binary_search(&at).is_ok()

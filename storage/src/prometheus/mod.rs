@@ -1,15 +1,15 @@
-//! Reading what a Prometheus left in its data folder beside its blocks: the write-ahead log of its head.
+//! Reads the head of a Prometheus data directory: its write-ahead logs and head chunks.
 //!
 //! ```text
 //! data/
-//!     01J…/                      blocks; [`crate::block`] reads those
-//!     wal/checkpoint.00000007/   what segments up to 7 held and was still needed
-//!     wal/00000008 …             segments behind the checkpoint
-//!     wbl/00000000 …             samples that came out of order, in the same form
+//!     01J…/                      blocks, read by `crate::block`
+//!     wal/checkpoint.00000007/   the records of segments up to 7 that were still needed
+//!     wal/00000008 …             segments after the checkpoint
+//!     wbl/00000000 …             out-of-order samples, in the same format
 //!     chunks_head/000001 …       full chunks of the head
 //! ```
 //!
-//! Who moves from Prometheus brings the last hours along by it. Damage costs what is damaged, and is told.
+//! A migration from Prometheus uses this to import the most recent hours. Corrupt data is skipped and reported.
 
 mod frames;
 mod records;

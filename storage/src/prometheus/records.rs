@@ -1,5 +1,5 @@
-//! The records of Prometheus's log, of all versions up to 3.14: series, floats, histograms of each kind, tombstones. Exemplars,
-//! metadata and markers of mapped chunks are passed over.
+//! The WAL records of Prometheus up to 3.14: series, floats, all histogram types and tombstones. Exemplars, metadata
+//! and mmap markers are skipped.
 
 use crate::cursor::Cursor;
 use model::{
@@ -12,7 +12,7 @@ use std::borrow::Cow;
 /// Schema of histograms with custom bounds.
 const CUSTOM_BOUNDS: i32 = -53;
 
-/// What a record says.
+/// One decoded item of a record.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Entry {
     Series {
@@ -37,20 +37,20 @@ pub(super) enum Entry {
     },
 }
 
-/// Why a record is not understood.
+/// Why a record was not fully decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unread {
-    /// It ends too early or contradicts itself. What came before the damage was handed over.
+pub(super) enum RecordError {
+    /// The record is truncated or invalid. The entries before the damage were visited.
     Damaged,
-    /// It is of a kind that is not needed here.
-    Passed,
-    /// It is of this unknown kind, and may hold samples.
+    /// The record's type is not needed for an import.
+    Skipped,
+    /// The record has this unknown type and may hold samples.
     Unknown(u8),
 }
 
-/// Hands over the entries of a record.
-pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result<(), Unread> {
-    let (&kind, body) = record.split_first().ok_or(Unread::Damaged)?;
+/// Calls `visit` for each entry of a record.
+pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result<(), RecordError> {
+    let (&kind, body) = record.split_first().ok_or(RecordError::Damaged)?;
     let mut cursor = Cursor::new(body);
     let read = match kind {
         1 => series(&mut cursor, &mut visit),
@@ -61,10 +61,10 @@ pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result
         11 => samples(&mut cursor, Header::Previous, &mut visit, float),
         12 => samples(&mut cursor, Header::Previous, &mut visit, integer_histogram),
         13 => samples(&mut cursor, Header::Previous, &mut visit, float_histogram),
-        4..=6 => return Err(Unread::Passed),
-        _ => return Err(Unread::Unknown(kind)),
+        4..=6 => return Err(RecordError::Skipped),
+        _ => return Err(RecordError::Unknown(kind)),
     };
-    read.ok_or(Unread::Damaged)
+    read.ok_or(RecordError::Damaged)
 }
 
 fn text<'a>(cursor: &mut Cursor<'a>) -> Option<Cow<'a, str>> {
@@ -94,23 +94,23 @@ fn tombstones(cursor: &mut Cursor<'_>, visit: &mut impl FnMut(Entry)) -> Option<
     Some(())
 }
 
-/// How the samples of a record refer to one another.
+/// How the samples of a record are delta-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Header {
-    /// Version 1: each against the first one, which is written in full before.
+    /// Version 1: relative to a base series reference and timestamp at the start of the record.
     First,
-    /// Version 2: series against the previous one, and start timestamps.
+    /// Version 2: series references are relative to the previous sample, and samples have start timestamps.
     Previous,
 }
 
 /// The series, timestamp and start timestamp of a sample.
-type Place = (u64, Timestamp, Timestamp);
+type SampleKey = (u64, Timestamp, Timestamp);
 
 fn samples(
     cursor: &mut Cursor<'_>,
     header: Header,
     visit: &mut impl FnMut(Entry),
-    value: impl Fn(&mut Cursor<'_>, Place) -> Option<Entry>,
+    value: impl Fn(&mut Cursor<'_>, SampleKey) -> Option<Entry>,
 ) -> Option<()> {
     if cursor.is_empty() {
         return Some(());
@@ -147,7 +147,7 @@ fn number(cursor: &mut Cursor<'_>) -> Option<f64> {
     cursor.be64().map(f64::from_bits)
 }
 
-fn float(cursor: &mut Cursor<'_>, (reference, at, start): Place) -> Option<Entry> {
+fn float(cursor: &mut Cursor<'_>, (reference, at, start): SampleKey) -> Option<Entry> {
     let value = number(cursor)?;
     Some(Entry::Float {
         reference,
@@ -157,15 +157,15 @@ fn float(cursor: &mut Cursor<'_>, (reference, at, start): Place) -> Option<Entry
     })
 }
 
-fn integer_histogram(cursor: &mut Cursor<'_>, place: Place) -> Option<Entry> {
-    histogram(cursor, place, true)
+fn integer_histogram(cursor: &mut Cursor<'_>, key: SampleKey) -> Option<Entry> {
+    histogram(cursor, key, true)
 }
 
-fn float_histogram(cursor: &mut Cursor<'_>, place: Place) -> Option<Entry> {
-    histogram(cursor, place, false)
+fn float_histogram(cursor: &mut Cursor<'_>, key: SampleKey) -> Option<Entry> {
+    histogram(cursor, key, false)
 }
 
-fn histogram(cursor: &mut Cursor<'_>, (reference, at, start): Place, integer: bool) -> Option<Entry> {
+fn histogram(cursor: &mut Cursor<'_>, (reference, at, start): SampleKey, integer: bool) -> Option<Entry> {
     let reset_hint = match cursor.take(1)? {
         [1] => ResetHint::Reset,
         [2] => ResetHint::NotReset,
@@ -202,7 +202,8 @@ fn histogram(cursor: &mut Cursor<'_>, (reference, at, start): Place, integer: bo
     })
 }
 
-/// A count of things that take at least `bytes_min` bytes each: none is believed that does not fit.
+/// Reads a count of items that take at least `bytes_min` bytes each. Rejects a count that cannot fit in the remaining
+/// input.
 fn bounded(cursor: &mut Cursor<'_>, bytes_min: usize) -> Option<usize> {
     let count = usize::try_from(cursor.uvarint()?).ok()?;
     (count <= cursor.remaining() / bytes_min).then_some(count)
@@ -219,7 +220,7 @@ fn spans(cursor: &mut Cursor<'_>) -> Option<Vec<Span>> {
     (0..count).map(|_| span()).collect()
 }
 
-/// Counts of buckets; whole ones are written as what changed since the bucket before.
+/// Reads bucket counts. Integer counts are stored as deltas from the preceding bucket.
 fn buckets(cursor: &mut Cursor<'_>, integer: bool) -> Option<Vec<f64>> {
     if !integer {
         let count = bounded(cursor, 8)?;
@@ -239,7 +240,7 @@ mod tests {
     use crate::chunk::put_varint;
     use proptest::prelude::*;
 
-    fn read(record: &[u8]) -> (Vec<Entry>, Result<(), Unread>) {
+    fn read(record: &[u8]) -> (Vec<Entry>, Result<(), RecordError>) {
         let mut all = Vec::new();
         let result = read_record(record, |entry| all.push(entry));
         (all, result)
@@ -280,14 +281,14 @@ mod tests {
         };
         assert_eq!(read(&first), (expected([0; 3]), Ok(())));
         assert_eq!(read(&second), (expected([77, 77, 74]), Ok(())));
-        assert_eq!(read(&[200, 1, 2]).1, Err(Unread::Unknown(200)));
-        assert_eq!(read(&[6, 1, 2]).1, Err(Unread::Passed));
-        assert_eq!(read(&[]).1, Err(Unread::Damaged));
+        assert_eq!(read(&[200, 1, 2]).1, Err(RecordError::Unknown(200)));
+        assert_eq!(read(&[6, 1, 2]).1, Err(RecordError::Skipped));
+        assert_eq!(read(&[]).1, Err(RecordError::Damaged));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_are_too_much(kind in 0u8..15, body in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_records_never_panic(kind in 0u8..15, body in proptest::collection::vec(any::<u8>(), 0..400)) {
             let record: Vec<u8> = std::iter::once(kind).chain(body).collect();
             let _ = read(&record);
         }

@@ -1,4 +1,5 @@
-//! Readers stand any bytes: real files, mutated by seed. The same functions are fuzz targets (`fuzz/`).
+//! Tests that readers survive arbitrary input, using seeded mutations of real files. The same functions are fuzz
+//! targets in `fuzz/`.
 
 #[path = "../../../fuzz/readers.rs"]
 mod readers;
@@ -8,9 +9,9 @@ use std::path::{Path, PathBuf};
 use storage::disk::Disk;
 use ulid::Ulid;
 
-struct Luck(u64);
+struct Rng(u64);
 
-impl Luck {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -18,7 +19,7 @@ impl Luck {
         ((mixed ^ mixed >> 31) % bound.max(1) as u64) as usize
     }
 
-    /// The bytes with something wrong: a bit, a stretch, a number, an end, a part twice.
+    /// Returns `bytes` with random damage: bit flips, overwritten ranges, truncation or duplicated ranges.
     fn mutate(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut out = bytes.to_vec();
         for _ in 0..=self.below(3) {
@@ -51,8 +52,8 @@ fn block_dir() -> PathBuf {
 }
 
 #[test]
-fn files_of_a_block_may_be_anything() {
-    let (dir, mut luck) = (block_dir(), Luck(1));
+fn mutated_block_files_never_panic() {
+    let (dir, mut rng) = (block_dir(), Rng(1));
     let files =
         ["index", "chunks/000001", "meta.json", "tombstones"].map(|name| (name, Disk.read(&dir.join(name)).unwrap()));
     for round in 0..1500 {
@@ -61,7 +62,7 @@ fn files_of_a_block_may_be_anything() {
         fs.create_dir(&copy.join("chunks")).unwrap();
         for (number, (name, bytes)) in files.iter().enumerate() {
             let bytes = if round % files.len() == number {
-                luck.mutate(bytes)
+                rng.mutate(bytes)
             } else {
                 bytes.clone()
             };
@@ -69,17 +70,17 @@ fn files_of_a_block_may_be_anything() {
             fs.create(&copy.join(name)).unwrap().append(&bytes).unwrap();
         }
         readers::block(&fs, copy);
-        readers::index(&luck.mutate(&files[0].1));
+        readers::index(&rng.mutate(&files[0].1));
     }
 }
 
 #[test]
-fn chunks_may_be_anything() {
-    let (segment, mut luck) = (Disk.read(&block_dir().join("chunks/000001")).unwrap(), Luck(2));
+fn mutated_chunks_never_panic() {
+    let (segment, mut rng) = (Disk.read(&block_dir().join("chunks/000001")).unwrap(), Rng(2));
     for round in 0..6000 {
-        let begin = 8 + luck.below(segment.len() - 8);
-        let end = (begin + luck.below(400)).min(segment.len());
-        let mut bytes = luck.mutate(&segment[begin..end]);
+        let begin = 8 + rng.below(segment.len() - 8);
+        let end = (begin + rng.below(400)).min(segment.len());
+        let mut bytes = rng.mutate(&segment[begin..end]);
         if let Some(encoding) = bytes.first_mut() {
             *encoding = round as u8;
         }
@@ -88,12 +89,12 @@ fn chunks_may_be_anything() {
 }
 
 #[test]
-fn segments_of_prometheus_may_be_anything() {
-    let mut luck = Luck(3);
+fn mutated_prometheus_wal_segments_never_panic() {
+    let mut rng = Rng(3);
     for name in ["wal/00000005", "wbl/00000004"] {
         let bytes = Disk.read(&fixture().join(name)).unwrap();
         for _ in 0..400 {
-            readers::prometheus_wal(&luck.mutate(&bytes));
+            readers::prometheus_wal(&rng.mutate(&bytes));
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Buckets that Prometheus's and Thanos's own code wrote, with answers that Thanos gave over them.
+//! Golden tests: buckets written by Prometheus and Thanos, and the responses that Thanos returned for them.
 //!
-//! The data lies outside of the repository: in the folder that `NARTHEX_SHARED` names, or in `shared` beside the repository.
+//! The data is outside the repository, in `$NARTHEX_SHARED` or in `shared` next to the repository.
 
 mod answers;
 mod chunks;
@@ -10,19 +10,19 @@ use std::{
     process::Command,
 };
 
-/// The folder of the golden bucket; `None`, loudly, when it is not there.
+/// Returns the golden data directory. If it is missing, prints a skip notice and returns `None`.
 fn golden() -> Option<PathBuf> {
     let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared");
-    let place = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
-    let place = place.join("golden/thanos-bucket");
-    if place.is_dir() {
-        return Some(place);
+    let path = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
+    let path = path.join("golden/thanos-bucket");
+    if path.is_dir() {
+        return Some(path);
     }
-    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", place.display());
+    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", path.display());
     None
 }
 
-/// Unpacks one of the golden buckets; gives the folder that keeps it and the bucket in it.
+/// Unpacks a golden bucket. Returns the temporary directory and the bucket's path in it.
 fn unpack(name: &str) -> Option<(tempfile::TempDir, PathBuf)> {
     let archive = golden()?.join(format!("{name}.tar.xz"));
     let dir = tempfile::tempdir().unwrap();

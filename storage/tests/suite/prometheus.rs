@@ -1,6 +1,7 @@
-//! Data folders of real Prometheus versions are read to the sample: block, log with checkpoint, and the log of late samples.
+//! Tests that data directories from real Prometheus versions are read exactly: a block, the WAL with its checkpoint,
+//! and the out-of-order log.
 //!
-//! `prometheus/make-fixture` made them; what it wrote is computed here once more.
+//! `prometheus/make-fixture` created them; the expected samples are recomputed here.
 
 use futures::executor::block_on;
 use model::{
@@ -39,7 +40,7 @@ fn float(value: f64) -> String {
     format!("{:x}", value.to_bits())
 }
 
-/// Without what a store may add: knowledge about resets, empty buckets.
+/// Formats a histogram without the details that storage may change: reset hints and empty buckets.
 fn plain(histogram: &Histogram) -> String {
     let mut plain = histogram.clone();
     plain.reset_hint = ResetHint::Unknown;
@@ -137,7 +138,7 @@ fn decompress(compression: WalCompression, bytes: &[u8]) -> Option<Vec<u8>> {
 fn check(version: &str, kinds: &[&str]) {
     let (folder, mut expected) = (folder(version), expected(kinds));
     if version == "2.42" {
-        // Its checkpoints leave float histograms out, so a restart lost those that were only in segments before the last ones.
+        // Prometheus 2.42 omits float histograms from checkpoints, so those in checkpointed segments are lost.
         let labels = Labels::new([("__name__", "latency"), ("kind", "float")]).unwrap();
         let lost = TimeRange::new(T0 + 120 * MINUTE, T0 + 169 * MINUTE);
         expected.get_mut(&labels).unwrap().retain(|at, _| !lost.contains(*at));
@@ -160,9 +161,9 @@ fn check(version: &str, kinds: &[&str]) {
             );
         }
     }
-    let late = &stored[&Labels::new([("__name__", "requests_total"), ("path", "/api/5")]).unwrap()];
+    let out_of_order = &stored[&Labels::new([("__name__", "requests_total"), ("path", "/api/5")]).unwrap()];
     assert!(
-        late.contains_key(&(T0 + 270 * MINUTE - 30_000)),
+        out_of_order.contains_key(&(T0 + 270 * MINUTE - 30_000)),
         "late samples have a log of their own"
     );
     let mut blocks = 0;
@@ -189,7 +190,7 @@ fn check(version: &str, kinds: &[&str]) {
         assert!(stored[labels] == *samples, "{version}: values of {labels}");
     }
     imported_equals(version, &folder, &expected);
-    // A part of the time costs memory for that part only.
+    // Reading a subrange returns only the samples in it.
     let part = TimeRange::new(T0 + 260 * MINUTE, T0 + 270 * MINUTE);
     let (some, _) = read_head(&Disk, &folder, part, decompress).unwrap();
     assert!(
@@ -199,7 +200,7 @@ fn check(version: &str, kinds: &[&str]) {
     assert_eq!(some.len(), expected.len());
 }
 
-/// Blocks and log become blocks with external labels that hold each sample once.
+/// Asserts that an import yields blocks with external labels that hold each sample exactly once.
 fn imported_equals(version: &str, data: &Path, expected: &Stored) {
     let dir = tempfile::tempdir().unwrap();
     let import = Import {
@@ -237,17 +238,17 @@ fn imported_equals(version: &str, data: &Path, expected: &Stored) {
 }
 
 #[test]
-fn what_prometheus_2_42_left_is_read() {
+fn reads_prometheus_2_42_data_directory() {
     check("2.42", &["integer", "float"]);
 }
 
 #[test]
-fn what_prometheus_3_5_left_is_read() {
+fn reads_prometheus_3_5_data_directory() {
     check("3.5", &["integer", "float", "custom"]);
 }
 
 #[test]
-fn damaged_logs_cost_what_is_damaged() {
+fn corrupt_wal_never_yields_wrong_samples() {
     let (source, expected) = (folder("3.5"), expected(&["integer", "float", "custom"]));
     let dir = tempfile::tempdir().unwrap();
     let wal = dir.path().join("wal");

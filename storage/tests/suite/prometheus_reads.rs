@@ -1,6 +1,6 @@
-//! Real Prometheus servers read the blocks that are written here: every sample of every kind, as their query API shows them.
+//! Tests that real Prometheus servers read our blocks and return every sample type through their query API.
 //!
-//! The installed one (Debian: 2.42) and, where `NARTHEX_PEERS` names a folder of unpacked packages, every other that is found there.
+//! Uses the installed server (2.42 on Debian) and any unpacked under `$NARTHEX_PEERS`.
 
 use model::{
     env::Fs,
@@ -111,7 +111,7 @@ fn write(folder: &Path, all: &BTreeMap<Labels, SampleBuffer>) {
     writer.finish().unwrap().unwrap();
 }
 
-/// A server that ends with the test.
+/// A Prometheus process and its port. The process is killed on drop.
 struct Prometheus(Child, u16);
 
 impl Drop for Prometheus {
@@ -141,7 +141,7 @@ impl Prometheus {
         for _ in 0..300 {
             if server
                 .get("/-/ready")
-                .is_some_and(|answer| answer.starts_with("HTTP/1.0 200"))
+                .is_some_and(|response| response.starts_with("HTTP/1.0 200"))
             {
                 return server;
             }
@@ -154,18 +154,18 @@ impl Prometheus {
     fn get(&self, path: &str) -> Option<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.1)).ok()?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: x\r\n\r\n").ok()?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).ok()?;
-        String::from_utf8(answer).ok()
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).ok()?;
+        String::from_utf8(response).ok()
     }
 
     /// All samples of a selector as the API shows them: by labels and time, a float, or count, sum and buckets.
     fn samples(&self, name: &str) -> BTreeMap<String, BTreeMap<i64, String>> {
         let time = (BEGIN + 2 * HOURS) / 1000;
-        let answer = self
+        let response = self
             .get(&format!("/api/v1/query?query={name}%5B3h%5D&time={time}"))
             .unwrap();
-        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
         let body: serde_json::Value = serde_json::from_str(body).unwrap();
         let mut all = BTreeMap::new();
         for series in body["data"]["result"].as_array().unwrap() {
@@ -200,7 +200,7 @@ fn expected(all: &BTreeMap<Labels, SampleBuffer>, name: &str) -> BTreeMap<String
     let mut expected = BTreeMap::new();
     for (labels, samples) in all.iter().filter(|(labels, _)| labels.metric_name() == name) {
         let floats = samples.timestamps.iter().zip(&samples.values);
-        // Stale markers are there for the engine, which shows none.
+        // The query API does not return stale markers.
         let floats = floats.filter(|(_, value)| !model::sample::is_stale(**value));
         let floats = floats.map(|(&at, value)| (at, value.to_string()));
         let histograms = samples.histograms.iter().filter(|sample| !sample.histogram.is_stale());
@@ -240,14 +240,14 @@ fn check(binary: &Path, kinds: &[&str]) {
 fn the_installed_prometheus_reads_our_blocks() {
     let installed = Path::new("/usr/bin/prometheus");
     match installed.exists() {
-        // The range selectors of 2.42 give one histogram for all of a series, so it can be asked for floats only.
+        // Range selectors in 2.42 return the same histogram for every sample of a series, so test floats only.
         true => check(installed, &[]),
         false => eprintln!("SKIPPED: no Prometheus is installed"),
     }
 }
 
 #[test]
-fn newer_ones_read_our_blocks() {
+fn newer_prometheus_versions_read_our_blocks() {
     let unpacked: Vec<PathBuf> = std::env::var("NARTHEX_PEERS")
         .ok()
         .and_then(|peers| Disk.list(Path::new(&peers)).ok().map(|entries| (peers, entries)))

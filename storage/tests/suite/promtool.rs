@@ -1,4 +1,4 @@
-//! Debian's promtool reads the blocks that are written here, and its blocks are read here, equal sample by sample.
+//! Tests that Debian's promtool reads our blocks and that we read its blocks, sample for sample.
 
 use futures::executor::block_on;
 use model::{
@@ -23,7 +23,7 @@ use ulid::Ulid;
 
 type Stored = BTreeMap<Labels, Vec<(i64, f64)>>;
 
-/// Runs promtool; `None`, loudly, when there is none.
+/// Runs promtool. If it is not installed, prints a skip notice and returns `None`.
 fn promtool(arguments: &[&str]) -> Option<Output> {
     match Command::new("promtool").args(arguments).output() {
         Ok(output) => Some(output),
@@ -93,7 +93,7 @@ fn write(folder: &Path, stored: &Stored, start: i64, number: u128) -> BlockMeta 
     writer.finish().unwrap().unwrap()
 }
 
-/// Takes a line of `tsdb dump` apart: labels as printed, value, time.
+/// Parses a line of `tsdb dump` into its labels, value and timestamp.
 fn parse_line(line: &str) -> (String, f64, i64) {
     let (rest, at) = line.rsplit_once(' ').unwrap();
     let (labels, value) = rest.rsplit_once(' ').unwrap();
@@ -120,7 +120,7 @@ fn promtool_reads_our_blocks() {
     let start = 1_700_006_400_000;
     let mut stored = some_series(start);
     let meta = write(dir.path(), &stored, start, 1);
-    // A second block, so that more than one is served; written beside the first, it holds the next two hours.
+    // Add a second block for the next two hours, so that the dump spans several.
     let later = some_series(start + 7_200_000);
     write(dir.path(), &later, start + 7_200_000, 2);
     for (labels, samples) in later {
@@ -181,7 +181,7 @@ fn go_text(labels: &Labels) -> String {
 }
 
 #[test]
-fn we_read_promtools_blocks() {
+fn reads_blocks_written_by_promtool() {
     let dir = tempfile::tempdir().unwrap();
     let mut exposition = String::from("# TYPE requests counter\n");
     let mut expected: BTreeMap<Labels, Vec<(i64, u64)>> = BTreeMap::new();

@@ -1,7 +1,7 @@
-//! What is written here takes no more bytes than what Prometheus writes of the same samples: chunks per sample, index per series.
+//! Tests that our chunks and index are no larger than Prometheus's for the same samples.
 //!
-//! Blocks of real servers of two versions are kept as fixtures; a larger one is made by the installed promtool. Each is read, its
-//! samples are encoded anew, and both blocks are weighed.
+//! The inputs are fixture blocks from two Prometheus versions and larger blocks made by the installed promtool. Each is
+//! decoded and rewritten, and the sizes are compared.
 
 use futures::executor::block_on;
 use model::{
@@ -34,8 +34,8 @@ fn blocks(folder: &Path) -> Vec<PathBuf> {
     blocks.map(|entry| folder.join(&entry.name)).collect()
 }
 
-/// Bytes of chunks and of the index.
-fn weigh(block: &Path) -> (u64, u64) {
+/// Returns the sizes of a block's chunks and index in bytes.
+fn sizes_of(block: &Path) -> (u64, u64) {
     let segments = Disk.list(&block.join("chunks")).unwrap();
     let chunks = segments.iter().map(|segment| segment.size).sum();
     (chunks, Disk.size(&block.join("index")).unwrap())
@@ -54,7 +54,7 @@ fn read(block: &Block) -> BTreeMap<Labels, SampleBuffer> {
     all
 }
 
-/// Writes the samples of a block anew and compares.
+/// Rewrites a block and asserts that the result is no larger.
 fn compare(name: &str, theirs: &Path) {
     let block = Block::open(&Disk, theirs).unwrap();
     let all = read(&block);
@@ -69,12 +69,12 @@ fn compare(name: &str, theirs: &Path) {
         writer.add_series(labels, &encode_samples(samples)).unwrap();
     }
     let written = writer.finish().unwrap().unwrap();
-    // What was deleted of theirs still lies in their chunks.
+    // Their chunks still contain the tombstoned samples.
     let deleted = block.meta().stats.num_samples - written.stats.num_samples;
     assert!(deleted < 50, "{deleted} samples are missing");
     assert_eq!(written.stats.num_series, block.meta().stats.num_series);
     let (samples, series) = (written.stats.num_samples as f64, written.stats.num_series as f64);
-    let (ours, theirs) = (weigh(&dir.path().join(written.ulid.to_string())), weigh(theirs));
+    let (ours, theirs) = (sizes_of(&dir.path().join(written.ulid.to_string())), sizes_of(theirs));
     println!(
         "{name}: {samples} samples of {series} series; chunks {:.3} bytes per sample (Prometheus {:.3}), index {:.1} bytes per series \
          (Prometheus {:.1})",
@@ -98,7 +98,7 @@ fn compare(name: &str, theirs: &Path) {
 }
 
 #[test]
-fn blocks_of_servers_do_not_grow() {
+fn our_blocks_are_no_larger_than_prometheus_blocks() {
     for version in ["2.42", "3.5"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("tests/prometheus")
@@ -136,7 +136,7 @@ fn open_metrics() -> String {
 }
 
 #[test]
-fn blocks_of_promtool_do_not_grow() {
+fn our_blocks_are_no_larger_than_promtool_blocks() {
     let promtool = Path::new("/usr/bin/promtool");
     if !promtool.exists() {
         eprintln!("SKIPPED: no promtool is installed");

@@ -1,5 +1,5 @@
-//! How fast it is; no test of right or wrong. Run with
-//! `cargo test --release -p storage --test suite speed:: -- --ignored --nocapture --test-threads 1`.
+//! Benchmarks, not correctness tests. Run them with `cargo test --release -p storage --test suite speed:: -- --ignored
+//! --nocapture --test-threads 1`.
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
 use futures::executor::block_on;
@@ -22,10 +22,10 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Numbers that look random and are the same each time.
-struct Mixer(u64);
+/// A deterministic pseudo-random number generator.
+struct Rng(u64);
 
-impl Mixer {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self
             .0
@@ -35,7 +35,7 @@ impl Mixer {
     }
 }
 
-/// The fastest of several runs: what others do on the machine only makes it slower.
+/// Returns the fastest of several runs, since other load on the machine can only slow a run down.
 fn fastest(times: usize, mut run: impl FnMut()) -> Duration {
     let one = |_| {
         let begin = Instant::now();
@@ -45,15 +45,15 @@ fn fastest(times: usize, mut run: impl FnMut()) -> Duration {
     (0..times).map(one).min().unwrap()
 }
 
-fn chunk_of(kind: &str, mixer: &mut Mixer) -> Chunk {
-    let (mut times, mut values, mut value) = (Vec::new(), Vec::new(), mixer.next() as f64);
+fn chunk_of(kind: &str, rng: &mut Rng) -> Chunk {
+    let (mut times, mut values, mut value) = (Vec::new(), Vec::new(), rng.next() as f64);
     for index in 0..120i64 {
         value = match kind {
             "constant" => value,
             "steady counter" => value + 15.0,
-            "random counter" => value + (mixer.next() % 20) as f64,
-            "gauge" => value + 4096.0 * (mixer.next() % 7) as f64 - 3.0 * 4096.0,
-            _ => mixer.next() as f64 / 1e7,
+            "random counter" => value + (rng.next() % 20) as f64,
+            "gauge" => value + 4096.0 * (rng.next() % 7) as f64 - 3.0 * 4096.0,
+            _ => rng.next() as f64 / 1e7,
         };
         times.push(1_700_000_000_000 + index * 15_000 + i64::from(index % 20 == 0));
         values.push(value);
@@ -63,8 +63,8 @@ fn chunk_of(kind: &str, mixer: &mut Mixer) -> Chunk {
 
 #[test]
 #[ignore = "measures time"]
-fn xor_chunks() {
-    let mut mixer = Mixer(1);
+fn measure_xor_decode_and_append() {
+    let mut rng = Rng(1);
     for kind in ["constant", "steady counter", "random counter", "gauge", "noise", "mix"] {
         let mix = [
             "constant",
@@ -76,7 +76,7 @@ fn xor_chunks() {
             "noise",
         ];
         let chunks: Vec<Chunk> = (0..200)
-            .map(|n| chunk_of(if kind == "mix" { mix[n % mix.len()] } else { kind }, &mut mixer))
+            .map(|n| chunk_of(if kind == "mix" { mix[n % mix.len()] } else { kind }, &mut rng))
             .collect();
         let bytes: usize = chunks.iter().map(|chunk| chunk.data.len()).sum();
         let mut out = SampleBuffer::default();
@@ -93,14 +93,14 @@ fn xor_chunks() {
             bytes as f64 / samples
         );
     }
-    let mut place = vec![0; 4096 + XOR_APPEND_ROOM];
+    let mut buffer = vec![0; 4096 + XOR_APPEND_ROOM];
     let best = fastest(500, || {
         for _ in 0..200 {
             let mut appender = XorAppender::new();
             for index in 0..120i64 {
-                appender.append_in(&mut place, 1_700_000_000_000 + index * 15_000, (index * index) as f64);
+                appender.append_in(&mut buffer, 1_700_000_000_000 + index * 15_000, (index * index) as f64);
             }
-            std::hint::black_box(&place);
+            std::hint::black_box(&buffer);
         }
     });
     eprintln!("append: {:.2} ns a sample", best.as_nanos() as f64 / 24_000.0);
@@ -131,14 +131,14 @@ fn population() -> Vec<Labels> {
 
 #[test]
 #[ignore = "measures time"]
-fn blocks() {
+fn measure_block_write_open_and_select() {
     let all = population();
     let symbols: BTreeSet<&str> = all
         .iter()
         .flat_map(|labels| labels.iter().flat_map(|(n, v)| [n, v]))
         .collect();
-    let mut mixer = Mixer(1);
-    let chunk = chunk_of("random counter", &mut mixer);
+    let mut rng = Rng(1);
+    let chunk = chunk_of("random counter", &mut rng);
     let dir = tempfile::tempdir().unwrap();
     let begin = Instant::now();
     let meta = BlockMeta::new(Ulid::from_parts(1, 1), chunk.min_time, chunk.max_time + 1);

@@ -105,7 +105,7 @@ pub(crate) fn read_directory(bytes: &[u8], start: u64) -> Result<Vec<Page>, Stri
     read().ok_or_else(|| "its directory is damaged".to_owned())
 }
 
-/// A file being written.
+/// Writes a paged exemplars or metadata file.
 pub(crate) struct PageWriter {
     sink: Sink,
     directory: Vec<u8>,

@@ -60,18 +60,18 @@ impl Corrections {
         Ok((found, warnings))
     }
 
-    /// Whether there is no sample.
+    /// Returns whether there are no corrections.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// From the first to the last sample.
+    /// Returns the range from the oldest to the newest corrected sample.
     pub(crate) fn span(&self) -> Option<TimeRange> {
         let times = || self.0.values().flatten().map(|(at, _)| *at);
         Some(TimeRange::new(times().min()?, times().max()?))
     }
 
-    /// Whether the series has any.
+    /// Returns whether the series has corrections.
     pub fn has_series(&self, labels: &Labels) -> bool {
         !self.is_empty() && self.0.contains_key(&labels.to_string())
     }

@@ -81,7 +81,7 @@ impl DeletionRequest {
 pub struct Decision {
     /// Final or cancelled.
     pub state: DeletionState,
-    /// When.
+    /// The time of the decision.
     pub at: Timestamp,
     /// The samples that take precedence over the restored ones.
     #[serde(default, skip_serializing_if = "Corrections::is_empty")]
@@ -155,7 +155,7 @@ impl DeletionIndex {
 pub struct StoredDeletion {
     /// The request.
     pub request: Arc<DeletionRequest>,
-    /// Its state.
+    /// The state of the deletion.
     pub state: DeletionState,
     /// When it was cancelled or made final, if it ever was cancellable.
     pub decided_at: Option<Timestamp>,

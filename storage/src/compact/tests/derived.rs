@@ -324,10 +324,10 @@ proptest! {
     ) {
         let mut world = World::new();
         (world.settings.retention.default.raw, world.settings.delete_delay) = (days(raw_days), days(delay));
-        for (action, place, minute, compacts) in steps {
-            let hour = [0, 2, 50, 340][place as usize];
+        for (action, slot, minute, compacts) in steps {
+            let hour = [0, 2, 50, 340][slot as usize];
             let range = TimeRange::new(hour * HOUR + minute * MINUTE, hour * HOUR + (minute + 1) * MINUTE);
-            match (action, world.ids(0).get(place as usize % 2)) {
+            match (action, world.ids(0).get(slot as usize % 2)) {
                 (0, _) => drop(world.upload(hour, RING, &["m=a"], [minute + 20].into_iter(), |_| -1.0)),
                 (1, _) => world.delete("a", range),
                 (2, Some(block)) => drop(world.rewrite_without(*block, "a", range)),

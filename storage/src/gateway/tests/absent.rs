@@ -1,4 +1,4 @@
-//! A bucket that is gone, or does not answer.
+//! Tests with a bucket that is suddenly empty or unresponsive.
 
 use super::*;
 use crate::bucket::{
@@ -36,13 +36,13 @@ impl Injector for SlowReads {
     }
 }
 
-/// A clock that is put forward, on which sleeping takes no time, and tasks that wait until they are run.
-struct Hand {
+/// A manually advanced clock whose sleeps return at once, and a queue of tasks that the test runs explicitly.
+struct ManualEnv {
     clock: Arc<TestClock>,
     tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-impl Spawn for Hand {
+impl Spawn for ManualEnv {
     fn task(&self, _: &str, task: BoxFuture<'static, ()>) {
         self.tasks.lock().push(task);
     }
@@ -56,17 +56,17 @@ impl Spawn for Hand {
     }
 }
 
-fn world() -> (World, Arc<SlowBucket>, Arc<Hand>) {
+fn world() -> (World, Arc<SlowBucket>, Arc<ManualEnv>) {
     let (clock, tasks) = (TestClock::with(0, Sleep::Skip), Mutex::default());
-    let (bucket, hand) = (
+    let (bucket, manual) = (
         SlowBucket::new(&Arc::default(), SlowReads::default()),
-        Arc::new(Hand { clock, tasks }),
+        Arc::new(ManualEnv { clock, tasks }),
     );
     let env = Env {
-        clock: hand.clock.clone(),
-        rng: Arc::new(Still),
+        clock: manual.clock.clone(),
+        rng: Arc::new(Inline),
         fs: Arc::new(Disk),
-        spawn: hand.clone(),
+        spawn: manual.clone(),
     };
     let dir = tempfile::tempdir().unwrap();
     let settings = GatewaySettings::new(dir.path().join("cache"));
@@ -76,32 +76,32 @@ fn world() -> (World, Arc<SlowBucket>, Arc<Hand>) {
         bucket: bucket.objects.clone(),
         dir,
     };
-    (world, bucket, hand)
+    (world, bucket, manual)
 }
 
 #[test]
-fn a_bucket_that_does_not_answer_is_waited_for_once() {
-    let (world, bucket, hand) = world();
+fn unresponsive_bucket_fails_fast_until_the_probe_succeeds() {
+    let (world, bucket, manual) = world();
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     world.sync();
     let read = || world.read("t", vec![], TimeRange::ALL);
-    let asked = || bucket.injector.requests.load(Ordering::Relaxed);
+    let requests = || bucket.injector.requests.load(Ordering::Relaxed);
     bucket.injector.hangs.store(true, Ordering::Relaxed);
-    let told = read().unwrap_err().to_string();
-    assert!(told.contains("does not respond"), "{told}");
-    let before = asked();
+    let message = read().unwrap_err().to_string();
+    assert!(message.contains("does not respond"), "{message}");
+    let before = requests();
     assert!(read().is_err());
-    assert_eq!(asked(), before, "it was asked again");
+    assert_eq!(requests(), before, "it was asked again");
     bucket.injector.hangs.store(false, Ordering::Relaxed);
-    let mut tasks = std::mem::take(&mut *hand.tasks.lock());
+    let mut tasks = std::mem::take(&mut *manual.tasks.lock());
     assert_eq!(tasks.len(), 1);
     block_on(tasks.remove(0));
     assert_eq!(read().unwrap().0.len(), 1);
 }
 
 #[test]
-fn a_bucket_that_is_empty_all_at_once_is_doubted_for_a_day() {
-    let (world, _, hand) = world();
+fn suddenly_empty_bucket_keeps_known_blocks_for_a_day() {
+    let (world, _, manual) = world();
     let mine = [("tenant_id", "t")];
     let (ulid, dir) = world.write(1, 0, &mine, &[up("x", &[1])]);
     let fill = || block_on(upload_block(&*world.bucket, &Disk, &dir, 0)).unwrap();
@@ -116,13 +116,13 @@ fn a_bucket_that_is_empty_all_at_once_is_doubted_for_a_day() {
     assert_eq!(found, right.0, "what was read before is at hand");
     assert!(warnings[0].contains("the bucket is empty"), "{warnings:?}");
     assert_eq!(read(3 * HOUR), (vec![], vec![]), "it had nothing of this time");
-    // It comes back, and goes again.
+    // The block reappears and then disappears again.
     fill();
     world.sync();
     assert_eq!(read(0), right);
     empty();
     world.sync();
-    hand.clock.set(24 * HOUR);
+    manual.clock.set(24 * HOUR);
     assert_eq!(world.sync().blocks, 0);
     assert_eq!(read(0), (vec![], vec![]));
 }

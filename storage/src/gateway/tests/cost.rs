@@ -41,7 +41,7 @@ async fn cold(world: &World, memory: u64) -> (Gateway, Arc<SlowBucket>) {
     bucket.injector.latency.store(10, Relaxed);
     let env = Env {
         clock: TestClock::with(0, Sleep::Forever),
-        rng: Arc::new(Still),
+        rng: Arc::new(Inline),
         fs: Arc::new(Disk),
         spawn: Arc::new(TestSpawn::Tokio),
     };

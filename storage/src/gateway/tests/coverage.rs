@@ -16,9 +16,9 @@ fn start(
 ) -> World {
     let env = Env {
         clock: clock.clone(),
-        rng: Arc::new(Still),
+        rng: Arc::new(Inline),
         fs: Arc::new(Disk),
-        spawn: Arc::new(Still),
+        spawn: Arc::new(Inline),
     };
     let settings = GatewaySettings::new(world.dir.path().join("cache"));
     let gateway = Gateway::new(env, bucket, settings, &mut Registry::default());

@@ -1,4 +1,4 @@
-//! Damage in the bucket costs what is damaged, and nothing else.
+//! Tests that corruption in the bucket affects only the corrupt data.
 
 use super::*;
 use crate::{block::INDEX_FILE, index::HeaderPlan};
@@ -25,9 +25,9 @@ fn garble_entries(index: &mut [u8]) {
 }
 
 #[test]
-fn a_damaged_block_takes_no_other_with_it() {
-    type Harm = fn(&World, Ulid);
-    let cases: [(&str, bool, Harm); 5] = [
+fn corrupt_block_does_not_affect_other_blocks() {
+    type Corruption = fn(&World, Ulid);
+    let cases: [(&str, bool, Corruption); 5] = [
         ("outside of its segment", false, |world, block| {
             world.change(&chunks_object(block, 0), |bytes| bytes.truncate(8));
         }),
@@ -44,7 +44,7 @@ fn a_damaged_block_takes_no_other_with_it() {
             world.remove(&block_object(block, INDEX_FILE));
         }),
     ];
-    for (told, is_known, harm) in cases {
+    for (message, is_known, corrupt) in cases {
         let world = World::new();
         let mine = [("tenant_id", "t")];
         world.upload(1, 0, &mine, &[up("x", &[1]), up("y", &[2])]);
@@ -52,22 +52,22 @@ fn a_damaged_block_takes_no_other_with_it() {
         if is_known {
             world.sync();
         }
-        harm(&world, damaged);
+        corrupt(&world, damaged);
         if !is_known {
-            assert_eq!(world.sync().blocks, 2, "{told}");
+            assert_eq!(world.sync().blocks, 2, "{message}");
         }
         let (found, warnings) = world.read("t", vec![], TimeRange::ALL).unwrap();
         let times: Vec<_> = found.into_iter().flat_map(|(_, times)| times).collect();
-        assert_eq!(times, [1, 2], "{told}");
-        let is_told = |warning: &String| warning.contains(told) && warning.contains(&damaged.to_string());
-        assert!(!warnings.is_empty() && warnings.iter().all(is_told), "{warnings:?}");
+        assert_eq!(times, [1, 2], "{message}");
+        let is_expected = |warning: &String| warning.contains(message) && warning.contains(&damaged.to_string());
+        assert!(!warnings.is_empty() && warnings.iter().all(is_expected), "{warnings:?}");
         let (found, warnings) = world.read("t", vec![], TimeRange::new(0, HOUR)).unwrap();
-        assert_eq!((found.len(), warnings.len()), (2, 0), "{told}");
+        assert_eq!((found.len(), warnings.len()), (2, 0), "{message}");
     }
 }
 
 #[test]
-fn files_of_others_among_the_segments_are_passed_over() {
+fn stray_files_in_the_chunks_directory_are_ignored() {
     let world = World::new();
     let (ulid, dir) = world.write(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     Disk.create(&dir.join("chunks/.DS_Store")).unwrap();

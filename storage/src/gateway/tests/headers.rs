@@ -53,9 +53,9 @@ impl Weeks {
     fn restart(&mut self, headers: u64, memory: usize) {
         let env = Env {
             clock: TestClock::with(1_700_000_000_000, Sleep::Forever),
-            rng: Arc::new(Still),
+            rng: Arc::new(Inline),
             fs: self.fs.clone(),
-            spawn: Arc::new(Still),
+            spawn: Arc::new(Inline),
         };
         let (env, settings) = (env.with_memory(Budget::new(memory)), GatewaySettings::new("/cache"));
         let gateway = Gateway::new(env, self.bucket.clone(), settings, &mut Registry::default());
@@ -142,7 +142,7 @@ fn a_full_or_failing_disk_costs_no_result() {
     world.fs.set_capacity(Some(world.fs.used()));
     world.read(1..=3);
     assert_eq!(world.on_disk(), [0; 0], "headers give way to other files");
-    // Without memory either, the query is refused, and no block is set aside.
+    // Without memory either, the query is rejected, and no block is marked unreadable.
     world.restart(100, 1000);
     let refused = world.world.read("t", vec![], weeks(0..=0));
     assert!(matches!(refused, Err(SelectError::Limit(_))), "{refused:?}");
@@ -158,7 +158,7 @@ fn a_damaged_index_is_found_by_the_first_query_that_needs_it() {
     let (found, warnings) = world.world.read("t", vec![], weeks(1..=2)).unwrap();
     assert_eq!((found.len(), warnings.len()), (50, 1));
     assert!(warnings[0].contains(&broken.to_string()), "{warnings:?}");
-    assert_eq!((world.world.gateway.aside().len(), world.on_disk()), (1, vec![1, 5]));
+    assert_eq!((world.world.gateway.unreadable_blocks().len(), world.on_disk()), (1, vec![1, 5]));
     world.world.damage(broken, "index", 12);
     assert_eq!(world.world.sync().aside, 0);
     world.read(1..=2);

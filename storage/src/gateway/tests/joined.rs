@@ -1,4 +1,4 @@
-//! Answers without order: series are joined by identities, and show the labels that are looked at.
+//! Tests of unordered results, in which series are joined by identity and carry only the requested labels.
 
 use super::*;
 use model::{
@@ -24,18 +24,18 @@ async fn drain(set: &mut dyn IdentifiedSet) -> Vec<(Identity, String, Vec<Timest
 fn identified(select: &dyn Select, names: Option<&[&str]>) -> Vec<(Identity, String, Vec<Timestamp>)> {
     let mut request = SelectRequest::new(vec![Matcher::equal("__name__", "up")], TimeRange::ALL);
     request.hints.labels = names.map(|names| names.iter().map(|name| (*name).to_owned()).collect());
-    let answer = select.select_identified(&request, KEY).unwrap();
-    block_on(async { drain(&mut *answer.await.unwrap()).await })
+    let result = select.select_identified(&request, KEY).unwrap();
+    block_on(async { drain(&mut *result.await.unwrap()).await })
 }
 
 #[test]
-fn series_of_several_blocks_are_joined_whatever_labels_they_show() {
+fn series_join_across_blocks_under_any_label_projection() {
     let world = World::new();
     let (plain, zoned) = (
         [("tenant_id", "t"), ("replica", "a")],
         [("tenant_id", "t"), ("zone", "z")],
     );
-    // One series has a label of its own where its block has an external one, which wins; so it is the same as another.
+    // An external label overrides a series label of the same name, which makes this series equal to another.
     let own = (labels(&[("__name__", "up"), ("job", "x"), ("zone", "own")]), at(&[7]));
     world.upload(1, 0, &plain, &[up("x", &[1, 2, 4]), up("y", &[5])]);
     world.upload(2, 2, &plain, &[up("w", &[2 * HOUR]), up("x", &[2 * HOUR])]);

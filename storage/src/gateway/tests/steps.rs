@@ -1,12 +1,12 @@
-//! Answers that come in many small steps are those that would come in one.
+//! Tests that results read in many small batches equal those read in one.
 
 use super::*;
-use crate::external::with_external;
+use crate::merge::external_labels::with_external;
 use model::identity::Identity;
 use std::collections::{BTreeSet, HashMap};
 
-/// Series of which many are the beginning of others, so that a label that is added changes their order.
-fn kin(count: usize) -> BTreeSet<Labels> {
+/// Returns label sets of which many are prefixes of others, so that adding a label changes their order.
+fn prefix_series(count: usize) -> BTreeSet<Labels> {
     let mut all = BTreeSet::new();
     for index in 0..count {
         let mut pairs = vec![("__name__", "up".to_owned()), ("job", format!("j{:04}", index / 3))];
@@ -21,15 +21,15 @@ fn kin(count: usize) -> BTreeSet<Labels> {
     all
 }
 
-/// Three blocks of which queries hold as little as can be, and each series of theirs with its samples.
-fn blocks_of_kin() -> (World, BTreeMap<Labels, Vec<i64>>) {
+/// Creates three blocks behind a gateway with minimal query memory, and returns the expected series and timestamps.
+fn prefix_series_blocks() -> (World, BTreeMap<Labels, Vec<i64>>) {
     let world = World::with(|settings| settings.query_memory_bytes = 0);
     let (zone, shift) = ([("tenant_id", "t"), ("zone", "m")], [0, 2 * HOUR, 2 * HOUR]);
     let mut expected: BTreeMap<Labels, Vec<i64>> = BTreeMap::new();
     for (number, at_ms) in shift.into_iter().enumerate() {
         let mut series: Vec<(Labels, Vec<Chunk>)> = Vec::new();
-        for (index, own) in kin(4000).into_iter().enumerate() {
-            // The third block has labels of its own where others have external ones, so that nothing is in order.
+        for (index, own) in prefix_series(4000).into_iter().enumerate() {
+            // The third block's series have a label with the name of an external one, which forces a full sort.
             let own = match number {
                 2 => own.with("zone", ["a", "z"][index % 2]),
                 _ => own,
@@ -46,8 +46,8 @@ fn blocks_of_kin() -> (World, BTreeMap<Labels, Vec<i64>>) {
 }
 
 #[test]
-fn answers_in_small_steps_are_whole_and_in_order() {
-    let (world, expected) = blocks_of_kin();
+fn results_in_small_batches_are_complete_and_sorted() {
+    let (world, expected) = prefix_series_blocks();
     let up = vec![Matcher::equal("__name__", "up")];
     let (found, warnings) = world.read("t", up.clone(), TimeRange::ALL).unwrap();
     assert_eq!(warnings, [""; 0]);
@@ -56,7 +56,7 @@ fn answers_in_small_steps_are_whole_and_in_order() {
     assert!(found.into_iter().eq(expected));
     assert_eq!(world.gateway.shared.metrics.query_memory.get(), 0, "nothing is held");
 
-    // A limit counts series of the answer, and labels alone come in the same order.
+    // The limit counts merged series, and a labels-only query uses the same order.
     let select = world.gateway.tenant(&Tenant::new("t").unwrap());
     for labels_only in [false, true] {
         let mut request = SelectRequest::new(up.clone(), TimeRange::ALL);
@@ -71,8 +71,8 @@ fn answers_in_small_steps_are_whole_and_in_order() {
 }
 
 #[test]
-fn answers_without_order_come_in_small_steps_as_well() {
-    let (world, expected) = blocks_of_kin();
+fn identified_results_in_small_batches_are_complete() {
+    let (world, expected) = prefix_series_blocks();
     let select = world.gateway.tenant(&Tenant::new("t").unwrap());
     let (mut request, key) = (SelectRequest::new(vec![], TimeRange::ALL), 5);
     request.hints.labels = Some(["pod".to_owned()].into());
@@ -100,7 +100,7 @@ fn answers_without_order_come_in_small_steps_as_well() {
 }
 
 #[test]
-fn chunks_that_replicas_have_in_common_are_given_once() {
+fn identical_chunks_of_replicas_are_returned_once() {
     let world = World::new();
     for (number, replica) in [(1, "a"), (2, "b")] {
         let external = [("tenant_id", "t"), ("replica", replica)];

@@ -1,4 +1,4 @@
-//! The gateway over a bucket that Thanos wrote gives what Thanos's own store gave.
+//! Tests that the gateway returns the same results as Thanos's store for a bucket that Thanos wrote.
 
 use crate::golden::{golden, unpack};
 use futures::executor::block_on;
@@ -32,7 +32,8 @@ impl Rng for Fixed {
     }
 }
 
-/// A selector such as `name{a="b",c=~"d"}[5m]`, as far as the recorded questions use it: its matchers and its window in milliseconds.
+/// Parses a selector such as `name{a="b",c=~"d"}[5m]` into matchers and a window in milliseconds. Supports only the
+/// syntax of the recorded queries.
 fn parse(selector: &str) -> (Vec<Matcher>, i64) {
     let (selector, window) = selector
         .strip_suffix(']')
@@ -81,11 +82,11 @@ fn number(value: &Value) -> f64 {
     }
 }
 
-/// Of each series the samples: time, and the value or count and sum as bits.
+/// Each series' samples: the timestamp, and the bits of the value or of a histogram's count and sum.
 type Samples = BTreeMap<Labels, Vec<(i64, Vec<u64>)>>;
 
 fn bits(values: &[f64]) -> Vec<u64> {
-    // All ordinary NaN print alike.
+    // The API prints all NaNs the same, so normalize them.
     values
         .iter()
         .map(|value| {
@@ -98,9 +99,9 @@ fn bits(values: &[f64]) -> Vec<u64> {
         .collect()
 }
 
-fn recorded_samples(answer: &Value) -> Samples {
+fn recorded_samples(response: &Value) -> Samples {
     let mut samples = Samples::new();
-    for series in answer["data"]["result"].as_array().unwrap() {
+    for series in response["data"]["result"].as_array().unwrap() {
         let list = |key: &str| series[key].as_array().cloned().unwrap_or_default();
         let at = |pair: &Value| (pair[0].as_f64().unwrap() * 1000.0).round() as i64;
         let floats = list("values")
@@ -144,8 +145,8 @@ fn selected_samples(select: &dyn Select, matchers: Vec<Matcher>, range: TimeRang
     samples
 }
 
-fn texts(answer: &Value) -> Vec<String> {
-    let items = answer["data"].as_array().cloned().unwrap_or_default();
+fn texts(response: &Value) -> Vec<String> {
+    let items = response["data"].as_array().cloned().unwrap_or_default();
     items.iter().map(|item| item.as_str().unwrap().to_owned()).collect()
 }
 
@@ -153,15 +154,15 @@ fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&Disk.read(path).unwrap()).unwrap()
 }
 
-/// A recorded question with its answer.
-struct Question {
+/// A recorded query and its response.
+struct RecordedQuery {
     name: String,
     endpoint: String,
     params: Value,
-    answer: Value,
+    response: Value,
 }
 
-impl Question {
+impl RecordedQuery {
     fn param(&self, key: &str) -> Option<&str> {
         self.params[key][0].as_str()
     }
@@ -183,9 +184,10 @@ impl Question {
         })
     }
 
-    /// Deduplication by penalty, limits, downsampling and escaped names are other people's work.
-    fn is_ours(&self) -> bool {
-        self.answer["status"] == "success"
+    /// Returns whether the query tests the gateway alone. Penalty deduplication, limits, downsampling and escaped names
+    /// involve other components.
+    fn applies_to_gateway(&self) -> bool {
+        self.response["status"] == "success"
             && self.param("dedup") != Some("true")
             && self.param("limit").is_none()
             && self
@@ -195,64 +197,65 @@ impl Question {
     }
 }
 
-fn questions(bucket: &str) -> Vec<Question> {
+fn recorded_queries(bucket: &str) -> Vec<RecordedQuery> {
     let Some(golden) = golden() else { return Vec::new() };
     let all = read_json(&golden.join("queries.json"));
     let ours = all
         .as_array()
         .unwrap()
         .iter()
-        .filter(|question| question["bucket"] == bucket);
-    let read = |question: &Value| {
-        let text = |key: &str| question[key].as_str().unwrap().to_owned();
-        let answer = read_json(&golden.join(text("answer_file")));
-        Question {
+        .filter(|query| query["bucket"] == bucket);
+    let read = |query: &Value| {
+        let text = |key: &str| query[key].as_str().unwrap().to_owned();
+        let response = read_json(&golden.join(text("answer_file")));
+        RecordedQuery {
             name: text("name"),
             endpoint: text("path"),
-            params: question["params"].clone(),
-            answer,
+            params: query["params"].clone(),
+            response,
         }
     };
-    ours.map(read).filter(Question::is_ours).collect()
+    ours.map(read).filter(RecordedQuery::applies_to_gateway).collect()
 }
 
-/// Asks what was asked; gives which kind of question it was, if it is one for a source of samples.
-fn ask(select: &dyn Select, question: &Question) -> Option<&'static str> {
-    let name = &question.name;
+/// Replays a query and compares the result with the recording. Returns the query's kind, or `None` if a `Select` cannot
+/// serve it.
+fn replay(select: &dyn Select, query: &RecordedQuery) -> Option<&'static str> {
+    let name = &query.name;
     if name.contains("instant-rv-") {
-        let (matchers, window) = parse(question.param("query").unwrap());
-        let end = question.millis("time");
-        // The window leaves out its first millisecond.
+        let (matchers, window) = parse(query.param("query").unwrap());
+        let end = query.millis("time");
+        // A range selector is left-open.
         let range = TimeRange::new(end - window + 1, end);
         assert_eq!(
             selected_samples(select, matchers, range),
-            recorded_samples(&question.answer),
+            recorded_samples(&query.response),
             "{name}"
         );
         return Some("samples");
     }
-    if question.endpoint == "/api/v1/series" {
-        let mut recorded: Vec<Labels> = question.answer["data"].as_array().unwrap().iter().map(labels).collect();
+    if query.endpoint == "/api/v1/series" {
+        let mut recorded: Vec<Labels> = query.response["data"].as_array().unwrap().iter().map(labels).collect();
         recorded.sort();
         assert_eq!(
-            selected_labels(select, question.selectors(), question.range()),
+            selected_labels(select, query.selectors(), query.range()),
             recorded,
             "{name}"
         );
         return Some("series");
     }
-    let matchers = question.selectors().remove(0);
-    if question.endpoint == "/api/v1/labels" {
-        let found = block_on(select.label_names(matchers, question.range(), 0)).unwrap();
-        assert_eq!(found.items, texts(&question.answer), "{name}");
+    let matchers = query.selectors().remove(0);
+    if query.endpoint == "/api/v1/labels" {
+        let found = block_on(select.label_names(matchers, query.range(), 0)).unwrap();
+        assert_eq!(found.items, texts(&query.response), "{name}");
         return Some("names");
     }
-    let label = question
+    let label = query
         .endpoint
         .strip_prefix("/api/v1/label/")?
         .strip_suffix("/values")?;
-    let found = block_on(select.label_values(label.to_owned(), matchers, question.range(), 0)).unwrap();
-    let mut recorded = texts(&question.answer);
+    let found = block_on(select.label_values(label.to_owned(), matchers, query.range(), 0)).unwrap();
+    let mut recorded = texts(&query.response);
     // Thanos lists a value that the external label hides from every query.
     recorded.retain(|value| value != "inner");
     assert_eq!(found.items, recorded, "{name}");
@@ -274,11 +277,11 @@ fn selected_labels(select: &dyn Select, selectors: Vec<Vec<Matcher>>, range: Tim
 }
 
 #[test]
-fn answers_equal_the_recorded_ones() {
+fn gateway_results_match_recorded_thanos_responses() {
     for (name, partial, downsampled) in [("raw", 1, 0), ("compacted", 1, 5)] {
         let Some((dir, bucket)) = unpack(name) else { return };
         let mut settings = GatewaySettings::new(dir.path().join("cache"));
-        // The answers were recorded without a delay.
+        // The responses were recorded without a deletion marks delay.
         settings.deletion_marks_delay = Duration::ZERO;
         settings.replica_labels.clear();
         let env = Env {
@@ -301,18 +304,18 @@ fn answers_equal_the_recorded_ones() {
             "{name}"
         );
         let select = gateway.tenant(&Tenant::default());
-        let mut asked = BTreeMap::new();
-        for question in questions(name) {
-            if let Some(kind) = ask(&*select, &question) {
-                *asked.entry(kind).or_insert(0) += 1;
+        let mut replayed = BTreeMap::new();
+        for query in recorded_queries(name) {
+            if let Some(kind) = replay(&*select, &query) {
+                *replayed.entry(kind).or_insert(0) += 1;
             }
         }
-        eprintln!("{name}: {asked:?}");
+        eprintln!("{name}: {replayed:?}");
         assert!(
             ["samples", "series", "names", "values"]
                 .iter()
-                .all(|kind| asked[kind] >= 4),
-            "{name}: {asked:?}"
+                .all(|kind| replayed[kind] >= 4),
+            "{name}: {replayed:?}"
         );
     }
 }

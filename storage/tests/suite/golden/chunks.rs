@@ -1,4 +1,4 @@
-//! Blocks that Prometheus's and Thanos's own code wrote: read, packed anew, and compared byte by byte.
+//! Re-encodes the chunks of blocks written by Prometheus and Thanos, and compares them byte for byte.
 
 use crate::golden::unpack;
 use model::{env::Fs as _, histogram::ResetHint, label::Labels, sample::SampleBuffer, time::TimeRange};
@@ -10,7 +10,7 @@ use storage::{
     index::{ChunkRef, RawSeries},
 };
 
-/// The flags byte of a histogram chunk before which there was no reset.
+/// The flags byte of a histogram chunk with no counter reset before it.
 const NOT_RESET: u8 = 0b0100_0000;
 
 /// Every complete raw block of a bucket.
@@ -43,12 +43,12 @@ fn each_series(block: &Block, mut visit: impl FnMut(&Labels, &[ChunkRef])) {
 struct Compared {
     floats: usize,
     histograms: usize,
-    /// Histogram chunks that know the same about resets.
-    flags_alike: usize,
+    /// Histogram chunks whose counter reset header also matches.
+    flags_equal: usize,
 }
 
 #[test]
-fn every_chunk_packed_anew_has_the_same_bytes() {
+fn reencoded_chunks_are_byte_identical() {
     let Some((_dir, bucket)) = unpack("raw") else { return };
     let mut compared = Compared::default();
     for block in raw_blocks(&bucket) {
@@ -56,21 +56,21 @@ fn every_chunk_packed_anew_has_the_same_bytes() {
             let mut previous: Option<HistogramChunk> = None;
             for reference in chunks {
                 let frame = block.chunk(reference).unwrap();
-                let place = format!("block {} {labels} at {}", block.meta().ulid, reference.min_time);
+                let context = format!("block {} {labels} at {}", block.meta().ulid, reference.min_time);
                 let mut samples = SampleBuffer::default();
                 chunk::decode(frame.encoding, &frame.data, TimeRange::ALL, &mut samples).unwrap();
                 let count = chunk::sample_count(frame.encoding, &frame.data).unwrap();
-                assert_eq!(samples.len(), usize::from(count), "{place}");
+                assert_eq!(samples.len(), usize::from(count), "{context}");
                 if frame.encoding == ENCODING_XOR {
                     previous = None;
                     compared.floats += 1;
-                    compare_floats(&samples, &frame.data, &place);
+                    compare_floats(&samples, &frame.data, &context);
                 } else {
-                    let packed = pack(&samples, previous.as_ref(), &place);
-                    assert_eq!(packed.encoding(), frame.encoding, "{place}");
+                    let encoded = reencode(&samples, previous.as_ref(), &context);
+                    assert_eq!(encoded.encoding(), frame.encoding, "{context}");
                     compared.histograms += 1;
-                    compared.flags_alike += usize::from(compare_histograms(&packed, &frame.data, &place));
-                    previous = Some(packed);
+                    compared.flags_equal += usize::from(compare_histograms(&encoded, &frame.data, &context));
+                    previous = Some(encoded);
                 }
             }
         });
@@ -78,61 +78,61 @@ fn every_chunk_packed_anew_has_the_same_bytes() {
     let Compared {
         floats,
         histograms,
-        flags_alike,
+        flags_equal,
     } = compared;
     assert!(
         floats > 500 && histograms > 500,
         "{floats} float chunks, {histograms} histogram chunks"
     );
     assert!(
-        flags_alike * 20 > histograms * 19,
-        "only {flags_alike} of {histograms} know the same about resets"
+        flags_equal * 20 > histograms * 19,
+        "only {flags_equal} of {histograms} know the same about resets"
     );
 }
 
-fn compare_floats(samples: &SampleBuffer, bytes: &[u8], place: &str) {
+fn compare_floats(samples: &SampleBuffer, bytes: &[u8], context: &str) {
     let (mut appender, mut data) = (XorAppender::new(), Vec::new());
     for (&at, &value) in samples.timestamps.iter().zip(&samples.values) {
         appender.append(&mut data, at, value);
     }
-    assert_eq!(bytes, &data[..], "{place}");
-    assert_eq!(XorAppender::resume(bytes).unwrap().len(), data.len(), "{place}");
+    assert_eq!(bytes, &data[..], "{context}");
+    assert_eq!(XorAppender::resume(bytes).unwrap().len(), data.len(), "{context}");
 }
 
-/// Packs the histograms of one chunk into one chunk.
-fn pack(samples: &SampleBuffer, previous: Option<&HistogramChunk>, place: &str) -> HistogramChunk {
-    let mut packed: Option<HistogramChunk> = None;
+/// Re-encodes the histograms of one chunk, asserting that they still fit in one.
+fn reencode(samples: &SampleBuffer, previous: Option<&HistogramChunk>, context: &str) -> HistogramChunk {
+    let mut encoded: Option<HistogramChunk> = None;
     for (index, sample) in samples.histograms.iter().enumerate() {
         let mut histogram = (*sample.histogram).clone();
-        // Only gauges say what they are when they are sent.
+        // In remote write, only gauge histograms carry a reset hint.
         if histogram.reset_hint != ResetHint::Gauge {
             histogram.reset_hint = ResetHint::Unknown;
         }
-        match &mut packed {
-            None => packed = Some(HistogramChunk::begin(sample.at, &histogram, previous)),
-            Some(packed) => assert!(packed.append(sample.at, &histogram), "{place}: sample {index} refused"),
+        match &mut encoded {
+            None => encoded = Some(HistogramChunk::begin(sample.at, &histogram, previous)),
+            Some(encoded) => assert!(encoded.append(sample.at, &histogram), "{context}: sample {index} refused"),
         }
     }
-    packed.unwrap()
+    encoded.unwrap()
 }
 
-/// Compares all but what is known about resets; gives whether that is alike as well.
-fn compare_histograms(packed: &HistogramChunk, bytes: &[u8], place: &str) -> bool {
-    // A writer that did not see the chunk before knows nothing of a reset, where we know that there was none.
-    let (flags, known) = (bytes[2], packed.data()[2]);
+/// Asserts that the chunks are equal except for the counter reset header, and returns whether that matches too.
+fn compare_histograms(encoded: &HistogramChunk, bytes: &[u8], context: &str) -> bool {
+    // A writer that did not see the previous chunk records "unknown" where we record "no reset".
+    let (flags, known) = (bytes[2], encoded.data()[2]);
     assert!(
         flags == known || (flags == 0 && known == NOT_RESET),
-        "{place}: {flags:#x} {known:#x}"
+        "{context}: {flags:#x} {known:#x}"
     );
-    assert_eq!(bytes[..2], packed.data()[..2], "{place}");
-    assert_eq!(bytes[3..], packed.data()[3..], "{place}");
-    let resumed = HistogramChunk::resume(packed.encoding(), bytes).unwrap();
-    assert_eq!(resumed.data(), bytes, "{place}");
+    assert_eq!(bytes[..2], encoded.data()[..2], "{context}");
+    assert_eq!(bytes[3..], encoded.data()[3..], "{context}");
+    let resumed = HistogramChunk::resume(encoded.encoding(), bytes).unwrap();
+    assert_eq!(resumed.data(), bytes, "{context}");
     flags == known
 }
 
 #[test]
-fn descriptions_count_what_is_there() {
+fn meta_stats_match_block_contents() {
     let Some((_dir, bucket)) = unpack("raw") else { return };
     for block in raw_blocks(&bucket) {
         let (mut series, mut chunks, mut floats, mut histograms) = (0, 0, 0, 0);
