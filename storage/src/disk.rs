@@ -70,7 +70,9 @@ impl Fs for Disk {
             return self.read(path).map(Mapped::new);
         }
         let mapping = removal::Mapping::new(&file, |len| map_part(&file, 0, len));
-        mapping.map(Mapped::new).map_err(|error| with_context(error, "map", path))
+        mapping
+            .map(Mapped::new)
+            .map_err(|error| with_context(error, "map", path))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
@@ -110,7 +112,9 @@ impl Fs for Disk {
     }
 
     fn size(&self, path: &Path) -> io::Result<u64> {
-        Ok(fs::metadata(path).map_err(|error| with_context(error, "stat", path))?.len())
+        Ok(fs::metadata(path)
+            .map_err(|error| with_context(error, "stat", path))?
+            .len())
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of the seam")]
@@ -158,7 +162,8 @@ impl Fs for Disk {
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        let space = rustix::fs::statvfs(path).map_err(|error| with_context(error.into(), "check free space at", path))?;
+        let space =
+            rustix::fs::statvfs(path).map_err(|error| with_context(error.into(), "check free space at", path))?;
         // Excludes the blocks reserved for root.
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
     }

@@ -155,7 +155,7 @@ impl DeletionRequest {
         })
     }
 
-    /// The same deletion with its requested range and no blocks.
+    /// Returns a copy of this deletion with its requested range and no blocks.
     pub fn without_blocks(&self) -> Self {
         let TimeRange { min, max } = self.requested_range();
         Self {

@@ -23,7 +23,7 @@ pub(crate) enum Request<'a> {
     CopyTo(&'a Path),
 }
 
-/// What happens to a request.
+/// The injected outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Success,

@@ -19,7 +19,10 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
         let found = size_in_bucket(store, &block_object(ulid, META_FILE)).await?;
         Ok::<_, BucketError>((ulid, found.is_some()))
     });
-    let checked: Vec<_> = stream::iter(checks).buffer_unordered(REQUESTS_IN_FLIGHT).try_collect().await?;
+    let checked: Vec<_> = stream::iter(checks)
+        .buffer_unordered(REQUESTS_IN_FLIGHT)
+        .try_collect()
+        .await?;
     let absent = checked.into_iter().filter(|(_, exists)| !exists);
     let mut missing: BTreeSet<Ulid> = absent.map(|(ulid, _)| ulid).collect();
     let Some(oldest) = missing.first().map(Ulid::timestamp_ms) else {

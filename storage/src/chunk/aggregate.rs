@@ -16,7 +16,7 @@ pub const RESOLUTION_5M: i64 = 5 * 60_000;
 /// The second downsampling level, in milliseconds.
 pub const RESOLUTION_1H: i64 = 60 * 60_000;
 
-/// What a part of an aggregate chunk stores for each window.
+/// The kinds of per-window value in an aggregate chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Aggregate {
     /// The number of raw samples. Always floats.

@@ -10,10 +10,10 @@ use model::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// What a chunk takes in a message besides its data, at most.
+/// Upper bound on a chunk's framing overhead in a message, in bytes.
 const FRAMING_BYTES: usize = 24;
 
-/// What represents a chunk in a digest.
+/// The summary that represents a chunk in a digest.
 #[derive(Debug, Clone, Copy)]
 pub struct Outline {
     /// From its first to its last sample.

@@ -27,10 +27,10 @@ use std::{
     },
 };
 
-/// The inputs are mapped anew after about this many bytes were read.
+/// The inputs are remapped after about this many bytes were read.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// What a series entry is assumed to occupy, apart from its chunks.
+/// Estimated size of a series entry in bytes, excluding its chunks.
 const ENTRY_BYTES: usize = 64;
 
 /// Changes the labels of a series, or drops it by returning `None`.

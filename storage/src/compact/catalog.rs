@@ -156,7 +156,7 @@ pub(super) struct Catalog {
     pub(super) blocks: BTreeMap<Ulid, Arc<Stored>>,
     /// `None` if they could not be read. No block may be written then.
     pub(super) deletions: Option<Vec<Arc<DeletionRequest>>>,
-    /// What could not be read. Planning without such a block is safe, but may repeat work.
+    /// Errors from blocks that could not be read. Planning without such a block is safe, but may repeat work.
     pub(super) errors: Vec<BucketError>,
     pub(super) scanned_at: Timestamp,
     /// The deletion requests that no job may apply.

@@ -16,7 +16,7 @@ use std::{cmp::Reverse, collections::BTreeMap, io};
 /// The encoded exemplars that are merged at once. Decoded, they take about four times as much.
 const PASS_BYTES: u64 = 8 << 20;
 
-/// One of the two files of a block. It is mapped anew for each page, so that it does not stay resident.
+/// A block's exemplars or metadata file. It is remapped for each page, so that it does not stay resident.
 struct File<'a> {
     fs: &'a dyn Fs,
     block: &'a LocalBlock,

@@ -1,4 +1,4 @@
-//! What a filter would remove from a block, for dry runs.
+//! Computes the data that a filter would remove from a block, for dry runs.
 
 use super::{
     build::Relabel,

@@ -26,7 +26,7 @@ use std::{
 /// Series entries start at their id times this.
 const SERIES_ALIGNMENT: usize = 16;
 
-/// What is removed from a block.
+/// Describes the data to remove from a block.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Filter {
     pub(super) deletions: BlockDeletions,

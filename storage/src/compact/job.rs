@@ -61,14 +61,14 @@ pub(super) struct JobRun<'a> {
     pub(super) live: &'a BTreeMap<Ulid, LiveBlock<'a>>,
     pub(super) deletions: &'a [Arc<DeletionRequest>],
     pub(super) relabel: Option<Relabel>,
-    /// What is removed after relabelling.
+    /// The filter applied after relabelling.
     pub(super) after_relabel: Filter,
     pub(super) salvage: bool,
     /// Write the result locally, but change nothing in the bucket.
     pub(super) dry_run: bool,
 }
 
-/// What a job did.
+/// The result of a job.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -178,7 +178,8 @@ impl JobRun<'_> {
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
     }
 
-    /// What the other blocks of the stream say about a merge of raw HA replicas that writes `meta`.
+    /// Checks a merge of raw HA replicas against the stream's other blocks: records the counter bases learned from them
+    /// in `meta`, and returns the edges shared with them.
     fn consult_neighbours(&self, meta: &mut BlockMeta) -> Edges {
         let labels = self.settings.replica_labels();
         if labels.is_empty() || self.job.kind != Kind::Merge || meta.resolution() > 0 {
@@ -461,7 +462,7 @@ impl JobRun<'_> {
     }
 }
 
-/// What deletion requests and series retention have yet to remove from a block.
+/// Returns a filter for the data that deletion requests and series retention have yet to remove from a block.
 pub(super) fn pending_filter(
     block: &LiveBlock<'_>,
     requests: &[Arc<DeletionRequest>],

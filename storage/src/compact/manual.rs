@@ -41,7 +41,7 @@ pub enum Semantics {
     Thanos,
 }
 
-/// What to change in a block.
+/// The changes to make to a block.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Rewrite {
@@ -51,7 +51,7 @@ pub struct Rewrite {
     pub relabel: Option<Relabel>,
     /// Compute the result, but change nothing in the bucket.
     pub dry_run: bool,
-    /// What the selectors match.
+    /// The rules by which the selectors match.
     pub semantics: Semantics,
 }
 
@@ -63,7 +63,8 @@ pub enum Repair {
     Restored(usize),
     /// It was rewritten without its damaged series and chunks.
     Salvaged(Outcome),
-    /// It is downsampled from intact blocks, and was marked for deletion so that the compactor makes it anew.
+    /// The block was downsampled from intact blocks, and has been marked for deletion so that the compactor rebuilds
+    /// it.
     Discarded,
 }
 
@@ -94,7 +95,7 @@ impl BlockEditor {
         self.replace(ulid, rewrite, false).await
     }
 
-    /// What [`Self::rewrite`] would remove and relabel.
+    /// Reports the data that [`Self::rewrite`] would remove and relabel.
     pub async fn impact(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Impact, CompactError> {
         let live = self.catalog.live_blocks(&self.settings);
         let (block, dir) = (find(&live, ulid)?, &self.settings.work_dir);
@@ -333,7 +334,10 @@ impl BlockEditor {
         // Parents that are in use again have what a damaged block has lost.
         let live_parents =
             contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
-        let mut job = Job::new(Kind::Rewrite, &[own].into_iter().chain(live_parents).collect::<Vec<_>>());
+        let mut job = Job::new(
+            Kind::Rewrite,
+            &[own].into_iter().chain(live_parents).collect::<Vec<_>>(),
+        );
         // If a repair finds nothing, the downsampled blocks are all that is left.
         let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
         job.replaces = derived.map(|other| other.ulid).collect();

@@ -66,7 +66,7 @@ pub struct Compactor {
     catalog: Catalog,
     /// Opened by the first pass.
     leases: Option<Leases>,
-    /// The obstacles that the log has told of.
+    /// The obstacles that have already been logged.
     logged_obstacles: Vec<plan::Obstacle>,
 }
 

@@ -31,7 +31,7 @@ use ulid::Ulid;
 /// A block of another compactor that is younger than this makes a default compactor stand down.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
 
-/// What a pass did.
+/// The results of a pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
@@ -95,13 +95,13 @@ pub(super) struct Pass<'a> {
     pub(super) metrics: &'a CompactorMetrics,
     pub(super) leases: &'a Leases,
     pub(super) progress: Progress<'a>,
-    /// The obstacles that the log has told of.
+    /// The obstacles that have already been logged.
     pub(super) logged_obstacles: &'a mut Vec<Obstacle>,
     pub(super) report: Report,
     pub(super) state: State,
 }
 
-/// What a pass remembers between its rounds.
+/// State kept between the rounds of a pass.
 #[derive(Default)]
 pub(super) struct State {
     /// Nothing is tried twice in a pass, so it ends even if something keeps failing.

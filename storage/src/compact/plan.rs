@@ -164,7 +164,7 @@ impl<'a> Planner<'a> {
         is_expired && self.downsampling_due(block).is_none() && self.is_needed_for_rebuild(block).is_none()
     }
 
-    /// Why a block whose coarser resolutions are up to date will be needed to make them anew.
+    /// Returns why a block whose coarser resolutions are up to date will be needed to rebuild them.
     fn is_needed_for_rebuild(&self, block: &Candidate) -> Option<Why> {
         let late = partners(block, &self.late).find(|other| self.may_join(&[block, other]));
         let late = late
@@ -216,7 +216,7 @@ impl<'a> Planner<'a> {
         self.underived.get(&block.ulid).filter(|_| self.may_downsample(block))
     }
 
-    /// Whether a downsampled block is about to be made anew from a finer one, so that no work on it is worthwhile.
+    /// Whether a downsampled block is about to be rebuilt from a finer one, so that no work on it is worthwhile.
     fn awaits_rebuild(&self, block: &Candidate) -> bool {
         let mut origins = self.lineage.origins(block);
         origins.any(|origin| !origin.quarantined && self.downsampling_due(origin).is_some())
@@ -351,11 +351,11 @@ pub(super) fn range_start(at: Timestamp, length: i64) -> Timestamp {
 /// The outcome of planning until nothing is left to do.
 pub(super) struct Forecast {
     pub(super) rounds: Vec<Plan>,
-    /// What remains undone.
+    /// The obstacles that leave work undone.
     pub(super) obstacles: Vec<Obstacle>,
     /// Every block that exists at some point.
     pub(super) blocks: HashMap<Ulid, Candidate>,
-    /// What each new block is made from.
+    /// The inputs of each new block.
     pub(super) inputs: HashMap<Ulid, Vec<Ulid>>,
 }
 

@@ -1,4 +1,4 @@
-//! What a pass would do and what it cannot do, in words.
+//! A human-readable preview of a pass: its steps and its obstacles.
 
 use super::{
     catalog::{Catalog, LiveBlock, Stored},
@@ -84,14 +84,14 @@ pub(super) fn unreadable(catalog: &Catalog) -> impl Iterator<Item = Obstacle> {
     })
 }
 
-/// What a pass would do.
+/// The steps that a pass would take.
 #[derive(Default)]
 pub(super) struct Preview {
     /// One line per step, each in the imperative.
     pub(super) steps: Vec<String>,
     /// Why work would remain, by the block that exists now.
     pub(super) obstacles: BTreeMap<Ulid, Vec<String>>,
-    /// What retention would remove, by resolution. The series are those of the block with the most.
+    /// The data that retention would remove, by resolution. The series count is that of the block with the most series.
     pub(super) expiring: BTreeMap<i64, Impact>,
 }
 

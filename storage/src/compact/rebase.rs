@@ -118,7 +118,7 @@ fn histograms(samples: &SampleBuffer) -> Vec<Point<Arc<Histogram>>> {
     all.map(|sample| (sample.at, Arc::clone(&sample.histogram))).collect()
 }
 
-/// What [`rebase`] did and saw.
+/// The result of [`rebase`].
 #[derive(Default)]
 pub(super) struct Rebased {
     pub(super) is_changed: bool,
@@ -343,7 +343,7 @@ struct Fill<'a, V> {
 }
 
 impl<V: Value> Fill<'_, V> {
-    /// What to store for each point.
+    /// Returns the value to store for each point.
     fn values(&self) -> Vec<Option<V>> {
         let (first, last) = (&self.points[0], &self.points[self.points.len() - 1]);
         let verdicts = [self.before, self.after].map(|anchor| has_base_of(self.replica, anchor?));

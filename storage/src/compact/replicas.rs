@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The key in `meta.json`.
 const KEY: &str = "narthex_replicas";
 
-/// What later merges must know, since the replica labels are gone.
+/// Facts that later merges need, since the replica labels have been removed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ReplicaHistory {

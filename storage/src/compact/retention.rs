@@ -68,7 +68,7 @@ pub struct Retention {
     pub series: Vec<SeriesRule>,
     /// How long exemplars are kept. With zero they stay as long as the samples of any resolution.
     pub exemplars: Duration,
-    /// The same by tenant id.
+    /// Exemplar retention overrides by tenant ID.
     pub tenant_exemplars: BTreeMap<String, Duration>,
 }
 

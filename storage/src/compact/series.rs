@@ -51,7 +51,7 @@ impl From<Vec<Chunk>> for Merged {
     }
 }
 
-/// What the inputs of a merge of windows can have in common.
+/// Describes how the inputs of a merge of windows can overlap.
 pub(super) struct Relations {
     /// Whether two parts can contain the same raw sample.
     pub(super) may_repeat: bool,

@@ -14,7 +14,7 @@ const JITTER_MS: i64 = 200;
 /// Samples that are further apart leave so few in a window that equal counts say little.
 const SPARSE_MS: f64 = 120_000.0;
 
-/// So many windows with the same count show a fixed interval even then.
+/// Even for sparse samples, this many windows with the same count show a fixed interval.
 const STEADY_WINDOWS_MIN: usize = 12;
 
 /// The windows of one chunk, or raw samples as windows of their own. Not empty.

@@ -191,7 +191,7 @@ fn append_floats<'a>(
     *last = Some(Last { run, index, offset });
 }
 
-/// What to add to the floats of `run` from `index` on.
+/// Returns the offset to add to the floats of `run` from `index` on.
 fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let (last_at, last_total) = (
         last.run.samples.timestamps[last.index],
@@ -264,7 +264,8 @@ fn append_histograms<'a>(
     Ok(())
 }
 
-/// What to add to the histograms of `run` from `index` on, of which `first` is the first. `None` leaves a reset visible.
+/// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`. `None` leaves a reset
+/// visible.
 fn histogram_offset(
     last: Last<'_, HistogramOffset>,
     run: &Run<'_>,

@@ -35,7 +35,7 @@ struct Window {
     max: f64,
     /// The last raw value.
     last: f64,
-    /// What counter resets have removed.
+    /// The total lost to counter resets.
     lost: f64,
 }
 

@@ -21,7 +21,7 @@ use model::{
 };
 use std::ops::Range;
 
-/// What the windows of an HA replica other than the first count for. Scrape jitter alone must not cause a switch.
+/// The weight of windows from an HA replica other than the first. Scrape jitter alone must not cause a switch.
 const OTHER_REPLICA_WEIGHT: f64 = 0.75;
 
 /// Added for each window, and twice for a raw sample, so that finer data wins a tie.
@@ -419,7 +419,7 @@ pub struct Resolved {
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
-    /// What was found out about the windows, and what their chunks recorded.
+    /// The findings about the windows, together with the notes of their chunks.
     pub(super) note: Note,
 }
 

@@ -232,7 +232,7 @@ impl AggregateChunk {
         Ok(windows)
     }
 
-    /// The raw value of a float counter at the end of the window with this timestamp, if it can be told.
+    /// Returns the raw value of a float counter at the end of the window with this timestamp, if it can be determined.
     pub(super) fn last_raw(&self, at: Timestamp) -> Result<Option<f64>, ChunkError> {
         raw_counter_at(&self.chunk, at)
     }

@@ -15,7 +15,7 @@ pub(super) enum StoredView {
     /// Only the blocks of this process, as a receiver or ruler does.
     Own {
         labels: OwnLabels,
-        /// Tells it from other processes.
+        /// A random ID that distinguishes this view from those of other processes.
         id: u64,
         /// Whether reads of one tenant get no other blocks either.
         is_exclusive: bool,

@@ -8,7 +8,7 @@ use super::{
     ahead::Ahead,
     fetch::{STREAM_BYTES_MIN, STREAMS, streams_for},
     memory::Held,
-    merge::{JoinedSeries, CursorMerge, Next, limit},
+    merge::{CursorMerge, JoinedSeries, Next, limit},
     remote::{Caching, ChunkWant, RemoteBlock},
     view::View,
 };

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     block::{add_interval, is_covered},
-    merge::external_labels::with_external,
     index::{ChunkRef, FoundSeries, Index, Matching, Scan},
+    merge::external_labels::with_external,
     warnings::Gaps,
 };
 use model::{

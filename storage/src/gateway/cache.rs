@@ -261,7 +261,9 @@ impl Memory {
                 &mut self.protected
             };
             let Some(oldest) = queue.pop_front() else { break };
-            self.evict_or_promote(oldest, from_probation).into_iter().for_each(&mut evicted);
+            self.evict_or_promote(oldest, from_probation)
+                .into_iter()
+                .for_each(&mut evicted);
         }
         self.shrink();
     }

@@ -86,8 +86,7 @@ impl TenantBlocks {
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
         let oldest = firsts.map(|block| block.ulid()).min();
         // Gateways that have listed the bucket and found it empty agree as well.
-        let is_empty =
-            || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
+        let is_empty = || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {
             id: xxh3_64_with_seed(&oldest.to_bytes(), filters ^ self.own_part().unwrap_or(0)),

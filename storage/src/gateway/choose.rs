@@ -81,7 +81,7 @@ pub(super) fn around<'a>(
     blocks.iter().filter(is_current).collect()
 }
 
-/// What a gateway reads of `blocks` if no querier chooses for it.
+/// Chooses which of `blocks` to read when no querier has chosen for the gateway.
 pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Chosen {
     let mut chosen = Chosen::default();
     let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));

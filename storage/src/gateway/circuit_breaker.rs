@@ -65,7 +65,9 @@ impl CircuitBreaker {
         };
         record_progress();
         got.payload = match got.payload {
-            GetResultPayload::Stream(pieces) => GetResultPayload::Stream(pieces.inspect(move |_| record_progress()).boxed()),
+            GetResultPayload::Stream(pieces) => {
+                GetResultPayload::Stream(pieces.inspect(move |_| record_progress()).boxed())
+            }
             file => file,
         };
         Ok(got)

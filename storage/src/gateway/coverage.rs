@@ -7,7 +7,7 @@ use super::{
     Gateway, Shared,
     all_tenants::may_select,
     remote::RemoteBlock,
-    state::{UnreadableBlock, State},
+    state::{State, UnreadableBlock},
 };
 use crate::{block::BlockMeta, merge::external_labels::rewrite_matchers};
 use model::{
@@ -28,7 +28,7 @@ const HOUR_MS: i64 = 3_600_000;
 /// Samples that are this much older than the last listing are never covered. Local blocks do not last longer.
 const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 
-/// What the receiver in this process holds of one tenant.
+/// The data that the receiver in this process holds for one tenant.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LocalData {
@@ -40,7 +40,7 @@ pub struct LocalData {
     pub label_sets: BTreeSet<Labels>,
     /// Its intact blocks in and around the queried range that are not about to be deleted.
     pub blocks: Vec<Ulid>,
-    /// The copy labels of the other members of its ring, which answer for their own blocks.
+    /// The copy labels of the other ring members, which serve their own blocks.
     pub peers: Vec<String>,
 }
 
@@ -97,7 +97,7 @@ pub(super) struct Read<'a> {
     pub(super) is_catalog: bool,
 }
 
-/// What [`Shared::narrow`] found.
+/// The result of [`Shared::narrow`].
 #[derive(Default)]
 pub(super) struct Narrowed {
     /// Why the remaining blocks may be incomplete.
@@ -200,7 +200,7 @@ impl Shared {
         if !is_current {
             blocks.retain(|block| !is_covered(block));
         }
-        // A block whose description could not be fetched is like one that was not listed.
+        // Treat a block whose `meta.json` could not be fetched like one that was not listed.
         let is_needless = |block: &UnreadableBlock| {
             let is_covered = |(visible, sources): &(Labels, Vec<Ulid>)| is_of_ring(visible, sources);
             is_unselected(block)

@@ -34,7 +34,7 @@ const TENANT_REQUESTS_MAX: usize = 10_000;
 /// A tenant at that limit loses the requests that cover no block and have been final for this long.
 const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 
-/// A cancellation deletes replaced samples in at most so many series, and so many distinct intervals.
+/// Limits on the series and the distinct intervals in which a cancellation deletes replaced samples.
 const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 

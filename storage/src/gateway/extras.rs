@@ -36,7 +36,7 @@ const READS_IN_FLIGHT: usize = 8;
 /// Longer ranges are cached in pieces of this size.
 const PIECE_BYTES: u64 = 128 << 10;
 
-/// What a read holds for each of its bytes, once they are decoded.
+/// Memory held after decoding, per byte read.
 const DECODED_GROWTH: usize = 4;
 
 pub(super) type TenantPeriod = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;

@@ -5,7 +5,8 @@
 
 use std::ops::Range;
 
-/// What a request costs. S3 allows about 5,500 a second, and a host receives a few gigabytes in that time.
+/// The cost of a request, in equivalent bytes of transfer. S3 allows about 5,500 requests a second, and a host receives
+/// a few gigabytes in that time.
 pub(super) const REQUEST_BYTES: u64 = 600_000;
 
 /// One response flows at about 90 MB/s, so a large read is split into this many.
@@ -205,7 +206,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn each_part_lies_at_its_place_in_the_runs(
+        fn layout_maps_each_part_to_its_bytes_in_the_runs(
             parts in proptest::collection::vec((0u32..2, 0u64..200, 0u64..20), 0..40),
             gap in 0u64..30,
             longest in 1u64..300,

@@ -148,7 +148,7 @@ impl HeaderCache {
         self.state.lock().touch(ulid).index.upgrade()
     }
 
-    /// What to lock before loading a header.
+    /// Returns the mutex to lock before loading a header.
     pub(super) fn loading(&self, ulid: Ulid) -> Arc<tokio::sync::Mutex<()>> {
         self.state.lock().touch(ulid).loading.clone()
     }

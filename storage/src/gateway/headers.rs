@@ -5,7 +5,7 @@ use super::{
     cache_file::CacheFile,
     failure::Failure,
     fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS},
-    header_cache::{HeaderCache, MAPPED_BYTES_MIN, Location},
+    header_cache::{HeaderCache, Location, MAPPED_BYTES_MIN},
     state::State,
 };
 use crate::{
@@ -31,7 +31,7 @@ const WHOLE_BYTES_MAX: u64 = 2 * REQUEST_BYTES;
 /// offset table.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// A sync loads the headers of blocks that end within this time of the newest, and of at most so many.
+/// A sync preloads the headers of up to `PRELOAD_BLOCKS_MAX` blocks that end within this time of the newest.
 const PRELOAD_MS: i64 = 48 * 3_600_000;
 const PRELOAD_BLOCKS_MAX: usize = 64;
 
@@ -206,7 +206,9 @@ impl Shared {
         };
         let pieces = Vec::from_iter(split(tail.plan.before_series()).chain(split(tail.plan.behind_series())));
         let total: u64 = pieces.iter().map(|piece| piece.end - piece.start).sum();
-        let room = total.min(self.memory.read_ahead_room()).min(STREAMS as u64 * STREAM_BYTES_MIN);
+        let room = total
+            .min(self.memory.read_ahead_room())
+            .min(STREAMS as u64 * STREAM_BYTES_MIN);
         let held = self.memory.hold(room);
         let concurrency = match held {
             Ok(_) if room == total => pieces.len(),

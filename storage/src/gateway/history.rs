@@ -23,7 +23,7 @@ pub(super) struct History {
     pub(super) first_start: Timestamp,
     /// When the bucket was last listed with all descriptions, by this process or an earlier one.
     pub(super) listed: Option<Timestamp>,
-    /// What an earlier process listed, until this one knows better.
+    /// The state that an earlier process listed, kept until this one has its own.
     pub(super) recalled: Option<Arc<State>>,
     saved: Option<Saved>,
 }

@@ -37,7 +37,8 @@ impl Memory {
         self.pool.max() as u64
     }
 
-    /// What is free for reading ahead, which leaves a quarter of the pool to the steps that queries wait for.
+    /// Returns the bytes available for reading ahead. A quarter of the pool is reserved for steps that queries wait
+    /// for.
     pub(super) fn read_ahead_room(&self) -> u64 {
         (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
     }

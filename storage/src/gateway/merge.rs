@@ -122,7 +122,9 @@ impl CursorMerge {
             },
         };
         Ok(Self {
-            behind: (0..cursors.len()).filter(|cursor| cursors[*cursor].is_behind()).collect(),
+            behind: (0..cursors.len())
+                .filter(|cursor| cursors[*cursor].is_behind())
+                .collect(),
             heads: SeriesMerge::default(),
             limits: Limits::default(),
             windows,

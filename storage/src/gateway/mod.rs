@@ -102,7 +102,7 @@ struct Shared {
     filters: OnceLock<u64>,
     /// See [`BucketStatus::name`](model::select::BucketStatus::name).
     name: OnceLock<u64>,
-    /// What the receiver in this process holds, if there is one.
+    /// Reports the data held by the receiver in this process, if there is one.
     local: OnceLock<LocalCheck>,
     /// Set if it replaces a Thanos component.
     stored_view: OnceLock<Arc<StoredView>>,

@@ -245,7 +245,9 @@ impl Reads {
         let (started, range) = (self.env.clock.monotonic(), span(runs));
         trace::bucket_read(1, 0);
         let got = self.breaker.get(path, range.clone()).await?;
-        self.tracker.lock().record(self.env.clock.monotonic().saturating_sub(started));
+        self.tracker
+            .lock()
+            .record(self.env.clock.monotonic().saturating_sub(started));
         progress.fetch_add(1, Relaxed);
         let check = |end: u64| match end == range.end {
             true => Ok(()),

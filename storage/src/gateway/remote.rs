@@ -55,7 +55,7 @@ pub(super) struct RemoteBlock {
     pub(super) segments: Vec<u64>,
     /// The level-1 blocks whose samples it holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
-    /// What decides between it and blocks of other resolutions.
+    /// The facts used to choose between this block and those of other resolutions.
     pub(super) lineage: Lineage,
     /// The samples that queries must not see.
     pub(super) deletions: BlockDeletions,
@@ -65,7 +65,7 @@ pub(super) struct RemoteBlock {
     relabelled: parking_lot::Mutex<Option<Arc<RemoteBlock>>>,
 }
 
-/// What queries and syncs find out about a block.
+/// Mutable per-block state, updated by queries and syncs.
 #[derive(Default)]
 pub(super) struct BlockStatus {
     /// The series that `deletions` leave no sample of, ascending.
@@ -189,7 +189,7 @@ impl RemoteBlock {
         }
     }
 
-    /// The same block, with series that show these external labels.
+    /// Returns a view of this block whose series show these external labels.
     pub(super) fn with_labels(self: &Arc<Self>, visible: Labels) -> Arc<Self> {
         if visible == self.visible {
             return Arc::clone(self);

@@ -20,8 +20,8 @@ use super::{
 use crate::{
     block::label_list,
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
-    merge::external_labels::rewrite_matchers,
     index::{Index, IndexError},
+    merge::external_labels::rewrite_matchers,
     warnings::Gaps,
 };
 use futures::{
@@ -55,7 +55,7 @@ const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Blocks with their headers, and the times to skip in them.
 type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 
-/// Who chose the blocks of a read.
+/// The component that chose the blocks of a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Choice {
     /// This gateway.
@@ -375,11 +375,23 @@ impl TenantBlocks {
 }
 
 /// Opens a cursor over the matching series of each block.
-async fn open_cursors(blocks: &Opened, matchers: &[Matcher], gaps: &Arc<Gaps>) -> Result<Vec<BlockCursor>, SelectError> {
+async fn open_cursors(
+    blocks: &Opened,
+    matchers: &[Matcher],
+    gaps: &Arc<Gaps>,
+) -> Result<Vec<BlockCursor>, SelectError> {
     let (mut cursors, mut pace) = (Vec::with_capacity(blocks.len()), Pace::bounded());
     for (block, index, skipped) in blocks {
         if let Some(own) = rewrite_matchers(matchers, &block.visible) {
-            let cursor = BlockCursor::open(block.clone(), cursors.len(), index.clone(), &own, gaps.clone(), &mut pace).await;
+            let cursor = BlockCursor::open(
+                block.clone(),
+                cursors.len(),
+                index.clone(),
+                &own,
+                gaps.clone(),
+                &mut pace,
+            )
+            .await;
             pace.check()?;
             if let Some(mut cursor) = gaps.tolerate(A_BLOCK, cursor)? {
                 cursor.skipped.clone_from(skipped);

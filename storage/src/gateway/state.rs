@@ -177,7 +177,7 @@ impl State {
         self.warnings_except(tenant, range, |_| false)
     }
 
-    /// The same apart from the blocks for which `is_needless` holds.
+    /// Like [`Self::warnings`], omitting the blocks for which `is_needless` holds.
     pub(super) fn warnings_except(
         &self,
         tenant: &Tenant,

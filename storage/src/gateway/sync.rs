@@ -13,7 +13,7 @@ use super::{
     failure::Failure,
     history::anchors,
     remote::RemoteBlock,
-    state::{UnreadableBlock, Hidden, State},
+    state::{Hidden, State, UnreadableBlock},
     streams::Streams,
 };
 use crate::{
@@ -333,7 +333,14 @@ impl Shared {
         );
         for (ulid, block) in &ledger.known {
             let held = served.get(ulid).map(|held| Arc::clone(held));
-            match self.classify(&streams, &ledger.deletions, block, held, before.unreadable.get(ulid), now) {
+            match self.classify(
+                &streams,
+                &ledger.deletions,
+                block,
+                held,
+                before.unreadable.get(ulid),
+                now,
+            ) {
                 Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
                 Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
                 Verdict::Unreadable(unreadable) => drop(state.unreadable.insert(*ulid, unreadable)),
@@ -376,7 +383,8 @@ impl Shared {
             return Verdict::Served(held);
         }
         let listing = block.listing();
-        if let Some(unreadable) = unreadable.filter(|unreadable| !unreadable.transient && unreadable.listing == listing) {
+        if let Some(unreadable) = unreadable.filter(|unreadable| !unreadable.transient && unreadable.listing == listing)
+        {
             return Verdict::Unreadable(unreadable.clone());
         }
         let owner = match owner {
@@ -451,10 +459,17 @@ impl Shared {
         report.aside = state.unreadable.len();
         report.hidden = state.hidden.values().sum();
         let previous = self.state();
-        let (old, new) = ((&previous.by_tenant, &previous.replaced), (&state.by_tenant, &state.replaced));
+        let (old, new) = (
+            (&previous.by_tenant, &previous.replaced),
+            (&state.by_tenant, &state.replaced),
+        );
         state.reversals = previous.reversals.clone().after(old, new);
         for (ulid, block) in &state.unreadable {
-            if previous.unreadable.get(ulid).is_none_or(|known| known.reason != block.reason) {
+            if previous
+                .unreadable
+                .get(ulid)
+                .is_none_or(|known| known.reason != block.reason)
+            {
                 tracing::warn!(block = %ulid, reason = block.reason, "skipping an unreadable block");
             }
         }

@@ -220,7 +220,7 @@ impl<'a> SeriesReader<'a> {
         identifier.identify(&series.labels, |number| self.symbol(number, series))
     }
 
-    /// What a scan lists of the labels of a series.
+    /// Returns the description of a series' labels for a listing.
     pub(super) fn describe(&self, series: &RawSeries, describer: &mut Describer) -> Result<Description, IndexError> {
         describer.describe(&series.labels, |number| self.symbol(number, series))
     }

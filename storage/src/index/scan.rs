@@ -96,7 +96,7 @@ impl Scan {
         self
     }
 
-    /// The same without [`FoundSeries::behind`], which only readers of byte ranges need.
+    /// Skips the lookup of [`FoundSeries::behind`], which only readers of byte ranges need.
     pub(crate) fn without_next_chunks(mut self) -> Self {
         self.finds_next_chunks = false;
         self

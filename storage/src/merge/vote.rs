@@ -62,12 +62,9 @@ fn elected<'a, 'b>(votes: &'b [Vote<'a>]) -> Option<&'b Vote<'a>> {
     sorted.sort_by(|a, b| a.order(b));
     let groups = sorted.chunk_by(|a, b| a.order(b).is_eq());
     // On a tie `max_by_key` returns the last group, which has the greatest value.
-    let winner = groups.max_by_key(|group| (group.first().is_some_and(|vote| !is_stale(vote.number())), group.len()))?;
-    winner
-        .iter()
-        .find(|vote| vote.start() != 0)
-        .or(winner.first())
-        .copied()
+    let winner =
+        groups.max_by_key(|group| (group.first().is_some_and(|vote| !is_stale(vote.number())), group.len()))?;
+    winner.iter().find(|vote| vote.start() != 0).or(winner.first()).copied()
 }
 
 impl Vote<'_> {

@@ -44,7 +44,7 @@ impl VotedSamples {
         self.bucket.as_deref().into_iter().chain(local)
     }
 
-    /// What each process would have returned.
+    /// Returns the samples that each process would have returned.
     fn ballots(&self, range: TimeRange) -> Result<Vec<SampleBuffer>, SelectError> {
         let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
         let voters = self.local.iter().map(|(samples, votes)| (Some(&**samples), *votes));

@@ -1,4 +1,4 @@
-//! What an import read, imported and skipped.
+//! Counts of the data that an import read, imported and skipped.
 
 use std::collections::BTreeMap;
 use ulid::Ulid;

@@ -21,7 +21,7 @@ const MAGIC: [u8; 4] = *b"NXE1";
 /// The length and checksum of the directory, and the magic number.
 pub(crate) const TRAILER_BYTES: usize = 12;
 
-/// What the directory says about a page.
+/// A page's entry in the directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
     /// Its position in the file.

@@ -232,7 +232,7 @@ pub async fn list_deletion_states(store: &dyn ObjectStore) -> Result<Vec<StoredD
     read_states(store, |_| true).await?.into_iter().collect()
 }
 
-/// The same for one tenant, without the unreadable requests.
+/// Like [`list_deletion_states`] for one tenant, skipping unreadable requests.
 pub(crate) async fn list_tenant_deletions(
     store: &dyn ObjectStore,
     tenant: &str,

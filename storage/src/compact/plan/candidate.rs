@@ -1,4 +1,4 @@
-//! What the planner knows about a block.
+//! The planner's view of a block.
 
 use crate::compact::{deletions::Coverage, revision::is_revision};
 use model::time::Timestamp;
@@ -19,7 +19,7 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) sources: Vec<Ulid>,
     /// Revisions that it lists only to replace the blocks that had them. Its samples do not reflect them.
     pub(in crate::compact) nominal: Vec<Ulid>,
-    /// What a downsampled block was merged from; empty if that is unknown.
+    /// The sections that a downsampled block was merged from; empty if unknown.
     pub(in crate::compact) sections: Vec<Section>,
     pub(in crate::compact) bytes: u64,
     pub(in crate::compact) index_bytes: u64,

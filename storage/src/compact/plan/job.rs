@@ -5,7 +5,7 @@ use crate::compact::{deletions::Coverage, revision::add_revision};
 use model::time::Timestamp;
 use ulid::Ulid;
 
-/// What a job does.
+/// The kind of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::compact) enum Kind {
     Merge,
@@ -40,7 +40,7 @@ pub(in crate::compact) struct Job {
     pub(in crate::compact) replaces: Vec<Ulid>,
     /// If not empty, the job is needed only if one of these downsampled blocks has something to remove.
     pub(in crate::compact) checks: Vec<Ulid>,
-    /// Time ranges that the first input gives up, because other inputs hold them anew.
+    /// Time ranges dropped from the first input, because other inputs hold rebuilt data for them.
     pub(in crate::compact) cuts: Vec<(Timestamp, Timestamp)>,
     /// The result needs a revision to differ from an existing block.
     pub(in crate::compact) revises: bool,

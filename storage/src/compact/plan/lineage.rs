@@ -64,7 +64,7 @@ impl<'a> Lineage<'a> {
         !others.is_empty() && block.uploads().all(|id| others.iter().any(|other| other.lists(id)))
     }
 
-    /// What keeps the blocks of a coarser resolution from being those that downsampling `block` would give.
+    /// Returns why the blocks at the coarser `resolution` differ from the result of downsampling `block`, if they do.
     pub(super) fn need(&self, block: &Candidate, resolution: i64) -> Option<Need> {
         let is_improvable = |coarse: &Candidate| {
             coarse.has_combined_windows() && !block.has_combined_windows() && coarse.is_within(block)

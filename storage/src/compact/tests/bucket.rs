@@ -10,7 +10,7 @@ use std::{
     task::Poll,
 };
 
-/// What happens at the chosen request.
+/// The fault injected at the chosen request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// It fails without effect.

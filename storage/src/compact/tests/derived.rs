@@ -265,7 +265,7 @@ fn a_restored_raw_block_replaces_its_part_of_a_longer_downsampled_block() {
 }
 
 #[test]
-fn a_damaged_downsampled_block_is_made_anew_instead_of_salvaged() {
+fn damaged_downsampled_block_is_rebuilt_instead_of_salvaged() {
     let mut world = World::new();
     world.settings.delete_delay = days(2);
     world.upload_minutes(0);

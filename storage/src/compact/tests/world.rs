@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// The same world with a copy of the bucket.
+    /// Returns a copy of the fixture with its own copy of the bucket.
     pub(super) fn fork(&self) -> Self {
         Self {
             bucket: Arc::new(self.bucket.fork()),
@@ -186,7 +186,7 @@ impl World {
         self.put(ulid, "chunks/000001", bytes);
     }
 
-    /// What a new gateway that ignores marked blocks returns for a tenant. It must not warn.
+    /// Returns a tenant's data as read by a new gateway that ignores marked blocks. Asserts that there are no warnings.
     pub(super) fn query(&self, tenant: &str) -> Data {
         let (fs, mut settings) = (MemoryFs::new(), GatewaySettings::new("/cache"));
         settings.deletion_marks_delay = Duration::ZERO;

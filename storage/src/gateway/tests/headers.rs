@@ -28,7 +28,7 @@ fn weeks(weeks: std::ops::RangeInclusive<i64>) -> TimeRange {
 }
 
 impl Weeks {
-    /// With room for so many headers.
+    /// Creates a fixture whose disk cache has room for `headers` headers.
     fn new(headers: u64) -> Self {
         let world = World::new();
         for week in 0..BLOCKS {
@@ -121,7 +121,7 @@ fn the_least_recently_used_are_evicted_unless_a_query_has_them() {
     let mut running = block_on(world.select(0));
     [1, 2, 1, 3].into_iter().for_each(|week| world.read(week..=week));
     assert_eq!(world.on_disk(), [0, 1, 3]);
-    // A query that needs more than the bound is answered, and the bound holds.
+    // A query that needs more than the bound succeeds, and the bound holds.
     world.read(0..=5);
     assert_eq!(world.on_disk().len(), 3);
     assert_eq!(block_on(running.next()).unwrap().unwrap().len(), 50);
@@ -158,7 +158,10 @@ fn a_damaged_index_is_found_by_the_first_query_that_needs_it() {
     let (found, warnings) = world.world.read("t", vec![], weeks(1..=2)).unwrap();
     assert_eq!((found.len(), warnings.len()), (50, 1));
     assert!(warnings[0].contains(&broken.to_string()), "{warnings:?}");
-    assert_eq!((world.world.gateway.unreadable_blocks().len(), world.on_disk()), (1, vec![1, 5]));
+    assert_eq!(
+        (world.world.gateway.unreadable_blocks().len(), world.on_disk()),
+        (1, vec![1, 5])
+    );
     world.world.damage(broken, "index", 12);
     assert_eq!(world.world.sync().aside, 0);
     world.read(1..=2);

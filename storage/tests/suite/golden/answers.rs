@@ -200,11 +200,7 @@ impl RecordedQuery {
 fn recorded_queries(bucket: &str) -> Vec<RecordedQuery> {
     let Some(golden) = golden() else { return Vec::new() };
     let all = read_json(&golden.join("queries.json"));
-    let ours = all
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|query| query["bucket"] == bucket);
+    let ours = all.as_array().unwrap().iter().filter(|query| query["bucket"] == bucket);
     let read = |query: &Value| {
         let text = |key: &str| query[key].as_str().unwrap().to_owned();
         let response = read_json(&golden.join(text("answer_file")));
@@ -250,10 +246,7 @@ fn replay(select: &dyn Select, query: &RecordedQuery) -> Option<&'static str> {
         assert_eq!(found.items, texts(&query.response), "{name}");
         return Some("names");
     }
-    let label = query
-        .endpoint
-        .strip_prefix("/api/v1/label/")?
-        .strip_suffix("/values")?;
+    let label = query.endpoint.strip_prefix("/api/v1/label/")?.strip_suffix("/values")?;
     let found = block_on(select.label_values(label.to_owned(), matchers, query.range(), 0)).unwrap();
     let mut recorded = texts(&query.response);
     // Thanos lists a value that the external label hides from every query.

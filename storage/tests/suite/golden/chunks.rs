@@ -110,7 +110,10 @@ fn reencode(samples: &SampleBuffer, previous: Option<&HistogramChunk>, context: 
         }
         match &mut encoded {
             None => encoded = Some(HistogramChunk::begin(sample.at, &histogram, previous)),
-            Some(encoded) => assert!(encoded.append(sample.at, &histogram), "{context}: sample {index} refused"),
+            Some(encoded) => assert!(
+                encoded.append(sample.at, &histogram),
+                "{context}: sample {index} refused"
+            ),
         }
     }
     encoded.unwrap()
