@@ -4,7 +4,7 @@
 //! replacing an object creates a new file. So an upload that names its source with [`LocalFile`] is hard-linked instead
 //! of copied. If linking fails (across file systems, or without hard link support), the bytes are copied.
 
-use super::writer::{BatchWriter, Object};
+use super::placing::{BatchWriter, Object};
 use crate::disk::Disk;
 use bytes::Bytes;
 use futures::stream::BoxStream;

@@ -1,6 +1,6 @@
 //! Remembers across restarts since when this disk is in use and when the bucket was last listed.
 
-use super::{Shared, cache_file::Copy, state::State};
+use super::{Shared, cache_file::CacheFile, state::State};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ impl Shared {
             return;
         }
         let path = self.settings.cache_dir.join(FILE);
-        let written = Copy::begin(self, &path).and_then(|mut copy| {
+        let written = CacheFile::begin(self, &path).and_then(|mut copy| {
             copy.append(&serde_json::to_vec(&saved)?)?;
             copy.finish()
         });
