@@ -214,6 +214,7 @@ async fn holds_mark(bucket: &dyn ObjectStore, member: MemberId, mark: &str) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster::peers::Destination;
     use cluster::peers::PeerError;
     use futures::future::BoxFuture;
     use model::env::testing::{Sleep, TestClock, TestSpawn};
