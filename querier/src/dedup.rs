@@ -22,18 +22,18 @@ use model::{
 use projecting::ProjectedSet;
 use std::sync::Arc;
 
-/// How a request wants its series read.
+/// The read options of a request: partial response and HA deduplication.
 pub struct Reading {
-    /// Whether the answer may lack what a failing source holds, with a warning; else it fails.
+    /// Whether a failing source gives a partial result with a warning instead of an error.
     pub partial: bool,
-    /// Labels in which the series of HA pairs differ. None are looked for when it is empty.
+    /// The labels that distinguish HA replicas. If empty, series are not deduplicated.
     pub replica_labels: Arc<[String]>,
-    /// How they become one.
+    /// The deduplication algorithm.
     pub dedup: Dedup,
 }
 
 impl Reading {
-    /// `inner` read in this way.
+    /// Wraps `inner` so that reads use these options.
     pub fn of(&self, inner: Arc<dyn Select>) -> Arc<dyn Select> {
         if self.partial && self.replica_labels.is_empty() {
             return inner;
@@ -50,7 +50,7 @@ impl Reading {
         Arc::new(Read {
             downsampling,
             inner,
-            is_whole: !self.partial,
+            is_strict: !self.partial,
             replica_labels: self.replica_labels.clone(),
             dedup: self.dedup,
         })
@@ -60,7 +60,7 @@ impl Reading {
 struct Read {
     inner: Arc<dyn Select>,
     downsampling: Option<Arc<Downsampling>>,
-    is_whole: bool,
+    is_strict: bool,
     replica_labels: Arc<[String]>,
     dedup: Dedup,
 }
@@ -76,8 +76,8 @@ impl Read {
 
     /// Makes the warnings of `set` an error, unless a partial response is allowed.
     fn whole(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
-        match self.is_whole {
-            true => Box::new(WholeSet { set }),
+        match self.is_strict {
+            true => Box::new(StrictSet { set }),
             false => set,
         }
     }
@@ -155,16 +155,16 @@ impl Read {
         Ok(set.map(|set| self.whole(set)))
     }
 
-    /// The list that `answer` gives; an error when it lacks something and must not.
+    /// Awaits a list, and turns its first warning into an error unless a partial response is allowed.
     fn checked<'a, T: 'a>(
         &self,
-        answer: BoxFuture<'a, Result<Listed<T>, SelectError>>,
+        response: BoxFuture<'a, Result<Listed<T>, SelectError>>,
     ) -> BoxFuture<'a, Result<Listed<T>, SelectError>> {
-        if !self.is_whole {
-            return answer;
+        if !self.is_strict {
+            return response;
         }
         Box::pin(async move {
-            let list = answer.await?;
+            let list = response.await?;
             match list.warnings.first() {
                 Some(warning) => Err(SelectError::Unavailable(warning.clone())),
                 None => Ok(list),
@@ -210,12 +210,12 @@ impl Select for Read {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        let answer = self.checked(self.inner.exemplars(selectors, range));
+        let response = self.checked(self.inner.exemplars(selectors, range));
         if self.replica_labels.is_empty() {
-            return answer;
+            return response;
         }
         Box::pin(async move {
-            let Listed { items, warnings } = answer.await?;
+            let Listed { items, warnings } = response.await?;
             Ok(Listed {
                 items: exemplar::join_replicas(items, &self.replica_labels),
                 warnings,
@@ -228,12 +228,12 @@ impl Select for Read {
     }
 }
 
-/// An answer whose end is an error when it carries warnings.
-struct WholeSet {
+/// A series set that ends with an error if it has warnings.
+struct StrictSet {
     set: Box<dyn SeriesSet>,
 }
 
-impl SeriesSet for WholeSet {
+impl SeriesSet for StrictSet {
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
         Box::pin(async move {
             if let Some(batch) = self.set.next().await {

@@ -57,29 +57,29 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// Samples younger than this are still in the head.
 const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
-/// What to do when a source does not answer.
+/// What to do when a source fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Policy {
-    /// The question fails.
+    /// The query fails.
     #[default]
     Strict,
-    /// The others answer, with a warning that names the source.
+    /// The query returns the data of the other sources, with a warning that names the failed one.
     Partial,
 }
 
 /// One source of a fan-out.
 #[derive(Clone)]
 pub struct Source {
-    /// How warnings and metrics call it.
+    /// The name used in warnings and metrics.
     pub name: Arc<str>,
-    /// Where its series are.
+    /// The source's data.
     pub select: Arc<dyn SelectTenants>,
-    /// Whether every sample of it is also on other sources of this kind, as on the ingesters of a ring.
+    /// Whether each of its samples is also on other replicated sources, as on the ingesters of a ring.
     pub replicated: bool,
 }
 
 impl Source {
-    /// A source that alone holds what it holds.
+    /// Creates a source whose data has no other copy.
     pub fn sole(name: &str, select: Arc<dyn SelectTenants>) -> Self {
         Self {
             name: name.into(),
@@ -88,7 +88,7 @@ impl Source {
         }
     }
 
-    /// A source whose samples are on others, too.
+    /// Creates a source whose samples are also on other replicas.
     pub fn replica(name: &str, select: Arc<dyn SelectTenants>) -> Self {
         Self {
             name: name.into(),
@@ -107,13 +107,13 @@ pub struct Unqueried {
     pub arriving: usize,
 }
 
-/// Several sources that look like one. Sources may be changed while questions are answered.
+/// Presents several sources as one. The sources may be changed while queries run.
 pub struct Fanout {
     groups: RwLock<Groups>,
     options: Options,
 }
 
-/// Sources by who looks after them, and all of them in one list.
+/// The sources by group, and all of them in one list.
 #[derive(Default)]
 struct Groups {
     by_name: BTreeMap<&'static str, Vec<Source>>,
@@ -126,25 +126,25 @@ impl Groups {
         self.all = self.by_name.values().flatten().cloned().collect();
     }
 
-    /// How many sources are of this process; they are the first.
+    /// Returns the number of local sources, which come first in `all`.
     fn local_count(&self) -> usize {
-        self.by_name.get(FIRST_GROUP).map_or(0, Vec::len)
+        self.by_name.get(LOCAL_GROUP).map_or(0, Vec::len)
     }
 }
 
-/// The group of the sources that a fan-out began with, which are of this process. Its name sorts before all others, so they are preferred.
-const FIRST_GROUP: &str = "";
+/// The group of the local sources. Its name sorts before all others, so they are preferred.
+const LOCAL_GROUP: &str = "";
 
-/// How to treat sources; the same for all questions.
+/// The settings and state shared by all reads of a fan-out.
 #[derive(Clone, Default)]
 struct Options {
     policy: Policy,
     spare: Arc<RwLock<Spare>>,
     zones: Arc<RwLock<Zones>>,
     metrics: Option<SourceMetrics>,
-    /// None where everyone is waited for.
+    /// `None` if every source is waited for.
     grace_period: Option<Arc<GracePeriod>>,
-    /// Why answers are incomplete even when every source answers.
+    /// The reason why results are incomplete even if every source responds.
     lack: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
@@ -184,57 +184,58 @@ impl Options {
 }
 
 impl Fanout {
-    /// A strict fan-out over sources that each hold something of their own. Earlier sources are preferred at equal timestamps.
+    /// Creates a strict fan-out over unreplicated sources. At equal timestamps, earlier sources are preferred.
     pub fn new(sources: Vec<(String, Arc<dyn SelectTenants>)>) -> Self {
         let sources: Vec<Source> = sources
             .iter()
             .map(|(name, select)| Source::sole(name, select.clone()))
             .collect();
         let mut groups = Groups::default();
-        groups.set(FIRST_GROUP, sources);
+        groups.set(LOCAL_GROUP, sources);
         Self {
             groups: RwLock::new(groups),
             options: Options::default(),
         }
     }
 
-    /// The same with another policy.
+    /// Sets the policy for failed sources.
     pub fn with_policy(mut self, policy: Policy) -> Self {
         self.options.policy = policy;
         self
     }
 
-    /// The same, counting failures in a metric; at most one fan-out of a process should.
+    /// Registers metrics of source failures. Call it on at most one fan-out per process.
     pub fn with_metrics(mut self, registry: &mut Registry) -> Self {
         self.options.metrics = Some(SourceMetrics::new(registry));
         self
     }
 
-    /// The same, going on without replicas that are silent when the others have answered and may be spared.
+    /// Stops waiting for a slow replica after a grace period, if the other sources have responded and make up for it.
     pub fn with_patience(mut self, clock: Arc<dyn Clock>) -> Self {
         self.options.grace_period = Some(Arc::new(GracePeriod::new(clock)));
         self
     }
 
-    /// The same, dividing reads among Narthex processes so that each block is read once and each series sent once.
+    /// Divides reads among Narthex processes, so that each block is read once and each series sent once.
     pub fn with_distribution(mut self, scans: Arc<Scans>) -> Self {
         self.options.scans = Some(scans);
         self
     }
 
-    /// The same, fetching series from the replicas in `zone` where it can. A ring member prefers its own zone anyway.
+    /// Fetches series from the replicas in `zone` where possible. A ring member prefers its own zone anyway.
     pub fn with_zone(mut self, zone: &str) -> Self {
         self.options.zone = Some(zone.into());
         self
     }
 
-    /// The same for sources that are fan-outs themselves.
+    /// Marks the sources as fan-outs themselves.
     pub(crate) fn nested(mut self) -> Self {
         self.options.is_nested = true;
         self
     }
 
-    /// Says why answers are incomplete even when every source answers, such as because not all are known yet; `None` when they are whole.
+    /// Sets the reason why results are incomplete even if every source responds, for example because not all sources
+    /// are known yet. `None` clears it.
     pub fn set_lack(&self, reason: Option<&'static str>) {
         *self.options.lack.write() = reason;
     }
@@ -256,23 +257,22 @@ impl Fanout {
         !self.options.gaps(TimeRange::ALL).is_empty()
     }
 
-    /// Replaces the sources of this process; questions under way keep the old ones. `replicas_spare` says how many of the replicated
-    /// sources may fail before the answer counts as incomplete.
-    pub fn set_sources(&self, sources: Vec<Source>, replicas_spare: usize) {
+    /// Replaces the local sources; running queries keep the old ones. `tolerated_failures` is the number of replicated
+    /// sources that may fail before a result counts as incomplete.
+    pub fn set_sources(&self, sources: Vec<Source>, tolerated_failures: usize) {
         self.set_replicas_spare(Spare {
-            now: replicas_spare,
+            now: tolerated_failures,
             thin: None,
         });
-        self.set_group(FIRST_GROUP, sources);
+        self.set_group(LOCAL_GROUP, sources);
     }
 
-    /// Replaces the sources of one group, such as the endpoints of a file, and leaves the others. Groups are asked in the order of
-    /// their names.
+    /// Replaces the sources of one group, such as the configured endpoints. Groups are ordered by name.
     pub fn set_group(&self, group: &'static str, sources: Vec<Source>) {
         self.groups.write().set(group, sources);
     }
 
-    /// Says how many replicated sources may fail before an answer counts as incomplete.
+    /// Sets how many replicated sources may fail before a result counts as incomplete.
     pub fn set_replicas_spare(&self, spare: Spare) {
         *self.options.spare.write() = spare;
     }
@@ -289,7 +289,7 @@ impl Fanout {
         self.options.failure_count.load(Ordering::SeqCst)
     }
 
-    /// The sources as they are now.
+    /// Returns the current sources.
     pub fn sources(&self) -> Arc<[Source]> {
         self.groups.read().all.clone()
     }
@@ -343,7 +343,7 @@ impl SelectTenants for Fanout {
     }
 }
 
-/// The sources of one tenant.
+/// One tenant's view of the sources.
 #[derive(Clone)]
 struct TenantFanout {
     tenant: Tenant,

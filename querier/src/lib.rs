@@ -1,7 +1,7 @@
-//! From a question to JSON: fan-out, merge, dedup, the Prometheus HTTP API.
+//! The querier: fan-out, merging, deduplication and the Prometheus HTTP API.
 //!
-//! The node hands in everything that can be asked ([`model::select::SelectTenants`]) and mounts [`http::routes`]. Modules are
-//! listed in reading order; a module imports only from those above it.
+//! The node passes in its data as a [`model::select::SelectTenants`] and mounts [`http::routes`]. Modules are listed in
+//! reading order; a module imports only from those above it.
 #![warn(missing_docs)]
 
 pub mod settings;

@@ -6,20 +6,20 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Handles of the metrics, shared by everything that answers questions.
+/// The querier's metric handles, shared by all request handlers.
 #[derive(Clone)]
 pub struct Metrics {
     requests: Family<Request, Counter>,
     durations: Family<Handler, Histogram, fn() -> Histogram>,
-    /// Requests that run, by kind.
+    /// Running requests, by kind.
     pub(crate) running: Family<Kind, Gauge>,
-    /// Requests that wait for their turn, by kind.
+    /// Queued requests, by kind.
     pub(crate) waiting: Family<Kind, Gauge>,
-    /// Requests refused because too many were waiting, by kind.
+    /// Requests rejected because the queue was full, by kind.
     pub(crate) refused: Family<Kind, Counter>,
-    /// Samples that evaluations looked at.
+    /// Samples read by evaluations.
     pub(crate) samples: Counter,
-    /// Answers that carry a warning.
+    /// Responses with a warning.
     pub(crate) warned: Counter,
 }
 
@@ -34,7 +34,7 @@ struct Handler {
     handler: &'static str,
 }
 
-/// `query` or `lookup`.
+/// The label for the kind of request: `query`, `lookup` or `read`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Kind {
     pub(crate) kind: &'static str,
@@ -53,7 +53,7 @@ fn duration_histogram() -> Histogram {
 }
 
 impl Metrics {
-    /// Makes the metrics and registers them.
+    /// Creates the metrics and registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             requests: Family::default(),
@@ -95,14 +95,14 @@ impl Metrics {
         metrics
     }
 
-    /// Counts an answered request. `handler` is one of our routes, never text of the client.
+    /// Records a completed request. `handler` is a route pattern, never client input, which bounds its cardinality.
     pub(crate) fn answered(&self, handler: &'static str, code: u16, seconds: f64) {
         self.requests.get_or_create(&Request { handler, code }).inc();
         self.durations.get_or_create(&Handler { handler }).observe(seconds);
     }
 }
 
-/// Counts what the sources of a fan-out failed to answer.
+/// Counts the failures of a fan-out's sources.
 #[derive(Clone)]
 pub(crate) struct SourceMetrics {
     failures: Family<SourceName, Counter>,
@@ -116,7 +116,7 @@ impl SourceMetrics {
         Self { failures }
     }
 
-    /// Counts a failure; sources are named by the operator or the ring, not by clients.
+    /// Counts a failure. Source names come from the operator or the ring, not from clients.
     pub(crate) fn failed(&self, source: &str) {
         self.failures
             .get_or_create(&SourceName {

@@ -33,7 +33,7 @@ pub(crate) fn tenant_matcher(
     Ok(Matcher::new(MatchOp::Regex, label, &pattern)?)
 }
 
-/// A tenant id as a regular expression for itself.
+/// Escapes a tenant ID for use in a regular expression.
 pub(crate) fn escaped(id: &str) -> String {
     let special = |c: char| ".()*".contains(c);
     id.chars()

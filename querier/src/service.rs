@@ -46,15 +46,15 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Answers questions about the samples behind a [`SelectTenants`].
+/// Serves queries and lookups over the data of a [`SelectTenants`].
 pub struct Querier {
     pub(crate) env: Env,
     pub(crate) settings: QuerierSettings,
     pub(crate) status: Arc<dyn StatusProvider>,
     pub(crate) metrics: Metrics,
-    /// Which parts of PromQL are spoken.
+    /// The enabled PromQL syntax.
     pub(crate) parser: ParserOptions,
-    /// Runs PromQL.
+    /// Evaluates PromQL.
     pub(crate) evaluator: Evaluator,
     /// Splits and caches range queries, if set.
     pub(crate) frontend: OnceLock<Frontend>,
@@ -71,16 +71,16 @@ pub struct Querier {
     reads: Gate,
 }
 
-/// Origins that may read answers in a browser.
+/// The origins that CORS allows.
 pub(crate) struct Origins {
-    /// Whether that is every origin.
+    /// Whether every origin is allowed.
     pub(crate) any: bool,
-    /// The expression for those that may.
+    /// Matches the allowed origins.
     pub(crate) matcher: Matcher,
 }
 
 impl Origins {
-    /// An expression that does not compile lets nobody in: the careful reading of a mistake.
+    /// Returns the configured origins. An invalid expression fails closed and allows none.
     pub(crate) fn of(settings: &QuerierSettings) -> Option<Self> {
         let pattern = settings.cors_origin.as_deref()?;
         match Matcher::new(MatchOp::Regex, "origin", pattern) {
@@ -96,9 +96,9 @@ impl Origins {
     }
 }
 
-/// Why something was not done in time.
+/// The reason why a request did not finish: a full queue or a timeout.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Late {
+pub(crate) enum NotFinished {
     #[error("{0}")]
     Full(#[from] Full),
     #[error("query timed out in query queue")]
@@ -113,7 +113,7 @@ impl QuerierSettings {
         Bounds {
             running,
             tenant_running: match self.tenant_requests_max {
-                // Queries of one tenant may take minutes; those of others go on meanwhile.
+                // Keep a quarter of the slots for other tenants, since one tenant's queries may take minutes.
                 0 => running - running / 4,
                 bound => bound,
             },
@@ -123,7 +123,7 @@ impl QuerierSettings {
 }
 
 impl Querier {
-    /// A querier over `select`, with metrics in `registry`.
+    /// Creates a querier over `select` and registers its metrics in `registry`.
     pub fn new(
         env: Env,
         settings: QuerierSettings,
@@ -218,7 +218,7 @@ impl Querier {
         })
     }
 
-    /// What a tenant may read, in the way that its request wants.
+    /// Returns a tenant's data with the request's read options and limits applied.
     pub(crate) fn select_of(&self, tenant: &Tenant, reading: &Reading, limits: &Limits) -> Arc<dyn Select> {
         limits.source(self.select.tenant(tenant), |source| reading.of(source))
     }
@@ -230,22 +230,22 @@ impl Querier {
         })
     }
 
-    /// Runs a request for names, metadata or the like: when its turn comes, and not for longer than allowed. Where there are many blocks or
-    /// values it computes for long, so it gets a thread on which nobody else is served.
+    /// Runs a lookup (labels, metadata and the like) once it has a permit, within the timeout. It runs on a blocking
+    /// thread, because it can be CPU-heavy with many blocks or values.
     pub(crate) async fn lookup<T: Send + 'static>(
         &self,
         tenant: &Tenant,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, Late> {
+    ) -> Result<T, NotFinished> {
         let started = self.env.clock.monotonic();
         let permit = self
             .within(self.settings.timeout, self.lookups.enter(tenant))
             .await
-            .ok_or(Late::InQueue)??;
+            .ok_or(NotFinished::InQueue)??;
         let waited = self.env.clock.monotonic().saturating_sub(started);
         let (mut sender, receiver) = oneshot::channel();
         let work = move || {
-            let _in_turn = permit;
+            let _permit = permit;
             let done = block_on(unless(work, sender.closed()));
             if let Some(output) = done {
                 drop(sender.send(output));
@@ -256,22 +256,22 @@ impl Querier {
             receiver.await
         };
         let done = self.within(self.settings.timeout.saturating_sub(waited), done).await;
-        Ok(done.ok_or(Late::InExecution)?.expect("a lookup does not panic"))
+        Ok(done.ok_or(NotFinished::InExecution)?.expect("a lookup does not panic"))
     }
 
-    /// Waits for the turn of a lookup that goes on while its answer is sent.
-    pub(crate) async fn enter_lookup(&self, tenant: &Tenant) -> Result<Permit, Late> {
+    /// Acquires a permit for a lookup that continues while its response is streamed.
+    pub(crate) async fn enter_lookup(&self, tenant: &Tenant) -> Result<Permit, NotFinished> {
         let turn = self.within(self.settings.timeout, self.lookups.enter(tenant)).await;
-        Ok(turn.ok_or(Late::InQueue)??)
+        Ok(turn.ok_or(NotFinished::InQueue)??)
     }
 
-    /// Waits for the turn of a remote read, which lasts as long as the permit lives.
-    pub(crate) async fn enter_read(&self, tenant: &Tenant) -> Result<Permit, Late> {
+    /// Acquires a permit for a remote read.
+    pub(crate) async fn enter_read(&self, tenant: &Tenant) -> Result<Permit, NotFinished> {
         let turn = self.within(self.settings.timeout, self.reads.enter(tenant)).await;
-        Ok(turn.ok_or(Late::InQueue)??)
+        Ok(turn.ok_or(NotFinished::InQueue)??)
     }
 
-    /// The output of `work`, which computes for longer than a thread that serves others may; `None` when it panicked.
+    /// Runs CPU-heavy `work` on a blocking thread; `None` if it panicked.
     pub(crate) async fn compute<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -280,13 +280,13 @@ impl Querier {
         quota::offload(&*self.env.spawn, name, work).await
     }
 
-    /// The output of `work`, or `None` when it takes longer than `duration`.
+    /// Returns the output of `work`, or `None` if it takes longer than `duration`.
     pub(crate) async fn within<T>(&self, duration: Duration, work: impl Future<Output = T> + Send) -> Option<T> {
         unless(work, self.env.clock.sleep(duration)).await
     }
 }
 
-/// The output of `work`, or `None` when `end` comes first.
+/// Returns the output of `work`, or `None` if `end` completes first.
 pub(crate) async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
     match select(pin!(work), pin!(end)).await {
         Either::Left((output, _)) => Some(output),
@@ -299,7 +299,7 @@ fn engine_options(settings: &QuerierSettings) -> EngineOptions {
     EngineOptions {
         lookback_ms: settings.lookback.as_millis() as i64,
         samples_max: settings.samples_max.min(settings.samples_together_max),
-        // Half of what all queries may take, at least where that is little.
+        // Cap one query at half of the memory for all queries.
         bytes_max: defaults
             .bytes_max
             .min(settings.samples_together_max.saturating_mul(SAMPLE_BYTES) / 2),

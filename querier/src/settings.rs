@@ -1,14 +1,14 @@
-//! What an operator can set about answering questions. The node fills it from flags and files.
+//! The querier's settings, which the node fills from flags and files.
 
 use std::time::Duration;
 
-/// How the series of an HA pair become one.
+/// The algorithm that deduplicates the series of HA replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Dedup {
-    /// One replica speaks, the others fill its gaps; replicas with equal timestamps give their union.
+    /// Follows one replica and fills its gaps from the others. Replicas with equal timestamps give their union.
     #[default]
     Gaps,
-    /// As Thanos does by default, its faults included.
+    /// Thanos's default penalty algorithm, including its flaws.
     Penalty,
 }
 
@@ -21,7 +21,7 @@ impl Dedup {
         }
     }
 
-    /// The algorithm of this name.
+    /// Returns the algorithm called `name`.
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "gaps" => Some(Dedup::Gaps),
@@ -31,47 +31,46 @@ impl Dedup {
     }
 }
 
-/// Bounds and habits of a querier; the defaults are those of a Prometheus server.
+/// The limits and options of a querier. The defaults are those of a Prometheus server.
 #[derive(Debug, Clone)]
 pub struct QuerierSettings {
-    /// PromQL queries that run at the same time.
+    /// The maximum number of concurrent PromQL queries.
     pub queries_max: usize,
-    /// PromQL queries that wait for their turn; more are refused with 503.
+    /// The maximum number of queued PromQL queries; further ones are rejected with 503.
     pub queue_max: usize,
-    /// Requests for labels, series, metadata and exemplars that run at the same time; as many as `queue_max` wait.
+    /// The maximum number of concurrent label, series, metadata and exemplar requests. Up to `queue_max` more may wait.
     pub lookups_max: usize,
-    /// Requests of each kind that run at the same time for one tenant; 0 for three quarters of all.
+    /// The maximum concurrent requests of each kind per tenant; 0 means three quarters of the overall limit.
     pub tenant_requests_max: usize,
-    /// How long a request may take, waiting included. A request can ask for less, not for more.
+    /// The request timeout, including time in the queue. A request can lower it, but not raise it.
     pub timeout: Duration,
-    /// How long a client may take to read an answer that is too large for one piece.
+    /// How long a client may take to read a streamed response.
     pub send_timeout: Duration,
-    /// How far an instant selector looks back.
+    /// How far back an instant selector looks for a sample.
     pub lookback: Duration,
-    /// Step of subqueries that state none.
+    /// The default step of subqueries.
     pub subquery_step: Duration,
-    /// Samples that one query may hold in memory.
+    /// The most samples that one query may hold in memory.
     pub samples_max: usize,
-    /// Samples that all queries may hold in memory together, and no single one more; those of one tenant may hold half of it, or as many
-    /// as its largest query. With `usize::MAX`, only the memory quota bounds them.
+    /// The most samples that all queries together may hold in memory, which also caps a single query. One tenant may
+    /// hold half, or enough for one maximal query. With `usize::MAX`, only the memory quota applies.
     pub samples_together_max: usize,
-    /// Series that one call of `series` or `/federate` may return, and names or values one call for labels.
+    /// The most series returned by `series` or `/federate`, and the most names or values returned by a label lookup.
     pub items_max: usize,
-    /// Remote reads that run at the same time; a streamed one counts until its last byte is sent.
+    /// The maximum number of concurrent remote reads; a streamed one counts until its last byte is sent.
     pub remote_reads_max: usize,
-    /// Samples that one remote read may return in one message. Streamed ones are bounded by the time for sending.
+    /// The most samples in a remote read response that is not streamed. Streamed ones are bounded by `send_timeout`.
     pub remote_read_samples_max: usize,
-    /// Bytes after which a frame of a streamed remote read ends; it may be longer by one chunk.
+    /// The size in bytes at which a frame of a streamed remote read ends; it may be exceeded by one chunk.
     pub remote_read_frame_bytes_max: usize,
-    /// Whether an answer may lack what a failing source holds, with a warning (a request can say otherwise with
-    /// `partial_response`).
+    /// Whether a failing source gives a partial result with a warning. The `partial_response` parameter overrides it.
     pub partial_response: bool,
-    /// Labels in which the series of HA pairs differ; they are dropped and the pair becomes one series (a request can say otherwise
-    /// with `dedup` and `replicaLabels[]`).
+    /// The labels that distinguish HA replicas; they are dropped and the replicas merged into one series. The `dedup`
+    /// and `replicaLabels[]` parameters override it.
     pub replica_labels: Vec<String>,
-    /// How they become one (a request can say otherwise by giving `dedup` the name of an algorithm).
+    /// The deduplication algorithm. A request can override it by naming one in `dedup`.
     pub dedup: Dedup,
-    /// Parts of PromQL that are experimental: functions and aggregations.
+    /// Accept experimental PromQL functions and aggregations.
     pub experimental_functions: bool,
     /// Drop metric names at the end of a query instead of in each function.
     pub delayed_name_removal: bool,
@@ -79,17 +78,17 @@ pub struct QuerierSettings {
     pub extended_range_selectors: bool,
     /// Accept `fill`, `fill_left` and `fill_right`.
     pub fill_modifiers: bool,
-    /// Take counter resets and beginnings from start timestamps.
+    /// Use start timestamps to detect counter resets and starts.
     pub use_start_timestamps: bool,
-    /// Tell counters by the label `__type__` instead of by the suffix of the name.
+    /// Recognise counters by the `__type__` label instead of by the name's suffix.
     pub type_and_unit_labels: bool,
-    /// Whether `stats=all` tells what each step of a query cost.
+    /// Whether `stats=all` reports statistics for each step.
     pub stats_by_step: bool,
-    /// Serve the calls that search names.
+    /// Serve the search API.
     pub search: bool,
-    /// Origins (an anchored regular expression) whose pages may read answers; `None` sends no CORS headers. It must compile.
+    /// The allowed CORS origins, as a valid, anchored regular expression; `None` sends no CORS headers.
     pub cors_origin: Option<String>,
-    /// A query that takes longer is logged with its text and with who asked.
+    /// A query that takes longer than this is logged with its text and its caller.
     pub slow_query: Duration,
 }
 

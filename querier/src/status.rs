@@ -1,50 +1,50 @@
-//! What the querier must be told about the process around it, for the status pages of the API.
+//! The information about the surrounding process that the status routes need.
 
 use futures::future::BoxFuture;
 use model::{admin::Administer, select::SelectError, tenant::Tenant, time::Timestamp};
 use std::sync::Arc;
 
-/// The version of the Prometheus HTTP API and of PromQL that our answers follow. Clients switch features by it: Grafana falls back
+/// The Prometheus version whose HTTP API and PromQL are implemented. Clients detect features by it: Grafana falls back
 /// to slow calls below 2.24.
 pub const PROMETHEUS_VERSION: &str = "3.14.0";
 
-/// A call that another part of the process answers, as the OpenAPI document tells of it.
+/// The OpenAPI description of a route that another component of the process serves.
 #[derive(Debug, Clone, Copy)]
 pub struct OtherCall {
-    /// Path below the root; variable parts in braces.
+    /// The path, with variable segments in braces.
     pub path: &'static str,
-    /// Methods in lower case, without HEAD and OPTIONS.
+    /// The methods in lower case, without HEAD and OPTIONS.
     pub methods: &'static [&'static str],
-    /// Under which heading it stands.
+    /// The OpenAPI tag under which the route is listed.
     pub tag: &'static str,
-    /// What it is for, in a sentence.
+    /// A one-sentence description.
     pub about: &'static str,
-    /// Media type of the body of POST and PUT; empty where they have none.
+    /// The media type of a POST or PUT body; empty if there is none.
     pub body: &'static str,
-    /// Status code, what it says, and the media type of the answer; empty where it has no body.
+    /// The responses, each as status code, description and media type. The media type is empty if there is no body.
     pub answers: &'static [(&'static str, &'static str, &'static str)],
 }
 
-/// Tells about the process. Implemented by the node.
+/// Provides information about the process. Implemented by the node.
 pub trait StatusProvider: Send + Sync {
-    /// Our own version.
+    /// Returns the Narthex version.
     fn version(&self) -> String;
 
-    /// The revision that was built, or empty.
+    /// Returns the commit that was built, or an empty string.
     fn revision(&self) -> String;
 
-    /// Settings as flags: name without dashes and value; secrets left out.
+    /// Returns the settings as flag names (without dashes) and values, omitting secrets.
     fn flags(&self) -> Vec<(String, String)>;
 
-    /// The configuration as YAML, secrets left out.
+    /// Returns the configuration as YAML, omitting secrets.
     fn config(&self) -> String;
 
-    /// What the process answers besides the calls of the querier.
+    /// Returns the routes that the process serves besides the querier's.
     fn other_calls(&self) -> Vec<OtherCall> {
         Vec::new()
     }
 
-    /// The metrics of the process as OpenMetrics text.
+    /// Returns the metrics of the process as OpenMetrics text.
     fn metrics(&self) -> String {
         String::new()
     }
@@ -59,49 +59,49 @@ pub trait StatusProvider: Send + Sync {
         None
     }
 
-    /// When the process started.
+    /// Returns the start time of the process.
     fn started(&self) -> Timestamp;
 
-    /// How long samples are kept, in words, such as `15d`.
+    /// Returns the retention as text, such as `15d`.
     fn retention(&self) -> String {
         String::new()
     }
 
-    /// Who deletes series and makes snapshots; `None` when that is not there or the operator has not switched it on.
+    /// Returns the handler of deletions and snapshots; `None` if there is none or the admin API is disabled.
     fn admin(&self) -> Option<Arc<dyn Administer>> {
         None
     }
 
-    /// What the head holds of a tenant: each list has at most `limit` entries, largest first. Without a head: nothing.
+    /// Returns a tenant's head statistics, with at most `limit` entries per list, largest first. Empty without a head.
     fn head_stats(&self, _tenant: &Tenant, _limit: usize) -> BoxFuture<'_, Result<HeadStats, SelectError>> {
         Box::pin(async { Ok(HeadStats::default()) })
     }
 
-    /// The descriptions of a tenant's local blocks, as JSON like that of their `meta.json`. Those in a bucket alone are not among them.
+    /// Returns the `meta.json` of each of a tenant's local blocks. Blocks that are only in the bucket are not included.
     fn blocks(&self, _tenant: &Tenant) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// Numbers about the head of one tenant.
+/// The statistics of one tenant's head.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadStats {
-    /// Series.
+    /// The number of series.
     pub series: u64,
-    /// Distinct pairs of name and value.
+    /// The number of distinct label pairs.
     pub label_pairs: u64,
-    /// Chunks.
+    /// The number of chunks.
     pub chunks: u64,
-    /// Oldest sample; 0 when there is none.
+    /// The time of the oldest sample; 0 if there is none.
     pub min_time: Timestamp,
-    /// Newest sample; 0 when there is none.
+    /// The time of the newest sample; 0 if there is none.
     pub max_time: Timestamp,
-    /// Series of each metric name.
+    /// The number of series per metric name.
     pub series_by_metric: Vec<(String, u64)>,
-    /// Distinct values of each label name.
+    /// The number of distinct values per label name.
     pub values_by_label: Vec<(String, u64)>,
-    /// Bytes that each label name takes in all series, with its values.
+    /// The bytes that each label name and its values take across all series.
     pub bytes_by_label: Vec<(String, u64)>,
-    /// Series with each pair, written `name=value`.
+    /// The number of series per label pair, written `name=value`.
     pub series_by_pair: Vec<(String, u64)>,
 }

@@ -41,7 +41,7 @@ use crate::{
 use axum::Router;
 use config::{Role, reload::SettingsFiles};
 use ingest::Ingester;
-use local::{Local, whose_folder};
+use local::{Local, with_permission_hint};
 use membership::{Membership, limits::LimitBook};
 use model::{env::Env, tenant::Tenant};
 use prometheus_client::registry::Registry;
@@ -55,17 +55,17 @@ use store::services_of;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A process put together, not yet listening.
+/// A fully wired process that is not listening yet.
 pub struct Assembly {
-    /// What answers over HTTP.
+    /// The HTTP request handlers.
     pub front: Front,
-    /// Everything it answers over gRPC.
+    /// All gRPC services.
     pub services: Routes,
-    /// Whether HTTP is served over TLS.
+    /// TLS and credentials of the HTTP listener.
     pub web: Arc<Web>,
-    /// The bucket in words; empty without one.
+    /// The bucket's display name; empty if there is no bucket.
     pub bucket_shown: String,
-    /// How the gRPC listener and those who dial other nodes are secured.
+    /// TLS settings of the gRPC listener and of connections to other nodes.
     pub security: Security,
     ready: watch::Receiver<bool>,
     ingester: Option<Arc<Ingester>>,
@@ -73,16 +73,16 @@ pub struct Assembly {
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
     /// What `--remote-write.address` serves.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
-    /// Takes the writes of Thanos receivers.
-    pub(crate) take_write: Option<proto::grpc::thanos_write::TakeWrite>,
+    /// Handles writes from Thanos receivers.
+    pub(crate) write_handler: Option<proto::grpc::thanos_write::TakeWrite>,
 }
 
-/// Where a process listens.
+/// The listening addresses of a process.
 #[derive(Debug, Clone, Copy)]
 pub struct Addresses {
-    /// Its HTTP.
+    /// The HTTP address.
     pub http: SocketAddr,
-    /// Its gRPC.
+    /// The gRPC address.
     pub grpc: SocketAddr,
 }
 
@@ -92,7 +92,8 @@ impl Assembly {
         self.ready.clone()
     }
 
-    /// Call after the last request has ended. It is quick: nothing is uploaded, and a kill instead of it loses nothing acknowledged.
+    /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
+    /// nothing is uploaded; killing the process instead loses no acknowledged sample.
     pub async fn shutdown(&self) {
         if let Some(membership) = &self.membership {
             membership.shutdown().await;
@@ -186,14 +187,14 @@ async fn assemble_role(
     let thanos_data = build.find_thanos_data()?;
     let local = build
         .open_local(bucket)
-        .map_err(|error| whose_folder(error, &settings.data_dir))?;
+        .map_err(|error| with_permission_hint(error, &settings.data_dir))?;
     build.import_thanos_data(thanos_data, &local).await?;
-    let reading = build.open_reading(&local)?;
+    let reading = build.open_read_path(&local)?;
     let membership = build.open_membership(&local).await?;
     if let Some(membership) = &membership {
         reading.members.verify_members(membership.verifier());
     }
-    let parts = build.follow_others(&local, &reading, membership.as_ref())?;
+    let parts = build.follow_sources(&local, &reading, membership.as_ref())?;
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
     build.serve_views(&local, &reading);
@@ -242,7 +243,7 @@ fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, rem
     }
 }
 
-/// A process while it is put together.
+/// The state shared by the steps that wire up a process.
 struct Build<'a> {
     role: Role,
     settings: &'a ServerSettings,
@@ -250,15 +251,15 @@ struct Build<'a> {
     addresses: Addresses,
     env: Env,
     stop: CancellationToken,
-    /// Follows files of settings.
+    /// Reloads configuration files when they change.
     files: SettingsFiles,
     registry: Registry,
-    /// What `registry` will hold, for the pages that show it.
+    /// Gives the metrics routes access to `registry` once it is complete.
     metrics: Shown,
     rule_source: RuleSlot,
     book: Arc<LimitBook>,
     pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
-    /// How nodes speak to each other.
+    /// TLS settings for gRPC between nodes.
     security: Security,
 }
 
@@ -312,13 +313,13 @@ impl Build<'_> {
             true => ui::attach(router, serves, self.default_tenant),
             false => router,
         };
-        // From Thanos samples come over gRPC, placed already or not.
-        let take_write = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
+        // Thanos writes arrive over gRPC, either to be replicated or already addressed to this replica.
+        let write_handler = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
             let near = receiver.beside(membership.near());
             receiver::thanos::taker(receiver, near)
         });
         let store = |take| WriteableStore::new(take).with_memory(self.env.memory().clone());
-        let thanos = membership.as_ref().zip(take_write.clone().map(store));
+        let thanos = membership.as_ref().zip(write_handler.clone().map(store));
         let tracing = &self.settings.tracing;
         let mut router = tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?;
         if self.role == Role::Query {
@@ -341,7 +342,7 @@ impl Build<'_> {
             membership,
             ruler: None,
             write_front,
-            take_write,
+            write_handler,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The command line: serving without a word, everything else as a subcommand.
+//! The command line. Without a subcommand all roles run in one process; everything else is a subcommand.
 
 mod arguments;
 #[cfg(test)]
@@ -100,9 +100,9 @@ enum Check {
     },
 }
 
-/// Runs what `arguments` ask for. Wrong arguments end the process with clap's message and code 2.
+/// Runs the command given by `arguments`. Invalid arguments exit the process with clap's message and code 2.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
-    // One TLS stack for everything in the process; an error means that it was installed before, which is as good.
+    // Use one TLS provider for the whole process. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut arguments = match arguments::parse(CommandLine::command(), arguments.collect()) {
         Ok(arguments) => arguments,
@@ -236,7 +236,7 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
     settings
 }
 
-/// Serves. Where writes are taken, queries have threads of their own: requests to write would wait behind them otherwise.
+/// Runs a server. Roles that ingest run queries on a separate runtime, so that writes do not wait behind them.
 fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::Result<ExitCode> {
     if !role.ingests() {
         let runtime = runtime()?;
@@ -262,7 +262,8 @@ fn runtime() -> anyhow::Result<Runtime> {
     started(start_threads)
 }
 
-/// A runtime that cannot start its threads panics, and then waits for ever for those that it has.
+/// Calls `start` and exits the process if it panics. A runtime that cannot start its threads panics and then waits
+/// forever for those it did start.
 fn started(start: impl FnOnce() -> anyhow::Result<Runtime>) -> anyhow::Result<Runtime> {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|panic| {
@@ -276,12 +277,12 @@ fn started(start: impl FnOnce() -> anyhow::Result<Runtime>) -> anyhow::Result<Ru
     runtime
 }
 
-/// A thread looks at its sockets after so many turns of tasks, however many are waiting. The runtime's own 61 are some 20 ms while
-/// queries are answered, and requests to write would wait as long to be seen.
+/// A worker thread polls its sockets after this many task polls, however many tasks are waiting. Tokio's default of 61
+/// takes about 20 ms under query load, and would delay write requests by as much.
 const TASKS_BETWEEN_SOCKETS: u32 = 2;
 
-/// Threads for tasks, and others that compute for queries and at the start. Those have names, so that tools that list threads tell them
-/// apart.
+/// Starts the main runtime and the compute pool used by queries and start-up. Compute threads are named so that tools
+/// can tell them apart.
 fn start_threads() -> anyhow::Result<Runtime> {
     rayon::ThreadPoolBuilder::new()
         .thread_name(|number| format!("compute-{number}"))
@@ -308,7 +309,7 @@ fn start_queries() -> anyhow::Result<Runtime> {
         .context("start the threads for queries")
 }
 
-/// Serves until SIGTERM or SIGINT.
+/// Runs a server until SIGTERM or SIGINT.
 async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
@@ -356,8 +357,8 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has neither
-/// TLS nor authentication, so it is not opened unasked beside a listener that may have them.
+/// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has neither TLS nor
+/// authentication, so it is not opened by default if another listener may have them.
 fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result<Option<TcpListener>> {
     const FLAG: &str = "--cluster.capnproto-address";
     let is_required = settings.capnproto.cluster_capnproto_peers;
@@ -370,7 +371,7 @@ fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result
     let default = (is_required || is_default).then(|| (settings.grpc_address.ip(), CAPNPROTO_PORT).into());
     let address = settings.capnproto.cluster_capnproto_address.or(default);
     match address.filter(|_| role.ingests()).map(|address| listen(address, FLAG)) {
-        // A line that replicates by gRPC does not depend on the port.
+        // A command line that replicates over gRPC does not depend on the port.
         Some(Err(error)) if settings.is_thanos() && !is_required => {
             tracing::warn!("Cap'n Proto replication is not accepted: {error}");
             Ok(None)
@@ -401,7 +402,7 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     Ok(ExitCode::SUCCESS)
 }
 
-/// Serves until SIGTERM or SIGINT.
+/// Runs a query frontend until SIGTERM or SIGINT.
 async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
@@ -511,12 +512,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_passes_debug_assertions() {
         Maintenance::attach(CommandLine::command()).debug_assert();
     }
 
     #[test]
-    fn a_misspelt_key_is_an_error_with_a_suggestion() {
+    fn misspelt_config_key_fails_with_a_suggestion() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("narthex.yml");
         #[expect(clippy::disallowed_methods, reason = "test input")]
@@ -556,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_file() {
+    fn flags_override_the_config_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("narthex.yml");
         #[expect(clippy::disallowed_methods, reason = "test input")]

@@ -1,4 +1,4 @@
-//! The real world: the clock of the machine, random numbers of the kernel, threads of tokio, files of the disk.
+//! The production `Env`: the system clock, OS-seeded randomness, Tokio runtimes and the real file system.
 #![expect(
     clippy::disallowed_methods,
     reason = "this is what the injected environment stands for in production"
@@ -17,24 +17,24 @@ use std::{
 };
 use tokio::{runtime::Handle, sync::oneshot};
 
-/// The number of the user as whom this process runs, where the system tells.
+/// Returns the user ID of this process, if `/proc` is available.
 pub fn user() -> Option<u32> {
     use std::os::unix::fs::MetadataExt as _;
     std::fs::metadata("/proc/self").ok().map(|process| process.uid())
 }
 
-/// The environment of a production process; tasks run on `runtime`.
+/// Returns the production environment, with tasks running on `runtime`.
 pub fn real(runtime: Handle) -> Env {
     with_questions(runtime.clone(), runtime)
 }
 
-/// The same; what answers questions runs on a runtime of its own.
-pub fn with_questions(runtime: Handle, questions: Handle) -> Env {
+/// Like [`real`], but query tasks run on the separate runtime `queries`.
+pub fn with_questions(runtime: Handle, queries: Handle) -> Env {
     Env {
         clock: Arc::new(SystemClock { begin: Instant::now() }),
         rng: Arc::new(KernelRng),
         fs: Arc::new(storage::disk::Disk),
-        spawn: Arc::new(TokioSpawn { runtime, questions }),
+        spawn: Arc::new(TokioSpawn { runtime, queries }),
     }
 }
 
@@ -69,14 +69,15 @@ impl Rng for KernelRng {
 
 struct TokioSpawn {
     runtime: Handle,
-    questions: Handle,
+    queries: Handle,
 }
 
 impl TokioSpawn {
-    /// What a question needs is done on threads like its own.
-    fn here(&self) -> &Handle {
+    /// Returns the query runtime when called from it, so that work spawned by a query stays there, and the main runtime
+    /// otherwise.
+    fn current_runtime(&self) -> &Handle {
         match Handle::try_current() {
-            Ok(current) if current.id() == self.questions.id() => &self.questions,
+            Ok(current) if current.id() == self.queries.id() => &self.queries,
             _ => &self.runtime,
         }
     }
@@ -85,17 +86,17 @@ impl TokioSpawn {
 impl Spawn for TokioSpawn {
     fn task(&self, name: &str, task: BoxFuture<'static, ()>) {
         tracing::trace!(name, "task started");
-        self.here().spawn(task);
+        self.current_runtime().spawn(task);
     }
 
     fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
         tracing::trace!(name, "query task started");
-        self.questions.spawn(task);
+        self.queries.spawn(task);
     }
 
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let name = name.to_owned();
-        let handle = self.here().spawn_blocking(|| {
+        let handle = self.current_runtime().spawn_blocking(|| {
             work();
             crate::memory::collect_if_due();
         });
@@ -107,17 +108,17 @@ impl Spawn for TokioSpawn {
     }
 
     fn background(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        // A thread of its own, since priority once given up is not had back.
+        // Use a dedicated thread, because a thread cannot raise its priority again.
         let (ended, end) = oneshot::channel();
         let work = Arc::new(Mutex::new(Some(work)));
         let there = Arc::clone(&work);
         let started = self.thread(
             name,
             Box::new(move || {
-                step_back();
+                lower_priority();
                 let work = there.lock().take();
                 work.into_iter().for_each(|work| work());
-                // Nobody listens when the process ends.
+                // The receiver is gone if the process is shutting down.
                 let _ = ended.send(());
             }),
         );
@@ -139,14 +140,14 @@ impl Spawn for TokioSpawn {
     }
 }
 
-/// By how much work in the background steps back: it gets a tenth of the time of who serves, where there is not enough for both.
-const BEHIND: i32 = 10;
+/// The nice value of background work. Under contention it gets about a tenth of the CPU time of a serving thread.
+const BACKGROUND_NICE: i32 = 10;
 
-/// Lowers the priority of this thread, which it never gets back. With two busy cores, acknowledgements wait half as long while a block is cut.
-/// Where it is forbidden, the work is done all the same; elsewhere than on Linux it would concern the whole process.
-fn step_back() {
+/// Permanently lowers the priority of this thread. On two busy cores, this halves write latency during a block cut.
+/// Failure is ignored. Only done on Linux: elsewhere it would affect the whole process.
+fn lower_priority() {
     if cfg!(target_os = "linux") {
-        let _ = rustix::process::nice(BEHIND);
+        let _ = rustix::process::nice(BACKGROUND_NICE);
     }
 }
 
@@ -155,12 +156,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_question_needs_is_done_on_threads_of_its_kind() {
-        let questions = tokio::runtime::Builder::new_multi_thread()
+    async fn blocking_work_of_a_query_stays_on_the_query_runtime() {
+        let queries = tokio::runtime::Builder::new_multi_thread()
             .thread_name("question")
             .build()
             .unwrap();
-        let env = with_questions(Handle::current(), questions.handle().clone());
+        let env = with_questions(Handle::current(), queries.handle().clone());
         let (there, names) = (env.clone(), Arc::new(Mutex::new(Vec::new())));
         let (named, (ended, end)) = (Arc::clone(&names), oneshot::channel());
         let name = move || named.lock().push(std::thread::current().name().map(str::to_owned));
@@ -172,11 +173,11 @@ mod tests {
         env.spawn.question("test", Box::pin(question));
         end.await.unwrap();
         assert_eq!(*names.lock(), vec![Some("question".to_owned()); 2]);
-        questions.shutdown_background();
+        queries.shutdown_background();
     }
 
     #[tokio::test]
-    async fn background_work_is_done_when_it_is_said_to_be_and_gives_way() {
+    async fn background_work_completes_at_lower_priority() {
         let env = real(Handle::current());
         let nice = Arc::new(Mutex::new(None));
         let there = Arc::clone(&nice);

@@ -1,26 +1,26 @@
-//! Parse, check, assemble, run; the rest is in the library beside this file.
+//! The entry point: configures the allocator and runs the command line. Everything else is in the library.
 
 use std::{io::Write as _, process::ExitCode, thread, time::Duration};
 
-// Ingestion makes many short-lived buffers on many threads, which fragment glibc's arenas: RSS is about half with mimalloc. It does not ask
-// for huge pages (`no_thp`): the kernel clears 2 MiB where some KiB are used, a third of the memory of 100,000 series and a tenth of
-// the CPU time that 40 scrapes of them take. Series lie in the order in which they are touched, so small pages cost nothing there.
+// Ingestion allocates many short-lived buffers on many threads, which fragments glibc's arenas; mimalloc about halves
+// RSS. Huge pages are off (`no_thp`): the kernel zeroes 2 MiB where a few KiB are used, which costs a third of the
+// memory of 100,000 series and a tenth of the CPU time of 40 scrapes of them. Series are laid out in access order, so
+// small pages do not slow them down.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The number that mimalloc 3 gives to its option `purge_delay`: for how many milliseconds it keeps memory that was freed.
+/// The number of mimalloc 3's option `purge_delay`: how long freed memory is kept, in milliseconds.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// For how long a store keeps it: not at all, which costs it nothing that could be measured. What writes samples is better off with the
-/// second that is usual, since it needs the same again with the next request; a store that answered one large question may not need it
-/// for hours.
-const STORE_KEEPS_MS: std::ffi::c_long = 0;
+/// A store gateway returns freed memory at once, at no measurable cost: after one large query it may not need the
+/// memory for hours. Roles that ingest do better with a delay, since the next request needs the same memory again.
+const STORE_PURGE_DELAY_MS: std::ffi::c_long = 0;
 
-/// How often memory that was freed goes back to the system where samples are written: about as often as by itself.
-const GIVE_BACK: Duration = Duration::from_secs(1);
+/// How often the other roles return freed memory to the system; about mimalloc's default.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long it is kept there if nobody gives it back: a day.
-const OTHERS_KEEP_MS: std::ffi::c_long = 86_400_000;
+/// The purge delay of the other roles: a day, so that in practice only the purge thread returns memory.
+const LONG_PURGE_DELAY_MS: std::ffi::c_long = 86_400_000;
 
 /// The number of mimalloc 3's option `arena_reserve`, in KiB: how much address space it takes at a time.
 const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
@@ -28,13 +28,13 @@ const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
 fn main() -> ExitCode {
     save_address_space();
     match std::env::args_os().nth(1).is_some_and(|role| role == "store") {
-        true => keep_freed_memory(STORE_KEEPS_MS),
-        false => give_back_aside(),
+        true => set_purge_delay(STORE_PURGE_DELAY_MS),
+        false => purge_in_background(),
     }
     match node::cli::run(std::env::args_os()) {
         Ok(code) => code,
         Err(error) => {
-            // Where nobody reads, the exit code still tells.
+            // If stderr is closed, the exit code still reports the failure.
             let _ = writeln!(std::io::stderr(), "narthex: {error:#}");
             ExitCode::FAILURE
         }
@@ -67,41 +67,42 @@ fn save_address_space() {
     }
 }
 
-/// Who set `MIMALLOC_PURGE_DELAY` keeps what was set.
+/// Sets mimalloc's purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it.
 #[expect(unsafe_code, reason = "the allocator is C, and has no other way to be told")]
-fn keep_freed_memory(milliseconds: std::ffi::c_long) {
-    // SAFETY: options may be set while no other thread runs, and none was started yet.
+fn set_purge_delay(milliseconds: std::ffi::c_long) {
+    // SAFETY: options may be set while no other thread runs, and none has been started yet.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, milliseconds) }
 }
 
-/// Gives memory back on a thread of its own. By itself the allocator does that on whichever thread asks for memory when the time has come:
-/// what a large question took is ten milliseconds of work, for which requests to write would wait.
+/// Returns freed memory to the system from a dedicated thread. By default mimalloc purges on whichever thread allocates
+/// next, which after a large query would stall a write request for about 10 ms.
 #[expect(unsafe_code, reason = "the allocator is C, and has no other way to be told")]
 #[expect(
     clippy::disallowed_methods,
     reason = "the allocator belongs to the process, not to the simulated part"
 )]
-fn give_back_aside() {
-    keep_freed_memory(OTHERS_KEEP_MS);
+fn purge_in_background() {
+    set_purge_delay(LONG_PURGE_DELAY_MS);
     // SAFETY: options may be read at any time.
-    if unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) } != OTHERS_KEEP_MS {
+    if unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) } != LONG_PURGE_DELAY_MS {
         return;
     }
-    let give_back = || {
-        // SAFETY: a thread may make itself known to the allocator, which collects for those only that it knows.
+    let purge = || {
+        // SAFETY: any thread may register with the allocator. `mi_collect` does nothing on an unregistered thread.
         unsafe { libmimalloc_sys::mi_thread_init() };
         loop {
-            thread::sleep(GIVE_BACK);
-            // SAFETY: any thread may ask for this at any time.
+            thread::sleep(PURGE_INTERVAL);
+            // SAFETY: any thread may call this at any time.
             unsafe { libmimalloc_sys::mi_collect(true) }
         }
     };
     if thread::Builder::new()
         .name("memory".to_owned())
-        .spawn(give_back)
+        .spawn(purge)
         .is_err()
     {
-        // A process that may have no thread will soon say so.
-        keep_freed_memory(GIVE_BACK.as_millis() as _);
+        // Fall back to mimalloc's own purging. A process that cannot start threads will soon fail with a clear error
+        // anyway.
+        set_purge_delay(PURGE_INTERVAL.as_millis() as _);
     }
 }

@@ -47,24 +47,25 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutBody;
 
-/// A client that has said nothing by then, or a sender that has not finished its headers, is cut off.
+/// The connection is closed if a client has sent nothing, or has not finished its headers, within this time.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Size limit of the headers of an HTTP/2 request. They include the URL, which the HTTP library limits to 64 KiB.
 const HTTP2_HEADER_BYTES_MAX: u32 = 80 << 10;
 
-/// A sender from whose body nothing came for so long is cut off, so that those who stall do not take all connections.
+/// A request fails if its body stalls for this long, so that stalled clients cannot use up all connections.
 const BODY_SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// How long requests may still run after the stop signal.
+/// How long running requests may continue after the stop signal.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What answers requests.
+/// The handlers of an HTTP listener.
 #[derive(Clone)]
 pub struct Front {
-    /// Everything that is served.
+    /// All routes.
     pub router: Router,
-    /// Who takes writes at once, without their going through the router; none where somebody has to look at requests before.
+    /// The fast path: a receiver that takes remote writes without going through the router. `None` if middleware must
+    /// see the requests first.
     pub writes: Option<Arc<Receiver>>,
 }
 
@@ -105,8 +106,8 @@ pub(crate) fn send_elsewhere(receiver: &Receiver, response: Response) -> Respons
     }
 }
 
-/// Accepts connections until `stop` is cancelled, then lets running requests end within [`DRAIN_TIME_MAX`]. `web` says whether they speak
-/// TLS, anew for each connection.
+/// Accepts connections until `stop` is cancelled, then gives running requests `DRAIN_TIME_MAX` to finish. `web` is
+/// consulted for each new connection to decide whether it uses TLS.
 pub async fn serve(listener: TcpListener, front: Front, web: Arc<Web>, env: Env, stop: CancellationToken) {
     serve_within(&connections::HTTP, listener, (front, web), env, stop).await;
 }
@@ -127,7 +128,7 @@ async fn serve_within(
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, most likely: waiting lets connections end.
+                // Most likely out of file descriptors; wait for connections to close.
                 tracing::warn!(%error, "accept failed");
                 env.clock.sleep(Duration::from_millis(100)).await;
                 continue;
@@ -142,10 +143,10 @@ async fn serve_within(
             finish: stop.child_token(),
             connection,
         };
-        // Boxed apart, so that a plain connection does not carry the state of a handshake.
+        // Boxed separately, so that a plain connection does not carry the state of a TLS handshake.
         let task: BoxFuture<'static, ()> = match &access.tls {
-            None => Box::pin(speak(stream, session, None)),
-            Some(tls) => Box::pin(speak_tls(TlsAcceptor::from(Arc::clone(tls)), stream, session)),
+            None => Box::pin(serve_stream(stream, session, None)),
+            Some(tls) => Box::pin(serve_tls(TlsAcceptor::from(Arc::clone(tls)), stream, session)),
         };
         env.spawn.task("connection", task);
     }
@@ -155,7 +156,7 @@ async fn serve_within(
     }
 }
 
-/// What a connection is served with.
+/// The state needed to serve one connection.
 struct Session {
     peer: SocketAddr,
     front: Front,
@@ -167,7 +168,7 @@ struct Session {
 }
 
 /// Serves one connection over TLS.
-async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
+async fn serve_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
     let handshake = async {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -188,7 +189,7 @@ async fn speak_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
         Ok(Ok(stream)) => {
             let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
             let certificate = shown.map(|shown| PeerCertificate(shown.as_ref().into()));
-            speak(stream, session, certificate).await;
+            serve_stream(stream, session, certificate).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
@@ -219,8 +220,8 @@ async fn refuse_plain_http(mut stream: TcpStream) -> io::Result<()> {
         .map(drop)
 }
 
-/// Serves one connection to its end.
-async fn speak<S>(stream: S, session: Session, certificate: Option<PeerCertificate>)
+/// Serves one connection until it closes.
+async fn serve_stream<S>(stream: S, session: Session, certificate: Option<PeerCertificate>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -244,7 +245,7 @@ where
         .max_header_list_size(HTTP2_HEADER_BYTES_MAX)
         .max_concurrent_streams(256);
     let stream = Escaping::new(TrackedStream::http(stream, connection.clone()), HEADER_TIME_MAX);
-    let rests = stream.rests();
+    let tails = stream.tails();
     let service = service_fn(move |mut request: Request<Incoming>| {
         let (busy, version) = (connection.begin_request(), request.version());
         if let Some(reason) = (!is_probe(&request)).then(|| connection.refusal()).flatten() {
@@ -260,7 +261,7 @@ where
             let response = (StatusCode::URI_TOO_LONG, axum::Json(body)).into_response();
             return std::future::ready(Ok(response)).left_future();
         }
-        if let Some(query) = rests.query_of(request.uri()) {
+        if let Some(query) = tails.query_of(request.uri()) {
             request.extensions_mut().insert(WholeQuery(query.into()));
         }
         if let Some(certificate) = &certificate {
@@ -317,8 +318,8 @@ fn as_last(mut response: Response, version: Version) -> Response {
     response
 }
 
-/// Serves gRPC in the background until `stop` is cancelled: `services`, and the health service, which follows `ready`. `security` says whether
-/// over TLS.
+/// Serves `services` and the gRPC health service, which follows `ready`, in the background until `stop` is cancelled.
+/// `security` decides whether TLS is used.
 pub fn serve_rpc(
     listener: TcpListener,
     ready: watch::Receiver<bool>,
@@ -345,8 +346,8 @@ mod tests {
     use super::*;
     use axum::{body::Bytes, routing::post};
 
-    /// What a server answers to somebody who says only `words`, and after how long.
-    async fn hear(words: &str) -> (String, Duration) {
+    /// Sends only `sent` to a new server. Returns its response and the time until it closed the connection.
+    async fn send_and_stall(sent: &str) -> (String, Duration) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", post(async |body: Bytes| body.len().to_string()));
@@ -359,9 +360,9 @@ mod tests {
         env.spawn.task("serve", Box::pin(serving));
         let (begin, mut answer) = (env.clock.monotonic(), String::new());
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(words.as_bytes()).await.unwrap();
-        let heard = timeout(2 * BODY_SILENCE_MAX, stream.read_to_string(&mut answer)).await;
-        heard.expect("the server ends the connection").unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        let read = timeout(2 * BODY_SILENCE_MAX, stream.read_to_string(&mut answer)).await;
+        read.expect("the server ends the connection").unwrap();
         stop.cancel();
         (answer, env.clock.monotonic() - begin)
     }
@@ -486,9 +487,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_says_nothing_more_is_cut_off() {
-        let body = hear("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
-        let (silent, word, body) = tokio::join!(hear(""), hear("P"), body);
+    async fn stalled_clients_are_disconnected() {
+        let body = send_and_stall("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
+        let (silent, word, body) = tokio::join!(send_and_stall(""), send_and_stall("P"), body);
         assert!(!body.0.contains(" 200 "), "{body:?}");
         for (answer, waited) in [silent, word] {
             assert_eq!(answer, "");

@@ -44,10 +44,10 @@ pub(crate) use values::verbatim_label;
 use clap::Args;
 use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
 pub(crate) use values::{duration, label};
-use values::{one_of, origin, positive, some_time};
+use values::{one_of, origin, positive, positive_duration};
 
-/// What [`Settings::enable_feature`] takes. Those that Prometheus still knows by name and has switched on for good are taken as well, so that
-/// a command line moves over as it is.
+/// The values of [`Settings::enable_feature`]. They include features that Prometheus has enabled permanently but still
+/// accepts, so that its command lines work unchanged.
 const FEATURES: [&str; 16] = [
     "promql-experimental-functions",
     "promql-delayed-name-removal",
@@ -159,7 +159,7 @@ pub struct Settings {
     #[arg(long = "store.sync-interval", env = "NARTHEX_STORE_SYNC_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = duration, help_heading = "Bucket")]
     pub store_sync_interval: Duration,
 
-    /// What the store gateway serves, and how.
+    /// Settings of the store gateway.
     #[command(flatten)]
     pub store: StoreSettings,
 
@@ -298,7 +298,7 @@ pub struct Settings {
     pub query_remote_read_samples_max: usize,
 
     /// Query timeout
-    #[arg(long = "query.timeout", env = "NARTHEX_QUERY_TIMEOUT", value_name = "DURATION", default_value = "2m", value_parser = some_time, help_heading = "Querying")]
+    #[arg(long = "query.timeout", env = "NARTHEX_QUERY_TIMEOUT", value_name = "DURATION", default_value = "2m", value_parser = positive_duration, help_heading = "Querying")]
     pub query_timeout: Duration,
 
     /// How far back an instant selector looks for a sample
@@ -306,7 +306,7 @@ pub struct Settings {
     pub query_lookback_delta: Duration,
 
     /// Default step of subqueries such as `[1h:]`
-    #[arg(long = "query.default-evaluation-interval", env = "NARTHEX_QUERY_DEFAULT_EVALUATION_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = some_time, help_heading = "Querying")]
+    #[arg(long = "query.default-evaluation-interval", env = "NARTHEX_QUERY_DEFAULT_EVALUATION_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = positive_duration, help_heading = "Querying")]
     pub query_default_evaluation_interval: Duration,
 
     /// Maximum samples that one query may hold in memory
@@ -452,7 +452,7 @@ pub struct Settings {
     #[arg(long = "web.enable-admin-api", env = "NARTHEX_WEB_ENABLE_ADMIN_API", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "General")]
     pub web_enable_admin_api: bool,
 
-    /// Who sends, and what they may.
+    /// Settings for authentication, tenants and limits.
     #[command(flatten)]
     pub tenancy: TenancySettings,
 }
@@ -473,7 +473,8 @@ impl Settings {
         self.labels.reverse();
     }
 
-    /// Names and values as the status pages show them. The text of a bucket configuration may hold keys and is left out.
+    /// Returns the flag names and values for the status pages. The inline bucket configuration may contain credentials
+    /// and is omitted.
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         let labels: Vec<String> = self

@@ -1,4 +1,4 @@
-//! Thin commands over library functions and over the HTTP API of a running process.
+//! The `narthex tools` commands: thin wrappers around library functions and the HTTP API of a running process.
 
 mod server;
 pub mod promqltest;
@@ -41,7 +41,7 @@ pub enum Tool {
 }
 
 impl Tool {
-    /// Does what the tool is for; the exit code says whether it went well.
+    /// Runs the tool and returns its exit code.
     pub fn run(self, runtime: &Runtime) -> anyhow::Result<ExitCode> {
         match self {
             Tool::Promqltest(tool) => tool.run(),

@@ -39,7 +39,7 @@ const NAME_BYTES_MAX: usize = 160;
 /// Regular expressions can take long to compile.
 const PARSE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The routes.
+/// Returns the routes of the rules API and `/-/reload`.
 pub fn routes(ruler: Arc<Ruler>) -> Router {
     let api = Router::new()
         .route(PATHS[0], get(|state, headers| list(state, headers, None)))

@@ -103,7 +103,7 @@ impl Frames {
 
 struct ReadSet {
     prometheus: Arc<Prometheus>,
-    /// `None` after the end or an error.
+    /// The response body; `None` after the end or an error.
     response: Option<Response>,
     frames: Frames,
 }

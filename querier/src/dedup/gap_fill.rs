@@ -9,7 +9,7 @@ mod gaps;
 mod counter;
 mod window;
 
-use super::penalty::{PenaltySamples, lifts_counters};
+use super::penalty::{PenaltySamples, adjusts_counters};
 use crate::settings::Dedup;
 use model::{
     sample::SampleBuffer,
@@ -21,7 +21,7 @@ use window::Replicas;
 
 /// Joins the replicas of one series for a selector with these `hints`.
 pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, hints: &Hints) -> Box<dyn Samples> {
-    let counter = lifts_counters(&hints.function);
+    let counter = adjusts_counters(&hints.function);
     match dedup {
         // Thanos removes the resets of a single counter too.
         Dedup::Penalty if counter || replicas.len() > 1 => {

@@ -12,30 +12,30 @@ use model::{
 };
 use storage::chunk::ChunkSamples;
 
-/// How long the side that was not taken first has to wait, when nothing is known of the interval yet.
+/// The penalty of the replica that was not chosen first, before the scrape interval is known.
 const FIRST_PENALTY_MS: i64 = 5000;
 
-/// Functions that look at increases, for which counters are lifted.
+/// The functions for which counters are adjusted so that a switch of replica is not seen as a reset.
 const COUNTER_FUNCTIONS: [&str; 4] = ["increase", "rate", "irate", "resets"];
 
-/// Whether a selector inside of this function has its counters lifted.
-pub(crate) fn lifts_counters(function: &str) -> bool {
+/// Returns whether the counters of a selector inside `function` are adjusted.
+pub(crate) fn adjusts_counters(function: &str) -> bool {
     COUNTER_FUNCTIONS.contains(&function)
 }
 
-/// Samples of a series as several replicas saw it, joined as Thanos does.
+/// The replicas of a series, deduplicated by Thanos's penalty algorithm.
 pub(crate) struct PenaltySamples {
     replicas: Vec<Box<dyn Samples>>,
     counter: bool,
-    /// So long before what is read the choice between replicas begins.
+    /// How long before the read range the choice between replicas starts.
     lead_ms: i64,
-    /// Reads a pile that has aggregate chunks.
+    /// Reads a virtual replica that has aggregate chunks.
     read_chunks: Option<ReadChunks>,
 }
 
 impl PenaltySamples {
-    /// Joins the replicas of a series; with `counter` its values are lifted where the replica changes. The choice between replicas begins
-    /// `lead_ms` before what is read.
+    /// Joins the replicas of a series. With `counter`, values are raised where the replica changes so that they never
+    /// decrease. The choice between replicas starts `lead_ms` before the read range.
     pub(crate) fn new(replicas: Vec<Box<dyn Samples>>, counter: bool, lead_ms: i64) -> Self {
         Self {
             replicas,
@@ -50,39 +50,39 @@ impl PenaltySamples {
         let all = Box::new(ChunkSamples::new(chunks, "replica".into()));
         Self {
             read_chunks: Some(read_chunks),
-            ..Self::new(vec![all], lifts_counters(&hints.function), hints.lead_ms)
+            ..Self::new(vec![all], adjusts_counters(&hints.function), hints.lead_ms)
         }
     }
 
-    /// The chunks with something in the range, dealt so that those of one pile do not overlap.
-    fn piles(&self, range: TimeRange) -> Result<Vec<Vec<Chunk>>, SelectError> {
+    /// Distributes the chunks that overlap `range` over virtual replicas, within each of which chunks do not overlap.
+    fn virtual_replicas(&self, range: TimeRange) -> Result<Vec<Vec<Chunk>>, SelectError> {
         let mut chunks = self.chunks()?;
         chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
         chunks.dedup();
-        let mut piles: Vec<Vec<Chunk>> = Vec::new();
+        let mut virtual_replicas: Vec<Vec<Chunk>> = Vec::new();
         for chunk in chunks {
-            let fits = |pile: &&mut Vec<Chunk>| pile.last().is_none_or(|last| last.max_time < chunk.min_time);
-            match piles.iter_mut().find(fits) {
-                Some(pile) => pile.push(chunk),
-                None => piles.push(vec![chunk]),
+            let fits = |virtual_replica: &&mut Vec<Chunk>| virtual_replica.last().is_none_or(|last| last.max_time < chunk.min_time);
+            match virtual_replicas.iter_mut().find(fits) {
+                Some(virtual_replica) => virtual_replica.push(chunk),
+                None => virtual_replicas.push(vec![chunk]),
             }
         }
-        Ok(piles)
+        Ok(virtual_replicas)
     }
 }
 
 impl Samples for PenaltySamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
         let mut joined: Option<Vec<Sample>> = None;
-        let asked = range;
-        let range = TimeRange::new(asked.min.saturating_sub(self.lead_ms), asked.max);
-        for pile in self.piles(range)? {
+        let requested = range;
+        let range = TimeRange::new(requested.min.saturating_sub(self.lead_ms), requested.max);
+        for virtual_replica in self.virtual_replicas(range)? {
             let mut samples = SampleBuffer::default();
-            // What a counter has gained counts from the begin of its first chunk.
+            // A counter's increase is accumulated from the start of its first chunk.
             let span = if self.counter { TimeRange::ALL } else { range };
             match &self.read_chunks {
-                Some(read_chunks) => read_chunks(pile).read(span, &mut samples)?,
-                None => ChunkSamples::new(pile, "replica".into()).read(span, &mut samples)?,
+                Some(read_chunks) => read_chunks(virtual_replica).read(span, &mut samples)?,
+                None => ChunkSamples::new(virtual_replica, "replica".into()).read(span, &mut samples)?,
             }
             let mut samples = in_order(samples);
             if self.counter {
@@ -95,11 +95,11 @@ impl Samples for PenaltySamples {
             });
         }
         let joined = joined.unwrap_or_default().into_iter();
-        for sample in joined.filter(|sample| asked.contains(sample.at)) {
+        for sample in joined.filter(|sample| requested.contains(sample.at)) {
             match sample.value {
                 Value::Float { value, start } => buffer.push_float_started(sample.at, value, start),
                 Value::Histogram(mut histogram) => {
-                    // It may follow one of another replica.
+                    // The previous sample may come from another replica, so the reset hint is invalid.
                     histogram.forget_reset();
                     buffer.histograms.push(histogram);
                 }
@@ -122,7 +122,7 @@ impl Samples for PenaltySamples {
     }
 }
 
-/// A sample of either kind.
+/// A float or histogram sample.
 struct Sample {
     at: Timestamp,
     value: Value,
@@ -133,7 +133,7 @@ enum Value {
     Histogram(HistogramSample),
 }
 
-/// Both columns of a buffer in the order of time.
+/// Merges the floats and histograms of a buffer in time order.
 fn in_order(samples: SampleBuffer) -> Vec<Sample> {
     let SampleBuffer {
         timestamps,
@@ -158,7 +158,7 @@ fn in_order(samples: SampleBuffer) -> Vec<Sample> {
     all
 }
 
-/// Adds up what a counter gained, so that it never falls; what is no number is dropped. Histograms stay as they are.
+/// Removes counter resets by accumulating increases, and drops NaNs. Histograms are unchanged.
 fn without_resets(samples: Vec<Sample>) -> Vec<Sample> {
     let (mut total, mut last) = (0.0, None);
     let mut steady = Vec::with_capacity(samples.len());
@@ -179,13 +179,13 @@ fn without_resets(samples: Vec<Sample>) -> Vec<Sample> {
     steady
 }
 
-/// One of the two replicas that are joined.
+/// One of the two replicas being merged.
 struct Side {
     samples: std::iter::Peekable<std::vec::IntoIter<Sample>>,
-    /// How far behind the last sample taken its next one must lie.
+    /// How long after the last emitted sample this replica's next one must be, in milliseconds.
     penalty: i64,
-    /// What its counter is lifted by.
-    lift: f64,
+    /// The offset added to this replica's counter values.
+    offset: f64,
 }
 
 impl Side {
@@ -193,11 +193,11 @@ impl Side {
         Self {
             samples: samples.into_iter().peekable(),
             penalty: 0,
-            lift: 0.0,
+            offset: 0.0,
         }
     }
 
-    /// Passes over what comes too early, and tells the time of the next sample.
+    /// Skips the samples within the penalty after `last`, and returns the next timestamp.
     fn seek(&mut self, last: Option<Timestamp>) -> Option<Timestamp> {
         if let Some(last) = last {
             let earliest = last.saturating_add(1).saturating_add(self.penalty);
@@ -206,52 +206,52 @@ impl Side {
         self.samples.peek().map(|sample| sample.at)
     }
 
-    /// The next value, if it is a float.
+    /// Returns the next value with its offset, if it is a float.
     fn next_value(&mut self) -> Option<f64> {
         match self.samples.peek()?.value {
-            Value::Float { value, .. } => Some(value + self.lift),
+            Value::Float { value, .. } => Some(value + self.offset),
             Value::Histogram(_) => None,
         }
     }
 
-    /// Lifts the counter to where the answer already is.
-    fn lift_to(&mut self, last_value: f64) {
+    /// Raises the offset so that the next value is at least `last_value`.
+    fn raise_to(&mut self, last_value: f64) {
         if let Some(value) = self.next_value()
             && last_value > value
         {
-            self.lift += last_value - value;
+            self.offset += last_value - value;
         }
     }
 
     fn take(&mut self) -> Option<Sample> {
         self.samples.next().map(|mut sample| {
-            // Adding anything, even 0, would make an ordinary NaN of a stale marker.
+            // Adding anything, even 0, would turn a stale marker into an ordinary NaN.
             if let Value::Float { value, .. } = &mut sample.value
                 && !is_stale(*value)
             {
-                *value += self.lift;
+                *value += self.offset;
             }
             sample
         })
     }
 }
 
-/// Joins two replicas: the one that speaks goes on, the other may take over only two intervals after its last sample.
+/// Merges two replicas. The active one continues, and the other takes over only after a gap of two intervals.
 fn join(a: Vec<Sample>, b: Vec<Sample>, counter: bool) -> Vec<Sample> {
     let mut out: Vec<Sample> = Vec::with_capacity(a.len().max(b.len()));
     let (mut a, mut b) = (Side::new(a), Side::new(b));
-    let mut a_speaks = true;
+    let mut a_is_active = true;
     loop {
         let last = out.last().map(|sample| sample.at);
         let (at_a, at_b) = (a.seek(last), b.seek(last));
-        let a_spoke = a_speaks;
+        let a_was_active = a_is_active;
         match (at_a, at_b) {
             (None, None) => return out,
-            (Some(_), None) => a_speaks = true,
-            (None, Some(_)) => a_speaks = false,
+            (Some(_), None) => a_is_active = true,
+            (None, Some(_)) => a_is_active = false,
             (Some(at_a), Some(at_b)) => {
-                a_speaks = at_a <= at_b;
-                let (at, other) = if a_speaks { (at_a, &mut b) } else { (at_b, &mut a) };
+                a_is_active = at_a <= at_b;
+                let (at, other) = if a_is_active { (at_a, &mut b) } else { (at_b, &mut a) };
                 other.penalty = last.map_or(FIRST_PENALTY_MS, |last| at.saturating_sub(last).saturating_mul(2));
             }
         }
@@ -259,12 +259,12 @@ fn join(a: Vec<Sample>, b: Vec<Sample>, counter: bool) -> Vec<Sample> {
             Some(Value::Float { value, .. }) => Some(*value),
             Some(Value::Histogram(_)) | None => None,
         };
-        let speaker = if a_speaks { &mut a } else { &mut b };
-        speaker.penalty = 0;
-        if let Some(last_value) = last_value.filter(|_| counter && a_spoke != a_speaks) {
-            speaker.lift_to(last_value);
+        let active = if a_is_active { &mut a } else { &mut b };
+        active.penalty = 0;
+        if let Some(last_value) = last_value.filter(|_| counter && a_was_active != a_is_active) {
+            active.raise_to(last_value);
         }
-        out.extend(speaker.take());
+        out.extend(active.take());
     }
 }
 
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_speaks_until_it_has_a_gap_of_two_intervals() {
+    fn first_replica_is_used_until_a_gap_of_two_intervals() {
         let a = [
             (10_000, 1.0),
             (20_000, 2.0),
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_depends_on_where_the_choice_begins() {
+    fn chosen_replica_depends_on_the_lead_time() {
         let replica = |phase: i64| -> Box<dyn Samples> {
             let times: Vec<i64> = (0..20).map(|scrape| phase + scrape * 60_000).collect();
             let chunk = storage::chunk::encode_floats(&times, &[1.0; 20]);
@@ -324,19 +324,19 @@ mod tests {
             both.read(TimeRange::new(300_000, 500_000), &mut buffer).unwrap();
             buffer.timestamps
         };
-        // The first one gives way at once, since the first penalty is short.
+        // The first replica is dropped at once, because the initial penalty is short.
         assert_eq!(read(0), [310_000, 342_000, 402_000, 462_000]);
         assert_eq!(read(300_000), [342_000, 402_000, 462_000]);
     }
 
     #[test]
-    fn stale_markers_stay_stale() {
+    fn counter_adjustment_preserves_stale_markers() {
         let a = [(10_000, 1.0), (20_000, model::sample::STALE_NAN)];
         assert!(is_stale(joined(&a, &[(13_000, 1.0)], true)[1].1));
     }
 
     #[test]
-    fn resets_and_what_is_no_number_are_taken_out() {
+    fn without_resets_removes_resets_and_nans() {
         let samples = [(1, 5.0), (2, 7.0), (3, f64::NAN), (4, 1.0), (5, 4.0)];
         let steady: Vec<(i64, f64)> = without_resets(floats(&samples))
             .iter_mut()
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_never_fall_where_the_speaker_changes() {
+    fn counter_does_not_decrease_at_a_replica_switch() {
         let a = [(10_000, 100.0), (20_000, 200.0)];
         let b = [
             (13_000, 5.0),

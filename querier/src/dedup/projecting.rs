@@ -17,7 +17,7 @@ use std::sync::{
 };
 use storage::downsample::Projection;
 
-/// How one query reads downsampled data, and what it has met.
+/// How one query reads downsampled data, and what it has encountered so far.
 pub(crate) struct Downsampling {
     pub(crate) resolution: Resolution,
     lookback_ms: i64,

@@ -33,25 +33,25 @@ const LOOKUP_FAILURES_MAX: u32 = 3;
 
 /// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
 pub trait Resolve: Send + Sync {
-    /// The IP addresses of a host.
+    /// Returns the IP addresses of a host.
     fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>>;
 
-    /// Host and port of each target of a service (SRV).
+    /// Returns the host and port of each target of an SRV record.
     fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>>;
 }
 
-/// The name servers of this machine.
+/// A resolver that uses this machine's name servers.
 pub struct SystemDns(TokioResolver);
 
 impl SystemDns {
-    /// As /etc/resolv.conf and /etc/hosts say.
+    /// Creates a resolver from `/etc/resolv.conf` and `/etc/hosts`.
     pub fn new() -> anyhow::Result<Self> {
         let builder = TokioResolver::builder_tokio().context("read /etc/resolv.conf")?;
         Ok(Self(builder.build().context("set up DNS")?))
     }
 
     #[cfg(test)]
-    fn asking(server: std::net::SocketAddr) -> Self {
+    fn with_server(server: std::net::SocketAddr) -> Self {
         use hickory_resolver::{
             config::{NameServerConfig, ResolverConfig},
             net::runtime::TokioRuntimeProvider,
@@ -95,10 +95,10 @@ impl Resolve for SystemDns {
     }
 }
 
-/// A word of `--endpoint`, taken apart.
+/// A parsed value of `--endpoint`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Spec {
-    /// `host:port`, resolved by the connection itself.
+    /// `host:port`, resolved when connecting.
     Plain(String),
     /// `dns+host:port`: all addresses of the host.
     Addresses(String, u16),
@@ -127,17 +127,17 @@ impl Spec {
                 name => Ok(Spec::Services(name.to_owned(), port)),
             };
         }
-        let (dns, place) = match text.strip_prefix("dns+").or_else(|| text.strip_prefix("dnsdualstack+")) {
-            Some(place) => (true, place),
+        let (dns, host_port) = match text.strip_prefix("dns+").or_else(|| text.strip_prefix("dnsdualstack+")) {
+            Some(host_port) => (true, host_port),
             None => (false, text),
         };
-        let parts = place
+        let parts = host_port
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         match parts {
             Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => Ok(match dns {
                 true => Spec::Addresses(host.to_owned(), port),
-                false => Spec::Plain(place.to_owned()),
+                false => Spec::Plain(host_port.to_owned()),
             }),
             _ => Err(format!(
                 "invalid endpoint {text:?}: expected HOST:PORT, dns+HOST:PORT or dnssrv+NAME"
@@ -201,7 +201,7 @@ pub struct Discovery {
     files: Vec<PathBuf>,
     fs: Arc<dyn Fs>,
     dns: Arc<dyn Resolve>,
-    /// What each name and each file gave last.
+    /// The last result of each DNS name, and below of each file.
     names: BTreeMap<Spec, Vec<String>>,
     listed: BTreeMap<PathBuf, Listed>,
     /// Consecutive failed lookups of each name.
@@ -215,7 +215,7 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// For the endpoints of the settings; an address that cannot be one is an error here, in a file it is logged.
+    /// Creates the discovery for `targets`. An invalid address in a flag is an error; one in a file is logged later.
     pub fn new(targets: &impl ToTargets, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
         let (flag_tls, targets) = (targets.to_endpoint_tls(), targets.to_targets());
         let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
@@ -281,7 +281,7 @@ impl Discovery {
         set.set_discovery_gaps(self.gaps.clone());
     }
 
-    /// The addresses as they are now.
+    /// Rereads the files, resolves the names and returns the current addresses.
     pub async fn addresses(&mut self) -> BTreeSet<String> {
         self.gaps.clear();
         self.tls.clear();
@@ -372,12 +372,12 @@ impl Discovery {
     }
 }
 
-/// The name by which an endpoint that was never found is missed.
+/// Returns the placeholder address under which an unresolved endpoint is reported as failed.
 fn unresolved(spec: &Spec) -> String {
     match spec {
         Spec::Plain(address) => address.clone(),
         Spec::Addresses(host, port) => join(host, *port),
-        // The port is not known; whatever stands there cannot be reached.
+        // The port is unknown; port 0 is never reachable.
         Spec::Services(name, _) => join(name, 0),
     }
 }
@@ -487,7 +487,7 @@ pub fn check(targets: &Targets, fs: &dyn Fs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keeps the set as the discovery finds it, until `stop`. The answer turns true after the first round.
+/// Updates `set` from `discovery` every `interval` until `stop`. The returned channel turns true after the first round.
 pub fn follow(
     mut discovery: Discovery,
     set: Arc<EndpointSet>,
@@ -495,7 +495,7 @@ pub fn follow(
     env: &Env,
     stop: CancellationToken,
 ) -> watch::Receiver<bool> {
-    let (told, first_round) = watch::channel(false);
+    let (sender, first_round) = watch::channel(false);
     let clock = env.clock.clone();
     set.set_discovery_gaps(vec!["endpoint discovery has not finished yet".to_owned()]);
     let follow = async move {
@@ -505,7 +505,7 @@ pub fn follow(
                 set.probe_all().await;
             };
             tokio::select! { () = round => {}, () = stop.cancelled() => return }
-            told.send_replace(true);
+            sender.send_replace(true);
             tokio::select! { () = clock.sleep(interval) => {}, () = stop.cancelled() => return }
         }
     };

@@ -1,14 +1,13 @@
-//! Whether an endpoint is worth asking: what it said of itself last, and a circuit breaker.
+//! The health of an endpoint: its last `Info` response and a circuit breaker.
 //!
 //! Reads fail at once in two cases:
-//!
 //! - The last `Info` call failed. Read errors only bring that call forward, because an error may be specific to one
 //!   query, tenant or block, and gRPC status codes do not reliably tell which.
 //! - Several reads in a row timed out. The breaker then opens for a period that doubles. A successful `Info` call
 //!   closes it early only if the previous one failed, which indicates a restart.
 //!
-//! Processes come back within seconds, and until then the answers of others may lack something. So one that is not asked for anything is
-//! asked what it is by the questions themselves, by one of them every now and then, which does not wait long.
+//! Processes restart within seconds, and results may be incomplete until that is noticed. So while an endpoint is
+//! skipped, an occasional query rechecks it with an `Info` call that has a short timeout.
 
 use model::{
     label::Labels,
@@ -19,100 +18,100 @@ use model::{
 use proto::thanos::EndpointInfo;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// Failures in a row that open the breaker.
+/// The number of consecutive failures that opens the breaker.
 const FAILURES_MAX: u32 = 3;
 
-/// How long it stays open at first, and at most.
+/// The initial and the maximum time that the breaker stays open.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// How often questions look whether an endpoint is back.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// The interval at which queries recheck a failed endpoint.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What is known of an endpoint.
+/// The health state of one endpoint.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Health {
-    /// What it said of itself last.
+    /// The last successful `Info` response.
     pub(super) info: Option<Arc<EndpointInfo>>,
-    /// Why it did not say anything when it was asked last.
+    /// The error of the last `Info` call, if it failed.
     down: Option<String>,
-    /// When that was.
+    /// The time of the last `Info` call.
     checked: Timestamp,
     /// Reads in a row that returned an error.
     errors: u32,
     /// Reads in a row that timed out, and the last reason.
     failures: u32,
     failure: String,
-    /// Whose reads those were, up to [`FAILURES_MAX`] tenants.
+    /// The tenants of the reads that timed out, at most [`FAILURES_MAX`].
     slow_tenants: BTreeSet<Tenant>,
-    /// Until when it is not asked, on the monotonic clock.
-    closed_until: Duration,
-    /// From when on a question looks whether it is back; `None` while there is no reason to.
-    look_from: Option<Duration>,
+    /// The monotonic time until which the breaker is open.
+    open_until: Duration,
+    /// The monotonic time from which a query should recheck the endpoint; `None` while it is healthy.
+    recheck_from: Option<Duration>,
 }
 
-/// What an endpoint is and how it does, for status pages.
+/// The description and health of an endpoint, for status pages.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointStatus {
-    /// Its address.
+    /// The address, as `host:port`.
     pub address: String,
-    /// What kind of component it is; empty until it answered once.
+    /// The component type; empty until the endpoint has responded once.
     pub component: String,
-    /// External labels of what it holds.
+    /// The external label sets of its data.
     pub label_sets: Vec<Labels>,
-    /// The span of what it holds.
+    /// The time range of its data.
     pub range: TimeRange,
-    /// When it was asked last what it holds, 0 when never.
+    /// The time of the last `Info` call; 0 if there was none.
     pub last_check: Timestamp,
-    /// Why it is not used, if so.
+    /// The reason why the endpoint is not queried, if any.
     pub error: Option<String>,
 }
 
 impl Health {
-    /// It answered what it holds.
-    pub(super) fn described(&mut self, info: EndpointInfo, now: Timestamp) {
+    /// Records a successful `Info` call.
+    pub(super) fn info_succeeded(&mut self, info: EndpointInfo, now: Timestamp) {
         self.info = Some(Arc::new(info));
         if self.down.take().is_some() {
             self.served();
         }
-        self.look_from = None;
+        self.recheck_from = None;
         self.checked = now;
     }
 
-    /// It did not answer what it holds. `monotonic` is the time now.
-    pub(super) fn silent(&mut self, error: &SelectError, now: Timestamp, monotonic: Duration) {
+    /// Records a failed `Info` call. `monotonic` is the current time.
+    pub(super) fn info_failed(&mut self, error: &SelectError, now: Timestamp, monotonic: Duration) {
         self.down = Some(error.to_string());
-        self.look_from = Some(monotonic.saturating_add(LOOK_PAUSE));
+        self.recheck_from = Some(monotonic.saturating_add(RECHECK_INTERVAL));
         self.checked = now;
     }
 
-    /// Whether a question should look if the endpoint is back.
-    pub(super) fn wants_look(&self, monotonic: Duration) -> bool {
-        self.look_from.is_some_and(|from| monotonic >= from)
+    /// Returns whether a query should recheck the endpoint.
+    pub(super) fn recheck_is_due(&self, monotonic: Duration) -> bool {
+        self.recheck_from.is_some_and(|from| monotonic >= from)
     }
 
-    /// The same, leaving it to this question alone.
-    pub(super) fn take_look(&mut self, monotonic: Duration) -> bool {
-        let is_due = self.wants_look(monotonic);
+    /// Like `recheck_is_due`, but claims the recheck so that no other query makes it.
+    pub(super) fn claim_recheck(&mut self, monotonic: Duration) -> bool {
+        let is_due = self.recheck_is_due(monotonic);
         if is_due {
-            self.look_from = Some(monotonic.saturating_add(LOOK_PAUSE));
+            self.recheck_from = Some(monotonic.saturating_add(RECHECK_INTERVAL));
         }
         is_due
     }
 
-    /// A read ended well.
+    /// Records a successful read.
     pub(super) fn served(&mut self) {
         self.errors = 0;
         self.failures = 0;
         self.slow_tenants.clear();
-        self.closed_until = Duration::ZERO;
+        self.open_until = Duration::ZERO;
     }
 
     /// A read returned an error. After several, the next query checks whether the endpoint is still up.
     pub(super) fn returned_error(&mut self, monotonic: Duration) {
         self.errors = self.errors.saturating_add(1);
         if self.errors >= FAILURES_MAX {
-            self.look_from.get_or_insert(monotonic);
+            self.recheck_from.get_or_insert(monotonic);
         }
     }
 
@@ -122,13 +121,13 @@ impl Health {
         self.failure = error.to_string();
         if let Some(over) = self.failures.checked_sub(FAILURES_MAX) {
             let pause = PAUSE_MIN.saturating_mul(1 << over.min(10)).min(PAUSE_MAX);
-            self.closed_until = monotonic.saturating_add(pause);
-            // It may be gone altogether, and then be back before the pause is over.
-            self.look_from.get_or_insert(monotonic);
+            self.open_until = monotonic.saturating_add(pause);
+            // The process may be down, and may restart before the breaker closes.
+            self.recheck_from.get_or_insert(monotonic);
         }
     }
 
-    /// Notes whose read timed out.
+    /// Records the tenant of a read that timed out.
     pub(super) fn was_slow_for(&mut self, tenant: &Tenant) {
         if self.slow_tenants.len() < FAILURES_MAX as usize {
             self.slow_tenants.insert(tenant.clone());
@@ -141,12 +140,12 @@ impl Health {
         self.down.is_none() && (1..FAILURES_MAX as usize).contains(&slow.len()) && !slow.contains(tenant)
     }
 
-    /// Errs when asking is pointless now.
+    /// Fails if the endpoint is down or its breaker is open.
     pub(super) fn check(&self, monotonic: Duration) -> Result<(), SelectError> {
         if let Some(reason) = &self.down {
             return Err(SelectError::Unavailable(reason.clone()));
         }
-        if monotonic < self.closed_until {
+        if monotonic < self.open_until {
             let text = format!(
                 "circuit breaker open after {} consecutive failures: {}",
                 self.failures, self.failure
@@ -174,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_in_a_row_open_the_breaker_for_a_while_that_doubles() {
+    fn consecutive_timeouts_open_the_breaker_for_a_doubling_period() {
         let mut health = Health::default();
         let error = SelectError::Unavailable("broken pipe".into());
         let at = Duration::from_secs(100);
@@ -202,23 +201,23 @@ mod tests {
     }
 
     #[test]
-    fn now_and_then_a_question_looks_whether_it_is_back() {
+    fn one_query_per_interval_rechecks_a_failed_endpoint() {
         let (mut health, at) = (Health::default(), Duration::from_secs(100));
         let error = SelectError::Unavailable("connection refused".into());
-        assert!(!health.take_look(at), "nothing is wrong");
-        health.silent(&error, 1, at);
-        assert!(!health.take_look(at), "it was asked just now");
-        assert!(health.take_look(at + LOOK_PAUSE));
-        assert!(!health.take_look(at + LOOK_PAUSE), "another question does");
-        assert!(health.take_look(at + LOOK_PAUSE * 2));
-        // Reads find out first that a process is gone.
+        assert!(!health.claim_recheck(at), "nothing is wrong");
+        health.info_failed(&error, 1, at);
+        assert!(!health.claim_recheck(at), "it was asked just now");
+        assert!(health.claim_recheck(at + RECHECK_INTERVAL));
+        assert!(!health.claim_recheck(at + RECHECK_INTERVAL), "another question does");
+        assert!(health.claim_recheck(at + RECHECK_INTERVAL * 2));
+        // Reads may notice an outage before the next `Info` call does.
         let mut health = Health::default();
         (0..FAILURES_MAX).for_each(|_| health.failed(&error, at));
-        assert!(health.take_look(at));
+        assert!(health.claim_recheck(at));
     }
 
     #[test]
-    fn a_process_that_came_back_is_asked_at_once() {
+    fn breaker_closes_at_once_after_a_restart() {
         let (mut health, at) = (Health::default(), Duration::from_secs(100));
         let error = SelectError::Unavailable("broken pipe".into());
         let info = EndpointInfo {
@@ -232,15 +231,15 @@ mod tests {
             isolates_tenants: true,
         };
         (0..20).for_each(|_| health.failed(&error, at));
-        health.described(info.clone(), 1);
+        health.info_succeeded(info.clone(), 1);
         assert!(
             health.check(at).is_err(),
             "it answers what it is, and fails at what it is asked for"
         );
-        health.silent(&error, 2, at);
-        health.described(info, 3);
+        health.info_failed(&error, 2, at);
+        health.info_succeeded(info, 3);
         assert_eq!(health.check(at), Ok(()));
-        assert!(!health.take_look(at + PAUSE_MAX));
+        assert!(!health.claim_recheck(at + PAUSE_MAX));
     }
 
     #[test]

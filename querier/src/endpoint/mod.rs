@@ -1,8 +1,9 @@
-//! Other processes as sources: everything that speaks StoreAPI, of Narthex or of Thanos.
+//! Remote sources: any Narthex or Thanos process that serves StoreAPI.
 //!
-//! The node finds addresses and hands them to an [`EndpointSet`], which keeps one [`Endpoint`] for each, asks it from time to time
-//! what it holds, and puts it into the fan-out. An endpoint is asked only for what it may hold. One that does not answer is never
-//! left out in silence: it fails at once, and the fan-out says what that means for the answer.
+//! The node discovers addresses and passes them to an [`EndpointSet`]. The set keeps one [`Endpoint`] per address,
+//! probes it periodically with `Info`, and adds it to the fan-out. An endpoint is queried only for data that it may
+//! hold. An unresponsive one is never skipped silently: it fails at once, and the fan-out decides what that means for
+//! the result.
 
 mod health;
 mod metrics;
@@ -22,18 +23,18 @@ use promql::ast::ParserOptions;
 use proto::{grpc::security::Security, thanos::ClientTls};
 use std::time::Duration;
 
-/// How endpoints are spoken to.
+/// Settings for connections to endpoints.
 #[derive(Debug, Clone)]
 pub struct EndpointSettings {
-    /// How long one call, or one batch of an answer, may take.
+    /// The timeout of one call, or of one batch of a streamed response.
     pub timeout: Duration,
-    /// Certificates; `None` speaks in the clear.
+    /// TLS settings; `None` for plain text.
     pub tls: Option<ClientTls>,
-    /// How nodes of the same cluster speak to each other; for endpoints that are such nodes, instead of `tls`.
+    /// The TLS settings between nodes of one cluster. Used instead of `tls` for endpoints that are such nodes.
     pub between_nodes: Option<Security>,
-    /// The external label by which components that know no tenants, such as Thanos's, say whose a series is.
+    /// The external label that identifies a series' tenant on components without tenant isolation, such as Thanos's.
     pub tenant_label: String,
-    /// Whose the series without that label are.
+    /// The tenant of series without that label.
     pub default_tenant: Tenant,
 }
 
@@ -49,7 +50,7 @@ impl Default for EndpointSettings {
     }
 }
 
-/// The selectors of an expression, which is how StoreAPI asks for exemplars.
+/// Returns the selectors of a PromQL expression, the form in which StoreAPI requests exemplars.
 pub fn selectors_of(query: &str) -> Result<Vec<Vec<Matcher>>, String> {
     let expr =
         promql::parse::parse(query, ParserOptions::default()).map_err(|error| {

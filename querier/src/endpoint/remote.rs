@@ -1,4 +1,4 @@
-//! An endpoint as a source.
+//! A StoreAPI endpoint as a source of series.
 
 mod lookup;
 mod by_block;
@@ -39,10 +39,10 @@ use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::ChunkSamples;
 
-/// How long a question waits for an endpoint that may be back.
-const LOOK_TIME_MAX: Duration = Duration::from_millis(100);
+/// How long a query waits when it rechecks a failed endpoint.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A process that speaks StoreAPI. Clones share everything.
+/// A process that serves StoreAPI. Clones share the connection and health state.
 #[derive(Clone)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -63,7 +63,7 @@ struct Shared {
 }
 
 impl Endpoint {
-    /// The endpoint at `host:port`. Nothing is sent yet. Must be called inside of the runtime.
+    /// Creates the endpoint at `host:port` without connecting. Must be called inside the Tokio runtime.
     pub fn new(address: &str, settings: EndpointSettings, env: &Env) -> Result<Self, String> {
         Self::verified(address, settings, env, None)
     }
@@ -97,7 +97,7 @@ impl Endpoint {
         })
     }
 
-    /// Its address.
+    /// Returns the address, as `host:port`.
     pub fn address(&self) -> &str {
         &self.shared.address
     }
@@ -106,7 +106,7 @@ impl Endpoint {
         &self.shared.calls
     }
 
-    /// Asks what it holds. Call it from time to time; questions rely on the last answer, and fail at once while there is none.
+    /// Calls `Info`. Call it periodically: queries rely on the last response, and fail at once after a failed probe.
     pub async fn probe(&self) -> Result<(), SelectError> {
         let info = self.shared.probe().await?;
         if info.isolates_tenants && info.component == "store" {
@@ -136,7 +136,7 @@ impl Endpoint {
         self.shared.client.roster()
     }
 
-    /// What it is and how it does.
+    /// Returns the description and health of the endpoint.
     pub fn status(&self) -> EndpointStatus {
         let shared = &self.shared;
         shared
@@ -160,7 +160,7 @@ impl SelectTenants for Endpoint {
         })
     }
 
-    /// StoreAPI does not tell.
+    /// Returns no tenants, because StoreAPI cannot list them.
     fn tenants(&self) -> Vec<Tenant> {
         Vec::new()
     }
@@ -170,23 +170,23 @@ impl Shared {
     async fn probe(&self) -> Result<Arc<EndpointInfo>, SelectError> {
         let answer = self.within(self.watch_if(false, self.client.info())).await;
         self.calls.count(answer.as_ref().err());
-        self.told_of_itself(answer)
+        self.record_info(answer)
     }
 
-    /// Remembers what it said of itself.
-    fn told_of_itself(&self, answer: Result<EndpointInfo, SelectError>) -> Result<Arc<EndpointInfo>, SelectError> {
+    /// Records the outcome of an `Info` call.
+    fn record_info(&self, answer: Result<EndpointInfo, SelectError>) -> Result<Arc<EndpointInfo>, SelectError> {
         let (now, monotonic) = (self.env.clock.now(), self.env.clock.monotonic());
         let mut health = self.health.write();
         match answer.and_then(|info| self.check_component(info)) {
             Ok(info) => {
-                health.described(info, now);
+                health.info_succeeded(info, now);
                 health
                     .info
                     .clone()
                     .ok_or_else(|| SelectError::Unavailable("no response".to_owned()))
             }
             Err(error) => {
-                health.silent(&error, now, monotonic);
+                health.info_failed(&error, now, monotonic);
                 Err(error)
             }
         }
@@ -204,7 +204,7 @@ impl Shared {
         Err(SelectError::Unavailable(text))
     }
 
-    /// Waits for `answer`, not longer than an endpoint may take.
+    /// Awaits `response` within the endpoint timeout.
     async fn within<T>(&self, answer: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
         let timeout = self.settings.timeout;
         match select(pin!(answer), pin!(self.env.clock.sleep(timeout))).await {
@@ -216,21 +216,21 @@ impl Shared {
         }
     }
 
-    /// Looks whether it is back, if it is time to. One that takes its time is found by the next probe.
-    async fn look(&self) {
+    /// Rechecks a failed endpoint if that is due. One that responds too slowly is left to the next probe.
+    async fn recheck(&self) {
         let monotonic = self.env.clock.monotonic();
-        if !self.health.read().wants_look(monotonic) || !self.health.write().take_look(monotonic) {
+        if !self.health.read().recheck_is_due(monotonic) || !self.health.write().claim_recheck(monotonic) {
             return;
         }
-        let enough = self.env.clock.sleep(LOOK_TIME_MAX);
+        let enough = self.env.clock.sleep(RECHECK_TIMEOUT);
         if let Either::Left((answer, _)) = select(pin!(self.client.info()), enough).await {
-            let _ = self.told_of_itself(answer);
+            let _ = self.record_info(answer);
         }
     }
 
-    /// What it said of itself; a question that comes before the first probe asks for it.
+    /// Returns the last `Info` response, probing first if there is none yet. Fails if the endpoint is unhealthy.
     async fn info(&self) -> Result<Arc<EndpointInfo>, SelectError> {
-        self.look().await;
+        self.recheck().await;
         let health = self.health.read().clone();
         if !quota::current().is_some_and(|lease| health.exempts(lease.tenant())) {
             health.check(self.env.clock.monotonic())?;
@@ -244,7 +244,7 @@ impl Shared {
         }
     }
 
-    /// Waits for a call, and remembers how it went.
+    /// Awaits a call and records its outcome in the health state.
     async fn call<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let answer = self.begin(call).await?;
         self.health.write().served();
@@ -259,7 +259,7 @@ impl Shared {
         self.call(self.watch_if(false, Box::pin(call))).await
     }
 
-    /// Waits for a call whose success says little yet, such as one that opens a stream; remembers only if it failed.
+    /// Awaits a call whose success proves little, such as opening a stream, and records only a failure.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let in_time = self.within(async { Ok(call.await) }).await;
         self.calls.count(in_time.as_ref().and_then(Result::as_ref).err());
@@ -275,7 +275,7 @@ impl Shared {
     }
 }
 
-/// What one tenant may read from an endpoint.
+/// One tenant's view of an endpoint.
 #[derive(Clone)]
 struct RemoteSelect {
     endpoint: Arc<Shared>,
@@ -298,7 +298,7 @@ enum Reach {
 }
 
 impl RemoteSelect {
-    /// How to ask; `None` when there is nothing to ask for.
+    /// Returns how to query the endpoint; `None` if it cannot hold matching data.
     async fn scope(
         &self,
         matchers: &[Matcher],
@@ -401,17 +401,17 @@ impl RemoteSelect {
         Ok(self.in_order(list))
     }
 
-    /// Lists come sorted from those who keep the contract.
+    /// Sorts and deduplicates a list, in case the endpoint did not, and names the endpoint in its warnings.
     fn in_order(&self, mut list: LabelList) -> LabelList {
         list.items.sort();
         list.items.dedup();
-        self.told(list)
+        self.with_origin(list)
     }
 
-    /// The list with the endpoint's name in its warnings.
-    fn told<T>(&self, mut list: Listed<T>) -> Listed<T> {
+    /// Prefixes the list's warnings with the endpoint's name.
+    fn with_origin<T>(&self, mut list: Listed<T>) -> Listed<T> {
         for warning in &mut list.warnings {
-            *warning = self.endpoint.told(warning);
+            *warning = self.endpoint.with_origin(warning);
         }
         list
     }
@@ -454,25 +454,25 @@ impl RemoteSelect {
         for series in &mut found.items {
             series.labels = series.labels.without(|name| without.iter().any(|label| label == name));
         }
-        Ok(self.told(found))
+        Ok(self.with_origin(found))
     }
 
     async fn metadata_inner(&self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
         let endpoint = &self.endpoint;
-        // A component that does not know tenants would show those of all.
+        // A component without tenant isolation would return the metadata of all tenants.
         let info = endpoint.info().await?;
         let own = info.isolates_tenants || self.tenant == endpoint.settings.default_tenant;
         if !info.serves_metadata || !own {
             return Ok(Listed::default());
         }
         let found = endpoint.client.metadata(&self.tenant, family.as_deref());
-        Ok(self.told(endpoint.call_watched(found).await?))
+        Ok(self.with_origin(endpoint.call_watched(found).await?))
     }
 }
 
 impl Shared {
-    /// A warning of the endpoint, with its name.
-    fn told(&self, warning: &str) -> String {
+    /// Prefixes a warning with the endpoint's name.
+    fn with_origin(&self, warning: &str) -> String {
         format!("{}: {warning}", self.origin)
     }
 }
@@ -536,21 +536,21 @@ impl Select for RemoteSelect {
     }
 }
 
-/// An answer of an endpoint, frame by frame.
+/// A streamed Series response, read frame by frame.
 struct RemoteSet {
     endpoint: Arc<Shared>,
-    /// `None` after the end.
+    /// `None` once the stream has ended.
     stream: Option<SeriesStream>,
-    /// Whether it is part of a divided read, which can turn to other sources.
+    /// Whether it is part of a read with a block assignment, which can fall back to other sources.
     is_divided: bool,
-    /// The last series of the frame before: more of its chunks may follow.
+    /// The last series of the previous frame, which the next frame may continue.
     pending: Option<(Labels, Vec<Chunk>)>,
     warnings: Vec<String>,
     blocks: Vec<String>,
 }
 
 impl RemoteSet {
-    /// The series that are complete after the next frame.
+    /// Reads frames until at least one series is complete, and returns the complete series.
     async fn next_batch(&mut self) -> Result<Vec<Series>, SelectError> {
         let mut out = Vec::new();
         while out.is_empty() {
@@ -603,7 +603,7 @@ impl SeriesSet for RemoteSet {
     fn warnings(&self) -> Vec<String> {
         self.warnings
             .iter()
-            .map(|warning| self.endpoint.told(warning))
+            .map(|warning| self.endpoint.with_origin(warning))
             .collect()
     }
 

@@ -1,7 +1,8 @@
-//! What to ask an endpoint on behalf of a tenant: nothing when it cannot hold the answer, and never for another tenant's series.
+//! Scopes a tenant's request to an endpoint: skips endpoints that cannot hold matching data, and excludes other
+//! tenants' series.
 //!
-//! Narthex's processes keep tenants apart by themselves. Thanos's components show everything to everyone; there the tenant is an
-//! external label, so a matcher on it is added to each question and the label is taken off the answer.
+//! Narthex processes isolate tenants themselves. Thanos components return all data, with the tenant as an external
+//! label, so a matcher on that label is added to each request and the label is removed from the response.
 
 use super::EndpointSettings;
 use crate::narrowed::tenant_matcher;
@@ -15,16 +16,16 @@ use model::{
 };
 use proto::thanos::EndpointInfo;
 
-/// How to ask.
+/// A request adapted to one endpoint.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Scope {
-    /// The question's matchers, and the one that keeps other tenants out.
+    /// The request's matchers, plus the one that excludes other tenants.
     pub(super) matchers: Vec<Matcher>,
-    /// Labels to take off the answer.
+    /// The labels to remove from the response.
     pub(super) without: Vec<String>,
 }
 
-/// How to ask for `matchers` in `range`; `None` when the endpoint cannot hold any of it.
+/// Adapts a request for `matchers` in `range` to an endpoint; `None` if the endpoint cannot hold matching data.
 pub(super) fn scope(
     info: &EndpointInfo,
     settings: &EndpointSettings,
@@ -42,13 +43,13 @@ pub(super) fn scope(
         false => hidden_labels(info, settings),
     };
     let is_hidden = |matcher: &Matcher| without.iter().any(|name| **name == *matcher.name);
-    let (on_hidden, mut asked): (Vec<Matcher>, Vec<Matcher>) = matchers.iter().cloned().partition(is_hidden);
+    let (on_hidden, mut scoped): (Vec<Matcher>, Vec<Matcher>) = matchers.iter().cloned().partition(is_hidden);
     if !on_hidden.iter().all(Matcher::matches_empty) {
         return Ok(None);
     }
     let label = &settings.tenant_label;
     if without.contains(label) {
-        asked.push(tenant_matcher(
+        scoped.push(tenant_matcher(
             label,
             std::slice::from_ref(tenant),
             Some(&settings.default_tenant),
@@ -56,8 +57,8 @@ pub(super) fn scope(
     } else if !info.isolates_tenants && !tenant.is_all() && *tenant != settings.default_tenant {
         return Ok(None);
     }
-    if !info.isolates_tenants && is_unanchored(info, &asked) {
-        asked.push(Matcher::not_equal(METRIC_NAME, ""));
+    if !info.isolates_tenants && is_unanchored(info, &scoped) {
+        scoped.push(Matcher::not_equal(METRIC_NAME, ""));
     }
     let may_hold = |set: &Labels| {
         let fits = |matcher: &Matcher| set.get(&matcher.name).is_none_or(|value| matcher.matches(value));
@@ -66,13 +67,13 @@ pub(super) fn scope(
         let hides_copies = !tenant.is_all() && set.get(label).is_some();
         let is_unshown = |name: &str| name == label || (hides_copies && COPY_LABELS.contains(&name));
         let concerns = |matcher: &&Matcher| !(info.isolates_tenants && is_unshown(&matcher.name));
-        asked.iter().filter(concerns).all(fits)
+        scoped.iter().filter(concerns).all(fits)
     };
     if !is_member && !info.label_sets.is_empty() && !info.label_sets.iter().any(may_hold) {
         return Ok(None);
     }
     Ok(Some(Scope {
-        matchers: asked,
+        matchers: scoped,
         without,
     }))
 }
@@ -132,21 +133,21 @@ mod tests {
         }
     }
 
-    fn ask(info: &EndpointInfo, tenant: &str, matchers: &[Matcher], range: TimeRange) -> Option<Scope> {
+    fn scope_for(info: &EndpointInfo, tenant: &str, matchers: &[Matcher], range: TimeRange) -> Option<Scope> {
         let tenant = Tenant::new(tenant).unwrap();
         scope(info, &EndpointSettings::default(), &tenant, matchers, range).unwrap()
     }
 
     #[test]
-    fn endpoints_are_asked_only_for_what_they_may_hold() {
+    fn endpoint_is_skipped_if_its_labels_or_range_cannot_match() {
         let eu = info(true, &[&[("region", "eu")], &[("region", "us")]]);
         let up = Matcher::equal("__name__", "up");
         let region = |value| [up.clone(), Matcher::equal("region", value)];
-        assert!(ask(&eu, "a", &region("us"), TimeRange::ALL).is_some());
-        assert!(ask(&eu, "a", &region("asia"), TimeRange::ALL).is_none());
-        assert!(ask(&eu, "a", &region("us"), TimeRange::new(0, 99)).is_none());
-        assert!(ask(&eu, "a", &region("us"), TimeRange::new(200, 300)).is_some());
-        assert!(ask(&info(true, &[]), "a", &region("asia"), TimeRange::ALL).is_some());
+        assert!(scope_for(&eu, "a", &region("us"), TimeRange::ALL).is_some());
+        assert!(scope_for(&eu, "a", &region("asia"), TimeRange::ALL).is_none());
+        assert!(scope_for(&eu, "a", &region("us"), TimeRange::new(0, 99)).is_none());
+        assert!(scope_for(&eu, "a", &region("us"), TimeRange::new(200, 300)).is_some());
+        assert!(scope_for(&info(true, &[]), "a", &region("asia"), TimeRange::ALL).is_some());
     }
 
     #[test]
@@ -157,12 +158,12 @@ mod tests {
             ..EndpointSettings::default()
         };
         let new_tenant = Tenant::new("b").unwrap();
-        let ask = |matcher| scope(&receive, &member, &new_tenant, &[matcher], TimeRange::ALL).unwrap();
-        let asked = ask(Matcher::not_equal("receive_replica", "1")).unwrap();
-        assert_eq!(asked.without, ["receive_replica", "tenant_id"]);
-        assert_eq!(asked.matchers, [Matcher::equal("tenant_id", "b")]);
-        assert_eq!(ask(Matcher::equal("receive_replica", "1")), None);
-        assert_eq!(ask(Matcher::equal("replica", "db1")).unwrap().matchers.len(), 2);
+        let scope_for = |matcher| scope(&receive, &member, &new_tenant, &[matcher], TimeRange::ALL).unwrap();
+        let scoped = scope_for(Matcher::not_equal("receive_replica", "1")).unwrap();
+        assert_eq!(scoped.without, ["receive_replica", "tenant_id"]);
+        assert_eq!(scoped.matchers, [Matcher::equal("tenant_id", "b")]);
+        assert_eq!(scope_for(Matcher::equal("receive_replica", "1")), None);
+        assert_eq!(scope_for(Matcher::equal("replica", "db1")).unwrap().matchers.len(), 2);
     }
 
     #[test]
@@ -170,7 +171,7 @@ mod tests {
         let mut querier = info(false, &[&[("cluster", "x")], &[("tenant_id", "a")]]);
         querier.component = "query".into();
         let last = |matchers: &[Matcher]| {
-            ask(&querier, "default-tenant", matchers, TimeRange::ALL)
+            scope_for(&querier, "default-tenant", matchers, TimeRange::ALL)
                 .unwrap()
                 .matchers
                 .pop()
@@ -195,20 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn a_component_without_tenants_is_asked_for_one_tenant_only() {
+    fn thanos_component_is_queried_for_one_tenant_only() {
         let up = [Matcher::equal("__name__", "up")];
         let receive = info(false, &[&[("tenant_id", "a")], &[("tenant_id", "b")]]);
-        let asked = ask(&receive, "a", &up, TimeRange::ALL).unwrap();
-        assert_eq!(asked.matchers, [up[0].clone(), Matcher::equal("tenant_id", "a")]);
-        assert_eq!(asked.without, ["tenant_id"]);
-        assert!(ask(&receive, "c", &up, TimeRange::ALL).is_none());
+        let scoped = scope_for(&receive, "a", &up, TimeRange::ALL).unwrap();
+        assert_eq!(scoped.matchers, [up[0].clone(), Matcher::equal("tenant_id", "a")]);
+        assert_eq!(scoped.without, ["tenant_id"]);
+        assert!(scope_for(&receive, "c", &up, TimeRange::ALL).is_none());
         let sidecar = info(false, &[&[("cluster", "x")]]);
-        assert!(ask(&sidecar, "a", &up, TimeRange::ALL).is_none());
-        let asked = ask(&sidecar, "default-tenant", &up, TimeRange::ALL).unwrap();
-        assert_eq!((asked.matchers.len(), asked.without.len()), (1, 0));
+        assert!(scope_for(&sidecar, "a", &up, TimeRange::ALL).is_none());
+        let scoped = scope_for(&sidecar, "default-tenant", &up, TimeRange::ALL).unwrap();
+        assert_eq!((scoped.matchers.len(), scoped.without.len()), (1, 0));
         let mixed = info(false, &[&[("cluster", "x")], &[("tenant_id", "default-tenant")]]);
-        let asked = ask(&mixed, "default-tenant", &up, TimeRange::ALL).unwrap();
-        let own = &asked.matchers[1];
+        let scoped = scope_for(&mixed, "default-tenant", &up, TimeRange::ALL).unwrap();
+        let own = &scoped.matchers[1];
         assert!(own.matches("") && own.matches("default-tenant") && !own.matches("a"));
         assert_eq!(escaped("a.b(*)"), "a\\.b\\(\\*\\)");
     }

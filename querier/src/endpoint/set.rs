@@ -1,4 +1,4 @@
-//! The endpoints that somebody listed, as one group of the fan-out.
+//! A set of endpoints that forms one group of the fan-out.
 
 use super::{Endpoint, EndpointSettings, EndpointStatus};
 use crate::fanout::{Fanout, Source};
@@ -14,21 +14,22 @@ use std::{
     },
 };
 
-/// Endpoints asked at the same time what they hold.
+/// The number of endpoints probed concurrently.
 const PROBES_IN_FLIGHT: usize = 32;
 
-/// Label sets that one process tells of its endpoints; beyond, it tells none, which means that anything may be there.
+/// The most label sets that a process announces for its endpoints. Beyond that it announces none, which matches every
+/// query.
 const LABEL_SETS_MAX: usize = 1000;
 
 /// Most warnings that one set adds to a response.
 const GAPS_MAX: usize = 10;
 
-/// Endpoints by address. Whoever finds addresses calls [`Self::update`].
+/// Endpoints by address. Discovery keeps them current through [`Self::update`].
 pub struct EndpointSet {
     env: Env,
     settings: EndpointSettings,
     group: &'static str,
-    /// Whether every sample of one is also on others.
+    /// Whether every sample of an endpoint is also on other endpoints of the set.
     replicated: bool,
     fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
@@ -90,8 +91,8 @@ impl EndpointSet {
         self.gaps.lock().discovery = reasons;
     }
 
-    /// Makes the set hold exactly `addresses`. Those that stay keep their connection. An address that cannot be one is left out and
-    /// named in a warning.
+    /// Sets the endpoints to exactly `addresses`. Existing ones keep their connection. An invalid address is skipped
+    /// and named in a warning.
     pub fn update(&self, addresses: &BTreeSet<String>) {
         self.update_with(addresses, |_, _| {});
     }
@@ -141,7 +142,7 @@ impl EndpointSet {
         self.changes.load(Ordering::SeqCst) + self.fanout.failure_count()
     }
 
-    /// Asks every endpoint what it holds.
+    /// Probes every endpoint with an `Info` call.
     pub async fn probe_all(&self) {
         let probes = self.endpoints().into_iter().map(async |endpoint| {
             if let Err(error) = endpoint.probe().await {
@@ -179,13 +180,13 @@ impl EndpointSet {
         self.held.lock().values().cloned().collect()
     }
 
-    /// What they are and how they do, by address.
+    /// Returns the status of each endpoint, ordered by address.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.held.lock().values().map(Endpoint::status).collect()
     }
 
-    /// External labels and span of what all of them hold, for a process that passes them on. No label sets when anything may be
-    /// there.
+    /// Returns the external label sets and the time range of all endpoints, for a process that proxies them. No label
+    /// sets means that any series may be present.
     pub fn holds(&self) -> (Vec<Labels>, TimeRange) {
         // A querier above this one must not skip it, or the warning would be lost.
         if self.fanout.has_gaps() || self.statuses().iter().any(|status| status.error.is_some()) {

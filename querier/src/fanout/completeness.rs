@@ -9,17 +9,18 @@ use model::{
 };
 use std::collections::BTreeSet;
 
-/// How many replicated sources may fail before an answer counts as incomplete: as many as a write quorum leaves out.
+/// How many replicated sources may fail before a result counts as incomplete, so that every write quorum still has a
+/// member that responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Spare {
-    /// For samples that are written now.
+    /// The number tolerated for samples written now.
     pub now: usize,
-    /// For samples of earlier times than this, of which there are fewer copies.
+    /// A time before which samples are under-replicated, and the number tolerated for those samples.
     pub thin: Option<(Timestamp, usize)>,
 }
 
 impl Spare {
-    /// For reads that go back to `oldest`.
+    /// Returns the number tolerated for a read that goes back to `oldest`.
     pub fn since(self, oldest: Timestamp) -> usize {
         match self.thin {
             Some((until, spare)) if oldest < until => spare.min(self.now),

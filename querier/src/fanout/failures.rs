@@ -18,7 +18,7 @@ use std::{
 #[derive(Clone)]
 pub(super) struct Failures {
     pub(super) sources: Arc<[Source]>,
-    /// How many of them are of this process; they are the first.
+    /// The number of local sources, which come first in `sources`.
     pub(super) local_count: usize,
     /// Whether there is one source, whose failure is an error under every policy.
     pub(super) is_sole: bool,
@@ -29,7 +29,7 @@ pub(super) struct Failures {
     pub(super) options: Options,
     /// How far back the read goes.
     pub(super) oldest: Timestamp,
-    /// Indices and errors, in the order of failing.
+    /// The indices and errors of the failed sources, in order of failure.
     pub(super) failed: Vec<(usize, SelectError)>,
     /// Replicas that are not among the sources.
     pub(super) unqueried: usize,
@@ -206,7 +206,7 @@ impl OnFailure for Failures {
 
     fn warnings(&self) -> Vec<String> {
         if self.sources.is_empty() {
-            return [&[NOBODY_ASKED.to_owned()], &self.gaps[..]].concat();
+            return [&[NO_SOURCE_QUERIED.to_owned()], &self.gaps[..]].concat();
         }
         let failed = self
             .uncovered()
@@ -249,13 +249,13 @@ fn is_shortage(error: &SelectError) -> bool {
     error.is_overload() || matches!(error, SelectError::Limit(text) if names_memory(text))
 }
 
-/// What an answer says that had to be made without sources: of a member before it has its ring, or of a querier without endpoints.
-const NOBODY_ASKED: &str = "no source was queried: no endpoint or ring member is known yet";
+/// The warning of a read without any source: on a member that has no ring yet, or a querier without endpoints.
+const NO_SOURCE_QUERIED: &str = "no source was queried: no endpoint or ring member is known yet";
 
 /// The warning of a read whose list of ring members was out of date.
 const UNKNOWN_MEMBERS: &str = "the ring has members that this process has not discovered yet, or ring files differ";
 
-/// The error with the name of the source before it.
+/// Prefixes the error with the name of its source.
 fn named(source: &str, error: SelectError) -> SelectError {
     let text = format!("source {source} failed: {error}");
     match error {

@@ -8,19 +8,19 @@ use model::env::Clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How long a source may go on being silent.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for a redundant source.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The same for one that was given up lately: enough for an answer that needs no thought.
-const PATIENCE_AGAIN: Duration = Duration::from_millis(50);
+/// The wait for a source that timed out recently; enough for a trivial response.
+const SHORT_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
-/// For so long it counts as given up lately.
-const MEMORY: Duration = Duration::from_secs(10);
+/// How long a timeout counts as recent.
+const TIMEOUT_EXPIRY: Duration = Duration::from_secs(10);
 
-/// Knows who was silent lately.
+/// Tracks the sources that timed out recently.
 pub(super) struct GracePeriod {
     clock: Arc<dyn Clock>,
-    /// Sources that were given up, and until when that is remembered.
+    /// The sources that timed out, each with the monotonic time at which its entry expires.
     given_up: Mutex<BTreeMap<Arc<str>, Duration>>,
 }
 
@@ -32,25 +32,25 @@ impl GracePeriod {
         }
     }
 
-    /// Ends when the sources with these names were silent for long enough.
+    /// Returns a timer for the grace period of the `silent` sources. It is short if all of them timed out recently.
     pub(super) fn enough<'a>(&self, mut silent: impl Iterator<Item = &'a Arc<str>>) -> BoxFuture<'static, ()> {
         let (now, given_up) = (self.clock.monotonic(), self.given_up.lock());
         let is_known = |name| given_up.get(name).is_some_and(|until| now < *until);
         self.clock.sleep(match silent.all(is_known) {
-            true => PATIENCE_AGAIN,
-            false => PATIENCE,
+            true => SHORT_GRACE_PERIOD,
+            false => GRACE_PERIOD,
         })
     }
 
-    /// It was silent for long enough.
+    /// Records that a source exceeded its grace period.
     pub(super) fn given_up(&self, name: &Arc<str>) {
         let (now, mut given_up) = (self.clock.monotonic(), self.given_up.lock());
         given_up.retain(|_, until| now < *until);
-        // Not prolonged by the next questions, so that one that is only slow gets its second again.
-        given_up.entry(name.clone()).or_insert(now.saturating_add(MEMORY));
+        // Do not extend the entry, so that a merely slow source eventually gets the full grace period again.
+        given_up.entry(name.clone()).or_insert(now.saturating_add(TIMEOUT_EXPIRY));
     }
 
-    /// It answered.
+    /// Records that a source responded in time.
     pub(super) fn answered(&self, name: &Arc<str>) {
         self.given_up.lock().remove(name);
     }

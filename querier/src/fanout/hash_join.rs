@@ -1,5 +1,4 @@
-//! The hash join: the parts of a series find each other by its identity, so no source sorts, or builds labels that
-//! nothing looks at.
+//! The hash join: matches the parts of a series by its identity, so no source has to sort or to build unused labels.
 
 use super::{Failures, Pending, TenantFanout, observed::Probe};
 use crate::merge::OnFailure as _;
@@ -14,7 +13,7 @@ use storage::merge::{
     hash_join::{JOINED_SERIES_MAX, JoinTable, hold},
 };
 
-/// Series of the joined answer that are given out together when no source has them in a batch.
+/// The batch size for the series left in the table after the last source has ended.
 const BATCH_SERIES: usize = 512;
 
 impl TenantFanout {
@@ -96,7 +95,7 @@ impl Opened {
             .saturating_add(self.first.as_ref().map_or(0, Vec::len))
     }
 
-    /// Everything up to the end or an error, counted in `account`.
+    /// Reads all batches until the end or an error, and charges them to `account`.
     async fn collect(&mut self, account: Option<&Arc<dyn Account>>) -> (Vec<IdentifiedBatch>, Option<SelectError>) {
         let mut batches = Vec::new();
         loop {
@@ -112,17 +111,18 @@ impl Opened {
     }
 }
 
-/// Series of several sources, each once. All sources but the last are held; that one, which may have the most bytes, streams by.
+/// The joined series of several sources. All sources but the last are buffered in a table; the last, which may be the
+/// largest, is streamed.
 struct JoinedSet {
     held: Vec<(usize, Opened)>,
     last: Option<(usize, Opened)>,
     table: JoinTable,
     account: Option<Arc<dyn Account>>,
     failures: Failures,
-    /// Warnings of sources that have ended, and the blocks that they looked into.
+    /// The warnings of the sources that have ended, and below the blocks that they read.
     warnings: Vec<String>,
     blocks: Vec<String>,
-    /// Series that may still come.
+    /// The number of series that the limit still allows.
     left: usize,
 }
 
@@ -132,7 +132,7 @@ impl JoinedSet {
         let account = self.account.as_ref();
         let collected = held.iter_mut().map(|(_, source)| source.collect(account));
         let collected = join_all(collected).await;
-        // In the order of the sources, earlier ones are preferred.
+        // Insert in source order, because earlier sources are preferred.
         for ((index, source), (batches, error)) in held.iter().zip(collected) {
             for (identity, series) in batches.into_iter().flatten() {
                 self.table.add(identity, series);

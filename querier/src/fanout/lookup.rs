@@ -97,7 +97,7 @@ impl TenantFanout {
     }
 }
 
-/// One list of several; `fold` makes one of the items. What sources lack, and sources that are lacking, it says.
+/// Merges lists, combining their items with `fold`. The result has the warnings of the lists and of the failed sources.
 fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnce(Vec<T>) -> Vec<T>) -> Listed<T> {
     let (mut items, mut warnings) = (Vec::new(), failures.warnings());
     for list in lists.into_iter().flatten() {
@@ -112,9 +112,9 @@ fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnc
     }
 }
 
-/// Names or values sorted, none twice, up to `limit` of them; 0 for all.
+/// Sorts and deduplicates label names or values, and keeps at most `limit`; 0 means all.
 fn merge_labels(mut items: Vec<String>, limit: usize) -> Vec<String> {
-    // Runs that are sorted already are found by the stable sort, so this is a merge.
+    // The stable sort detects sorted runs, so this is a merge.
     items.sort();
     items.dedup();
     if limit > 0 {
@@ -123,10 +123,10 @@ fn merge_labels(mut items: Vec<String>, limit: usize) -> Vec<String> {
     items
 }
 
-/// Metadata sorted by family, equal entries once. What is said of a family stays in its order: the newest comes first.
-fn merge_metadata(mut answers: Vec<Metadata>) -> Vec<Metadata> {
-    answers.sort_by(|a, b| a.family.cmp(&b.family));
-    let mut seen = HashSet::with_capacity(answers.len());
-    answers.retain(|metadata| seen.insert(metadata.clone()));
-    answers
+/// Sorts metadata by family and removes duplicates. Entries of one family keep their order, newest first.
+fn merge_metadata(mut entries: Vec<Metadata>) -> Vec<Metadata> {
+    entries.sort_by(|a, b| a.family.cmp(&b.family));
+    let mut seen = HashSet::with_capacity(entries.len());
+    entries.retain(|metadata| seen.insert(metadata.clone()));
+    entries
 }

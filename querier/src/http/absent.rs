@@ -2,20 +2,20 @@
 //! so they validate the request and return an empty result.
 
 use super::{
-    answer::{Answer, ApiError},
-    params::{Asked, atoi},
+    answer::{ApiResponse, ApiError},
+    params::{ApiRequest, atoi},
 };
 use ::http::StatusCode;
 use promql::parse::parse_selector;
 
-fn constant(data: &str) -> Answer {
-    let mut answer = Answer::new();
+fn constant(data: &str) -> ApiResponse {
+    let mut answer = ApiResponse::new();
     answer.json.raw(data);
     answer
 }
 
 /// The Targets API carries no metadata, so nothing is ever found.
-pub(super) async fn targets_metadata(asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn targets_metadata(asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     if atoi(asked.first("limit")).is_err() && !asked.first("limit").is_empty() {
         return Err(ApiError::bad_data("limit must be a number"));
     }
@@ -28,11 +28,11 @@ pub(super) async fn targets_metadata(asked: Asked) -> Result<Answer, ApiError> {
     Ok(constant("[]"))
 }
 
-pub(super) async fn notifications() -> Answer {
+pub(super) async fn notifications() -> ApiResponse {
     constant("[]")
 }
 
-/// A stream of events that never has one need not be kept open: 204 tells a browser not to come back.
+/// Responds with 204, which tells a browser not to reconnect to an event stream that would never have events.
 pub(super) async fn notifications_live() -> StatusCode {
     StatusCode::NO_CONTENT
 }

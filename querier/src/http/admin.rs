@@ -1,12 +1,12 @@
-//! Deleting series, freeing their space, making snapshots: off unless the operator has switched it on.
+//! The admin API: deleting series, reclaiming their space and making snapshots. Disabled by default.
 
 mod dry_run;
 
 use super::{
-    answer::{Answer, ApiError, ErrorKind},
+    answer::{ApiResponse, ApiError, ErrorKind},
     catalogue,
     lookup::selectors,
-    params::{Asked, FORM_BYTES_MAX, receive},
+    params::{ApiRequest, FORM_BYTES_MAX, receive},
 };
 use crate::{dedup::Reading, service::Querier};
 use ::http::{HeaderValue, StatusCode, header};
@@ -38,7 +38,7 @@ const RESTRICTING_NAMES: [&str; 18] = [
 pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
-    let asked = Asked::with_body(parts, body.clone()).await?;
+    let asked = ApiRequest::with_body(parts, body.clone()).await?;
     let admin = enabled(&querier)?;
     if asked.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
@@ -73,19 +73,19 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     Ok(response)
 }
 
-/// Prometheus has nothing that a deletion cannot reach. Clients take any 2xx, and read warnings when there is a body.
+/// Responds with 204 like Prometheus, or with 200 and a body if there are warnings. Clients accept any 2xx.
 fn empty_unless_warned(warnings: Vec<String>) -> Response {
     if warnings.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let mut answer = Answer::new().warned(warnings);
+    let mut answer = ApiResponse::new().warned(warnings);
     answer.json.raw("{}");
     answer.into_response()
 }
 
 /// Refuses the unknown parameters for which `is_refused` holds, and returns the others.
 fn unknown_parameters<'a>(
-    asked: &'a Asked,
+    asked: &'a ApiRequest,
     path: &str,
     is_refused: fn(&str) -> bool,
 ) -> Result<Vec<&'a str>, ApiError> {
@@ -103,7 +103,7 @@ fn unknown_parameters<'a>(
 }
 
 /// Warnings about what a deletion does not read. Fails if that may have been meant to spare samples.
-fn ignored_by_deletion(asked: &Asked, body: &[u8]) -> Result<Vec<String>, ApiError> {
+fn ignored_by_deletion(asked: &ApiRequest, body: &[u8]) -> Result<Vec<String>, ApiError> {
     let unknown = unknown_parameters(asked, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
     let warning = |name: &&str| format!("unknown parameter {} was ignored", quote(name));
     let mut warnings = Vec::from_iter(unknown.first().map(warning));
@@ -143,7 +143,7 @@ fn may_restrict(name: &str) -> bool {
 }
 
 /// A flag that is off by default, and that must not be empty or ambiguous.
-fn switch(asked: &Asked, name: &str) -> Result<bool, ApiError> {
+fn switch(asked: &ApiRequest, name: &str) -> Result<bool, ApiError> {
     let first = asked.first(name);
     match asked.all(name).any(|value| value.is_empty() || value != first) {
         true => Err(ApiError::parameter(name, "it must have one value, true or false")),
@@ -162,15 +162,15 @@ fn as_stored(querier: &Querier) -> Reading {
 
 async fn count(
     querier: &Querier,
-    asked: &Asked,
+    asked: &ApiRequest,
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let select = querier.select_finest(&asked.tenant, &as_stored(querier));
     let account = querier.evaluator.account(&asked.tenant);
     let counting = async move { Affected::count(&*select, selectors, range, account).await };
     let affected = querier.lookup(&asked.tenant, counting).await??;
-    let mut answer = Answer::new().warned(affected.warnings);
+    let mut answer = ApiResponse::new().warned(affected.warnings);
     let json = answer.json.raw("{").int_member("series", affected.series as i64);
     json.int_member("samples", affected.samples as i64);
     json.int_member("downsampledWindows", affected.windows as i64);
@@ -181,7 +181,7 @@ async fn count(
     Ok(answer)
 }
 
-pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     let admin = enabled(&querier)?;
     unknown_parameters(&asked, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
     let id = asked.first("id");
@@ -202,9 +202,9 @@ pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: 
     }
 }
 
-pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let reports = enabled(&querier)?.deletion_reports(&asked.tenant).await?;
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     let json = answer.json.raw("[");
     for report in reports {
         let request = &report.status;
@@ -231,13 +231,13 @@ pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: Asked)
 
 pub(super) async fn clean_tombstones(
     State(querier): State<Arc<Querier>>,
-    asked: Asked,
+    asked: ApiRequest,
 ) -> Result<StatusCode, ApiError> {
     enabled(&querier)?.clean_tombstones(&asked.tenant).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let admin = enabled(&querier)?;
     let skip_head = asked.flag("skip_head", false).map_err(|_| {
         let text = quote(asked.first("skip_head"));
@@ -245,7 +245,7 @@ pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, asked: Asked) 
         ApiError::parameter("skip_head", reason)
     })?;
     let name = admin.snapshot(&asked.tenant, skip_head).await?;
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     answer.json.raw("{").text_member("name", &name).raw("}");
     Ok(answer)
 }

@@ -1,9 +1,10 @@
-//! The envelope of every answer: `status`, `data`, `errorType`, `error`, `warnings`, `infos`, in this order, empty ones left out.
+//! The envelope of every response: `status`, `data`, `errorType`, `error`, `warnings` and `infos`, in this order, with
+//! empty ones omitted.
 
 use super::json::Json;
 use crate::{
     limits::Exceeded,
-    service::{Late, gate::Full},
+    service::{NotFinished, gate::Full},
 };
 use ::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::{
@@ -13,21 +14,21 @@ use axum::{
 use model::{admin::AdminError, quota::Refusal, select::SelectError};
 use promql::parse::ParseError;
 
-/// Warnings and infos that an answer carries; more are counted in one last line.
+/// The most warnings, and infos, in a response; a final entry counts the rest.
 const ANNOTATIONS_MAX: usize = 10;
 
-/// When a client that was turned away may try again; short, since queries are.
+/// The `Retry-After` of a rejected request; short, because most queries are.
 const RETRY_AFTER_SECONDS: &str = "2";
 
-/// A successful answer in the making. Write the data to `json`, then finish.
-pub(crate) struct Answer {
+/// A successful response being built. The caller writes the data to `json`.
+pub(crate) struct ApiResponse {
     pub(crate) json: Json,
     pub(crate) warnings: Vec<String>,
     pub(crate) infos: Vec<String>,
 }
 
-impl Answer {
-    /// An answer whose data comes next.
+impl ApiResponse {
+    /// Starts a response, up to the `data` key.
     pub(crate) fn new() -> Self {
         let mut json = Json::new();
         json.raw("{\"status\":\"success\",\"data\":");
@@ -45,13 +46,13 @@ impl Answer {
         answer
     }
 
-    /// The same with warnings.
+    /// Adds warnings.
     pub(crate) fn warned(mut self, warnings: Vec<String>) -> Self {
         self.warnings.extend(warnings);
         self
     }
 
-    /// The part of the envelope behind the data.
+    /// Returns the part of the envelope that follows the data.
     pub(crate) fn tail(warnings: &mut Vec<String>, infos: &mut Vec<String>) -> Vec<u8> {
         let mut json = Json::new();
         for (key, kind, list) in [("warnings", "warning", warnings), ("infos", "info", infos)] {
@@ -72,7 +73,7 @@ impl Answer {
     }
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for ApiResponse {
     fn into_response(mut self) -> Response {
         let tail = Self::tail(&mut self.warnings, &mut self.infos);
         self.json.out.extend_from_slice(&tail);
@@ -80,7 +81,7 @@ impl IntoResponse for Answer {
     }
 }
 
-/// A response of JSON. One that may be incomplete must not be cached.
+/// Builds a JSON response. An `incomplete` one is marked as not cacheable.
 pub(crate) fn json_response(status: StatusCode, body: Body, incomplete: bool) -> Response {
     let mut response = (status, body).into_response();
     let headers = response.headers_mut();
@@ -91,7 +92,7 @@ pub(crate) fn json_response(status: StatusCode, body: Body, incomplete: bool) ->
     response
 }
 
-/// What kind of error; decides the status code.
+/// The error type, which determines the status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
     BadData,
@@ -100,7 +101,7 @@ pub(crate) enum ErrorKind {
     Timeout,
     Internal,
     Unavailable,
-    /// What was asked for is switched off. Prometheus calls that unavailable, too, but not for a while.
+    /// The feature is disabled. Reported as `unavailable`, as in Prometheus, but permanent, so without `Retry-After`.
     Disabled,
 }
 
@@ -120,7 +121,7 @@ impl ErrorKind {
         match self {
             ErrorKind::BadData => StatusCode::BAD_REQUEST,
             ErrorKind::Execution => StatusCode::UNPROCESSABLE_ENTITY,
-            // The client has gone; nginx's code for it, as in Prometheus.
+            // The client has disconnected; 499 is nginx's code for that, as in Prometheus.
             ErrorKind::Canceled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
             ErrorKind::Timeout | ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Internal | ErrorKind::Disabled => StatusCode::INTERNAL_SERVER_ERROR,
@@ -128,7 +129,7 @@ impl ErrorKind {
     }
 }
 
-/// An answer that says why there is no data.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) kind: ErrorKind,
@@ -136,7 +137,6 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    /// An error of this kind.
     pub(crate) fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self {
             kind,
@@ -144,17 +144,17 @@ impl ApiError {
         }
     }
 
-    /// The client's mistake.
+    /// Creates an error for an invalid request.
     pub(crate) fn bad_data(text: impl Into<String>) -> Self {
         Self::new(ErrorKind::BadData, text)
     }
 
-    /// The client's mistake in a parameter.
+    /// Creates an error for an invalid parameter.
     pub(crate) fn parameter(name: &str, text: impl std::fmt::Display) -> Self {
         Self::bad_data(format!("invalid parameter \"{name}\": {text}"))
     }
 
-    /// A parameter that could not be parsed, which need not be the client's mistake.
+    /// Converts the parse error of a parameter, which may be caused by overload or a limit rather than by the client.
     pub(crate) fn unparsed(name: &str, error: &ParseError) -> Self {
         match error.temporary {
             true => Self::new(ErrorKind::Unavailable, error.message.clone()),
@@ -165,7 +165,7 @@ impl ApiError {
 }
 
 impl ApiError {
-    /// Says when to try again, if that can help.
+    /// Adds `Retry-After` if the error is temporary.
     pub(crate) fn add_retry_after(&self, headers: &mut HeaderMap) {
         if self.kind == ErrorKind::Unavailable {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
@@ -226,11 +226,11 @@ impl From<Full> for ApiError {
     }
 }
 
-impl From<Late> for ApiError {
-    fn from(late: Late) -> Self {
+impl From<NotFinished> for ApiError {
+    fn from(late: NotFinished) -> Self {
         let kind = match late {
-            Late::Full(_) => ErrorKind::Unavailable,
-            Late::InQueue | Late::InExecution => ErrorKind::Timeout,
+            NotFinished::Full(_) => ErrorKind::Unavailable,
+            NotFinished::InQueue | NotFinished::InExecution => ErrorKind::Timeout,
         };
         Self::new(kind, late.to_string())
     }

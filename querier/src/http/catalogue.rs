@@ -1,7 +1,7 @@
-//! What the API offers, call by call: the one table from which requests are routed and the OpenAPI document is written.
+//! The catalogue of API calls: the one table that drives both routing and the OpenAPI document.
 //!
-//! A call that is not in the table is not served, and in debug builds reading a parameter that its row does not name panics, so
-//! that the document cannot fall behind the code.
+//! A call that is not in the table is not served. In debug builds, reading a parameter that the call does not declare
+//! panics, so that the document cannot fall behind the code.
 
 mod parameters;
 mod shapes;
@@ -12,26 +12,26 @@ mod calls;
 pub(super) use calls::CALLS;
 pub(super) use shapes::{ERROR, Shape};
 
-/// A path with the methods that it answers.
+/// One API call: a path with its methods, parameters and response.
 #[derive(Debug)]
 pub(super) struct Call {
-    /// Path below the root; variable parts in braces.
+    /// The path, with variable segments in braces.
     pub(super) path: &'static str,
-    /// Methods that are answered alike.
+    /// The methods, which all behave the same.
     pub(super) verbs: &'static [Verb],
-    /// Under which heading it stands.
+    /// The OpenAPI tag under which the call is listed.
     pub(super) tag: &'static str,
-    /// What it is for, in a sentence.
+    /// A one-sentence description.
     pub(super) about: &'static str,
-    /// What the body of a POST or PUT is.
-    pub(super) body: Sent,
-    /// What a request may say, in the order of the document.
+    /// The body of a POST or PUT.
+    pub(super) body: BodyKind,
+    /// The parameters, in the order of the OpenAPI document.
     pub(super) parameters: &'static [Parameter],
-    /// What it answers when all is well.
-    pub(super) answer: Answered,
+    /// The successful response.
+    pub(super) answer: ResponseKind,
 }
 
-/// A method. HEAD comes with GET, and every path answers OPTIONS.
+/// An HTTP method. GET implies HEAD, and every path serves OPTIONS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verb {
     Get,
@@ -40,7 +40,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// The name in the document.
+    /// Returns the method's name in OpenAPI.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Verb::Get => "get",
@@ -55,49 +55,49 @@ impl Verb {
 pub(super) struct Parameter {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    /// Whether a request without it is refused.
+    /// Whether a request without this parameter is rejected.
     pub(super) required: bool,
-    /// Whether it may be there more than once.
+    /// Whether the parameter may be given more than once.
     pub(super) repeated: bool,
     pub(super) about: &'static str,
-    /// A value that a reader can try; empty when there is none.
+    /// An example value; empty if there is none.
     pub(super) example: &'static str,
 }
 
-/// What the value of a parameter is.
+/// The type of a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Any text; what it must be is in the words about it.
+    /// Free text; the parameter's description gives the format.
     Text,
-    /// A part of the path.
+    /// A path segment.
     Path,
-    /// Seconds or RFC 3339.
+    /// Unix seconds or RFC 3339.
     Time,
     /// Seconds or a Prometheus duration.
     Duration,
-    /// A whole number.
+    /// An integer.
     Integer,
     /// `true` or `false`.
     Flag,
-    /// One of a few words.
+    /// One of the listed values.
     OneOf(&'static [&'static str]),
 }
 
-/// What the body of a request is.
+/// The type of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sent {
-    /// Parameters, which may be in the URL as well.
+pub(super) enum BodyKind {
+    /// Form-encoded parameters, which may also be given in the URL.
     Form,
     /// A message of this media type; parameters are in the URL.
     Message(&'static str),
 }
 
-/// What a call answers when all is well.
+/// The type of a successful response.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Answered {
+pub(super) enum ResponseKind {
     /// 200 with the envelope, whose `data` has this shape.
     Data(Shape),
-    /// 200 with something that is not JSON, of this media type.
+    /// 200 with a body of this media type, without the envelope.
     Raw(&'static str),
     /// 204.
     Nothing,
@@ -128,13 +128,13 @@ impl Call {
         self.path.starts_with("/api/v1/label") || self.path == "/api/v1/series"
     }
 
-    /// Whether requests may name this parameter.
+    /// Returns whether the call declares `parameter`.
     pub(super) fn names(&self, parameter: &str) -> bool {
         self.parameters.iter().any(|known| known.name == parameter)
     }
 }
 
-/// The row of a path. Paths are written twice, here and in the table; a path that is not in the table is found at start.
+/// Returns the catalogue entry of `path`. Panics if there is none, which happens at start-up when the routes are built.
 pub(super) fn call(path: &str) -> &'static Call {
     CALLS
         .iter()

@@ -3,7 +3,7 @@
 use super::{
     answer::ApiError,
     json::Json,
-    params::Asked,
+    params::ApiRequest,
     result::{write_float, write_histogram_point},
 };
 use crate::{
@@ -48,7 +48,7 @@ const POINT_TEXT_BYTES: usize = 32;
 
 pub(super) struct Evaluation<'a> {
     querier: &'a Querier,
-    asked: &'a Asked,
+    asked: &'a ApiRequest,
     query: Query,
     step_ms: i64,
     reading: Reading,
@@ -65,7 +65,7 @@ pub(super) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    pub(super) fn new(querier: &'a Querier, asked: &'a Asked, times: Times, by_step: bool) -> Result<Self, ApiError> {
+    pub(super) fn new(querier: &'a Querier, asked: &'a ApiRequest, times: Times, by_step: bool) -> Result<Self, ApiError> {
         let settings = &querier.settings;
         let timeout = asked.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
         let lookback_ms = asked.lookback()?;

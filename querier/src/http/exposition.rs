@@ -1,4 +1,4 @@
-//! Metrics as JSON: reads the OpenMetrics text that a process shows of itself, and writes it family by family.
+//! Parses the process's own OpenMetrics text and writes it as JSON, family by family.
 
 use super::json::Json;
 
@@ -12,7 +12,7 @@ pub(super) struct Family<'a> {
     metrics: Vec<Metric<'a>>,
 }
 
-/// One line with a value.
+/// One sample line.
 #[derive(Debug, PartialEq, Eq)]
 struct Metric<'a> {
     name: &'a str,
@@ -20,7 +20,7 @@ struct Metric<'a> {
     value: &'a str,
 }
 
-/// The families of a text. What is no OpenMetrics is passed over.
+/// Parses the families of an OpenMetrics text, skipping malformed lines.
 pub(super) fn families(text: &str) -> Vec<Family<'_>> {
     let mut families: Vec<Family<'_>> = Vec::new();
     for line in text.lines() {
@@ -40,20 +40,20 @@ pub(super) fn families(text: &str) -> Vec<Family<'_>> {
                 ..Family::default()
             });
         }
-        let (Some(family), said) = (families.last_mut(), words.next().unwrap_or("")) else {
+        let (Some(family), content) = (families.last_mut(), words.next().unwrap_or("")) else {
             continue;
         };
         match what {
-            "HELP" => family.help = said,
-            "TYPE" => family.kind = said,
-            "UNIT" => family.unit = said,
+            "HELP" => family.help = content,
+            "TYPE" => family.kind = content,
+            "UNIT" => family.unit = content,
             _ => {}
         }
     }
     families
 }
 
-/// The metric of a line; timestamp and exemplar are left out.
+/// Parses a sample line, ignoring its timestamp and exemplar.
 fn metric(line: &str) -> Option<Metric<'_>> {
     let end = line.find(['{', ' '])?;
     let (name, mut rest) = line.split_at(end);
@@ -72,7 +72,7 @@ fn metric(line: &str) -> Option<Metric<'_>> {
     Some(Metric { name, labels, value })
 }
 
-/// The text up to the closing quote, without its escapes, and what stands behind that.
+/// Unescapes `text` up to the closing quote, and returns it with the remainder.
 fn unquoted(text: &str) -> Option<(String, &str)> {
     let mut plain = String::new();
     let mut letters = text.char_indices();
@@ -89,7 +89,7 @@ fn unquoted(text: &str) -> Option<(String, &str)> {
     None
 }
 
-/// Appends the families as a list.
+/// Appends the families as a JSON array.
 pub(super) fn write_families(json: &mut Json, families: &[Family<'_>]) {
     json.raw("[");
     for family in families {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_registry_shows_is_read_whole() {
+    fn registry_output_is_parsed_completely() {
         let mut registry = Registry::default();
         let requests = Labelled::<Vec<(String, String)>, Counter>::default();
         let labels = vec![
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_passed_over() {
+    fn malformed_lines_are_skipped() {
         let text = "x 1\n# TYPE\n# TYPE a gauge\na{b=\"c\na{b\na\n\na{} \na{b=\"\\\na 1 2 # {} 3\n# EOF\n";
         let metrics = serde_json::json!([{"name": "a", "labels": {}, "value": "1"}]);
         let expected = serde_json::json!([{"name": "a", "type": "gauge", "help": "", "unit": "", "metrics": metrics}]);

@@ -1,7 +1,7 @@
 //! `/federate`: the newest sample of each selected series, for a Prometheus server to scrape.
 //!
-//! There is no place for warnings, so an answer that may be incomplete is an error unless the request says `partial_response=true`:
-//! a gap that the scraper cannot see would be stored.
+//! The format cannot carry warnings, so a possibly incomplete result is an error unless the request has
+//! `partial_response=true`. Otherwise the scraper would store a gap without noticing.
 
 mod format;
 mod write;
@@ -9,7 +9,7 @@ mod write;
 use super::{
     answer::{ApiError, ErrorKind},
     lookup::{select_any, selectors_that},
-    params::Asked,
+    params::ApiRequest,
 };
 use crate::service::Querier;
 use ::http::header;
@@ -31,15 +31,15 @@ use std::sync::Arc;
 /// Memory of a series and its line, besides its chunks and the text of its labels.
 const SERIES_BYTES: usize = 256;
 
-pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, Response> {
-    // `{__name__=~".*"}` is in many configurations, and Prometheus takes it here.
+pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, Response> {
+    // Accept any selector: `{__name__=~".*"}` is common in configurations, and Prometheus accepts it here.
     let sets = selectors_that(&querier, &asked, |_| true).await.map_err(plain)?;
     let accept = asked.headers.get_all(header::ACCEPT).iter();
     let accept: Vec<&str> = accept.filter_map(|value| value.to_str().ok()).collect();
     let format = Format::wanted(&accept.join(","));
     let now = querier.env.clock.now();
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
-    let reading = asked.whole_reading(&querier.settings).map_err(plain)?;
+    let reading = asked.strict_read_options(&querier.settings).map_err(plain)?;
     let select = querier.select_for(&asked.tenants, &reading, &asked.limits);
     let items_max = querier.settings.items_max;
     let account = querier.evaluator.account(&asked.tenant);
@@ -67,7 +67,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
         .await
         .map_err(|late| plain(late.into()))?
         .map_err(|error| plain(error.into()))?;
-    // Decoding and writing a hundred thousand series would hold up other requests of this thread.
+    // Decoding and encoding up to a hundred thousand series would block other requests on this thread.
     let write = move || {
         let newest = newest_of(series, range)?;
         Ok::<_, SelectError>(match format.form {
@@ -89,7 +89,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: Asked) 
     Ok(([(header::CONTENT_TYPE, format.content_type())], body).into_response())
 }
 
-/// Errors are plain text here, for a scraper shows them as they are.
+/// Renders an error as plain text, because a scraper displays it verbatim.
 fn plain(error: ApiError) -> Response {
     (error.kind.status(), format!("{}\n", error.text)).into_response()
 }
@@ -101,7 +101,7 @@ struct Newest {
     value: Point,
 }
 
-/// The newest samples, ordered by metric name.
+/// Returns the newest sample of each series unless it is a stale marker, ordered by metric name.
 fn newest_of(series: Vec<Series>, range: TimeRange) -> Result<Vec<Newest>, SelectError> {
     let mut newest = Vec::with_capacity(series.len());
     let mut buffer = SampleBuffer::default();

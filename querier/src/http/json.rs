@@ -1,21 +1,20 @@
-//! Writes JSON into one buffer: the small part of it that answers need, with numbers as Go prints them.
+//! A minimal JSON writer for API responses, which formats numbers as Go does.
 
 use model::{label::Labels, time::Timestamp};
 use promql::format::number::{write_int, write_timestamp, write_value};
 
-/// A buffer of JSON text. Commas are put by position: a list or object knows from the last byte whether it is still empty.
+/// A buffer of JSON text. Whether a comma is needed is decided from the last byte written.
 #[derive(Default)]
 pub(crate) struct Json {
     pub(crate) out: Vec<u8>,
 }
 
 impl Json {
-    /// An empty buffer.
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
-    /// Appends text that is JSON already.
+    /// Appends text that is already JSON.
     #[inline]
     pub(crate) fn raw(&mut self, text: &str) -> &mut Self {
         self.out.extend_from_slice(text.as_bytes());
@@ -31,31 +30,31 @@ impl Json {
         self
     }
 
-    /// Appends the key of a member, with the comma before it. Keys are ours and need no escaping.
+    /// Appends a member's key, after a comma if needed. Keys are literals and are not escaped.
     #[inline]
     pub(crate) fn key(&mut self, key: &str) -> &mut Self {
         self.comma().raw("\"").raw(key).raw("\":")
     }
 
-    /// Appends a member with a text.
+    /// Appends a string member.
     pub(crate) fn text_member(&mut self, key: &str, value: &str) -> &mut Self {
         self.key(key).string(value)
     }
 
-    /// Appends a member with an integer.
+    /// Appends an integer member.
     pub(crate) fn int_member(&mut self, key: &str, value: i64) -> &mut Self {
         self.key(key).int(value)
     }
 
-    /// Appends a string, quoted and escaped. As Go does by default, what could end a script element is escaped, too, so that an
-    /// answer pasted into a page stays text.
+    /// Appends a quoted, escaped string. Like Go, it also escapes `<`, `>` and `&`, so that a response is safe to embed
+    /// in HTML.
     pub(crate) fn string(&mut self, text: &str) -> &mut Self {
         self.escaped(text, |byte| {
             byte < b' ' || matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
         })
     }
 
-    /// Appends a string, quoted and with the escapes that JSON demands: labels are written so.
+    /// Appends a quoted string with only the escapes that JSON requires, the form used for labels.
     #[inline]
     pub(crate) fn label_string(&mut self, text: &str) -> &mut Self {
         self.escaped(text, needs_escape)
@@ -89,7 +88,7 @@ impl Json {
         self
     }
 
-    /// Appends a list of strings.
+    /// Appends an array of strings.
     pub(crate) fn strings<S: AsRef<str>>(&mut self, items: impl IntoIterator<Item = S>) -> &mut Self {
         self.raw("[");
         for item in items {
@@ -98,21 +97,21 @@ impl Json {
         self.raw("]")
     }
 
-    /// Appends an integer.
+    /// Appends an integer in decimal.
     #[inline]
     pub(crate) fn int(&mut self, value: i64) -> &mut Self {
         write_int(&mut self.out, value);
         self
     }
 
-    /// Appends a timestamp as seconds.
+    /// Appends a timestamp in seconds.
     #[inline]
     pub(crate) fn timestamp(&mut self, at: Timestamp) -> &mut Self {
         write_timestamp(&mut self.out, at);
         self
     }
 
-    /// Appends a sample value, which is a number inside a string.
+    /// Appends a sample value as a quoted number.
     #[inline]
     pub(crate) fn value(&mut self, value: f64) -> &mut Self {
         self.out.push(b'"');
@@ -121,7 +120,7 @@ impl Json {
         self
     }
 
-    /// Appends labels as an object.
+    /// Appends a label set as an object.
     pub(crate) fn labels(&mut self, labels: &Labels) -> &mut Self {
         self.raw("{");
         // One vectorised pass over all names and values.
@@ -180,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn commas_stand_between_members_only() {
+    fn commas_appear_only_between_members() {
         let mut json = Json::new();
         json.raw("{")
             .text_member("a", "x")

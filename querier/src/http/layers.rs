@@ -1,4 +1,4 @@
-//! What surrounds every call: cross-origin headers, answers to OPTIONS, metrics.
+//! Middleware for every call: CORS headers, OPTIONS responses and metrics.
 
 use super::catalogue::Call;
 use crate::{metrics::Metrics, service::Origins};
@@ -11,7 +11,7 @@ use axum::{
 use model::env::Env;
 use std::sync::Arc;
 
-/// Counts and times a call, and tells what follows which call it is.
+/// Counts and times a call, and attaches its catalogue entry to the request.
 pub(super) async fn observe(
     State((env, metrics, call)): State<(Env, Metrics, &'static Call)>,
     mut request: Request,
@@ -25,7 +25,7 @@ pub(super) async fn observe(
     response
 }
 
-/// Answers OPTIONS, and tells browsers which pages may read answers.
+/// Responds to OPTIONS, and adds the CORS headers.
 pub(super) async fn cross_origin(
     State(origins): State<Arc<Option<Origins>>>,
     request: Request,

@@ -1,15 +1,15 @@
-//! Calls that look things up without evaluating anything: label names and values, series, metadata, exemplars.
+//! Lookups, the calls that evaluate no PromQL: label names and values, series, metadata and exemplars.
 
 use super::{
-    answer::{Answer, ApiError, json_response},
+    answer::{ApiResponse, ApiError, json_response},
     json::Json,
-    params::{Asked, atoi, unescape_name},
+    params::{ApiRequest, atoi, unescape_name},
     result::PIECE_BYTES,
-    stream::{self, Torn},
+    stream::{self, Aborted},
 };
 use crate::{
     merge::{FailAlways, MergedSet},
-    service::{Late, Querier, evaluate::hold_syntax},
+    service::{NotFinished, Querier, evaluate::hold_syntax},
 };
 use ::http::StatusCode;
 use axum::{
@@ -32,10 +32,10 @@ use promql::{
 };
 use std::sync::Arc;
 
-/// What an answer says when `limit` cut it.
+/// The warning of a response truncated by `limit`.
 pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
-/// Selectors that one request may name.
+/// The most selectors in one request.
 const SELECTORS_MAX: usize = 1000;
 
 /// Selectors of one request that are looked up at the same time.
@@ -45,15 +45,15 @@ const SELECTORS_AT_ONCE: usize = 8;
 /// each other.
 const STREAMS_MAX: usize = 4;
 
-/// The sets of matchers of `match[]`, each of which must exclude something.
-pub(super) async fn selectors(querier: &Querier, asked: &Asked) -> Result<Vec<Vec<Matcher>>, ApiError> {
+/// Parses the `match[]` selectors, each of which needs a matcher that does not match the empty string.
+pub(super) async fn selectors(querier: &Querier, asked: &ApiRequest) -> Result<Vec<Vec<Matcher>>, ApiError> {
     selectors_that(querier, asked, |set| !set.iter().all(Matcher::matches_empty)).await
 }
 
-/// The sets of matchers of `match[]`, each of which must be as `is_enough` wants it.
+/// Parses the `match[]` selectors, each of which must satisfy `is_enough`.
 pub(super) async fn selectors_that(
     querier: &Querier,
-    asked: &Asked,
+    asked: &ApiRequest,
     is_enough: impl Fn(&[Matcher]) -> bool,
 ) -> Result<Vec<Vec<Matcher>>, ApiError> {
     let texts: Vec<String> = asked
@@ -91,15 +91,15 @@ pub(super) async fn selectors_that(
     Ok(sets)
 }
 
-/// The query of a request, read where a long one is in nobody's way.
-pub(super) async fn parsed(querier: &Querier, asked: &Asked) -> Result<Result<Expr, ParseError>, ApiError> {
+/// Parses the `query` parameter on a blocking thread, so that a long one delays no other request.
+pub(super) async fn parsed(querier: &Querier, asked: &ApiRequest) -> Result<Result<Expr, ParseError>, ApiError> {
     let (text, parser) = (asked.first("query").to_owned(), querier.parser);
     hold_syntax(&text)?.keep();
     let parsed = querier.lookup(&asked.tenant, async move { parse(&text, parser) });
     Ok(parsed.await?)
 }
 
-/// How many items to ask sources for: one more than wanted, to know whether some are left out.
+/// The limit on the items of a response. Sources are asked for one more, to detect truncation.
 struct Bound {
     wanted: usize,
     by_client: bool,
@@ -118,7 +118,7 @@ impl Bound {
         self.wanted.saturating_add(1)
     }
 
-    /// The warning when there were `found` items; `None` when all fit.
+    /// Returns the truncation warning for `found` items; `None` if all fit.
     fn warning(&self, found: usize) -> Option<String> {
         let wanted = self.wanted;
         (found > wanted).then(|| {
@@ -131,15 +131,15 @@ impl Bound {
     }
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     list(&querier, &asked, None).await
 }
 
 pub(super) async fn label_values(
     State(querier): State<Arc<Querier>>,
     Path(name): Path<String>,
-    asked: Asked,
-) -> Result<Answer, ApiError> {
+    asked: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let name = unescape_name(&name);
     if name.is_empty() {
         return Err(ApiError::bad_data(format!("invalid label name: {}", quote(&name))));
@@ -147,8 +147,8 @@ pub(super) async fn label_values(
     list(&querier, &asked, Some(name)).await
 }
 
-/// Values of the label `name`, or label names.
-async fn list(querier: &Querier, asked: &Asked, name: Option<String>) -> Result<Answer, ApiError> {
+/// Responds with the values of the label `name`, or with label names if it is `None`.
+async fn list(querier: &Querier, asked: &ApiRequest, name: Option<String>) -> Result<ApiResponse, ApiError> {
     let bound = Bound::new(asked.limit()?, querier.settings.items_max);
     let range = asked.range()?;
     let sets = selectors(querier, asked).await?;
@@ -162,12 +162,13 @@ async fn list(querier: &Querier, asked: &Asked, name: Option<String>) -> Result<
     warnings.extend(bound.warning(items.len()));
     items.truncate(bound.wanted);
     let _json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
-    let mut answer = Answer::new().warned(warnings);
+    let mut answer = ApiResponse::new().warned(warnings);
     answer.json.strings(items);
     Ok(answer)
 }
 
-/// Values of the label `name`, or label names, of the series that any of the selectors finds, or of all; at most `limit` by each.
+/// Returns the values of the label `name`, or label names, over all selectors, with at most `limit` per selector. No
+/// selector means all series.
 pub(super) async fn list_names(
     select: &dyn Select,
     name: Option<String>,
@@ -182,18 +183,18 @@ pub(super) async fn list_names(
         Some(name) => select.label_values(name.clone(), matchers, range, limit),
         None => select.label_names(matchers, range, limit),
     };
-    Ok(union(in_turns(selectors.into_iter().map(ask).collect()).await?))
+    Ok(union(run_bounded(selectors.into_iter().map(ask).collect()).await?))
 }
 
 /// The results of the calls, of which only a few are in progress at a time.
-async fn in_turns<T>(calls: Vec<BoxFuture<'_, Result<T, SelectError>>>) -> Result<Vec<T>, SelectError> {
+async fn run_bounded<T>(calls: Vec<BoxFuture<'_, Result<T, SelectError>>>) -> Result<Vec<T>, SelectError> {
     futures::stream::iter(calls)
         .buffered(SELECTORS_AT_ONCE)
         .try_collect()
         .await
 }
 
-/// One sorted list of several; a lone one stays as it is.
+/// Merges sorted lists; a single list is returned unchanged.
 fn union(mut lists: Vec<LabelList>) -> LabelList {
     let mut all = lists.pop().unwrap_or_default();
     if lists.is_empty() {
@@ -208,7 +209,7 @@ fn union(mut lists: Vec<LabelList>) -> LabelList {
     all
 }
 
-pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     if asked.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
@@ -217,7 +218,7 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
     let sets = selectors(&querier, &asked).await?;
     let select = asked.select(&querier)?;
     let permit = querier.enter_lookup(&asked.tenant).await?;
-    let mut json = Answer::new().json;
+    let mut json = ApiResponse::new().json;
     json.raw("[");
     let account = querier.evaluator.account(&asked.tenant);
     let first = async {
@@ -232,12 +233,12 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
         Ok::<_, SelectError>((writer, state))
     };
     let done = querier.within(querier.settings.timeout, first).await;
-    let (mut writer, state) = done.ok_or(Late::InExecution)??;
+    let (mut writer, state) = done.ok_or(NotFinished::InExecution)??;
     if let Written::All { warned } = state {
         return Ok(json_response(StatusCode::OK, Body::from(json.out), warned));
     }
     let body = stream::body(&querier, async move |pieces| {
-        let _in_turn = permit;
+        let _permit = permit;
         let mut state = state;
         loop {
             pieces.send(std::mem::take(&mut json.out)).await?;
@@ -245,27 +246,27 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: Asked) ->
                 return Ok(());
             }
             let written = writer.write(&mut json).await;
-            state = written.map_err(|error| Torn::Failed(error.to_string()))?;
+            state = written.map_err(|error| Aborted::Failed(error.to_string()))?;
         }
     });
-    // Whether it will be complete is not known yet, so it must not be cached.
+    // Warnings may still follow, so the response must not be cached.
     Ok(json_response(StatusCode::OK, body, true))
 }
 
-/// Writes the labels of series, a piece at a time, so that an answer of a million series needs no memory of its size.
+/// Writes the label sets of series piece by piece, so that a response of a million series is never in memory at once.
 struct SeriesWriter {
     set: Box<dyn SeriesSet>,
     bound: Bound,
     found: usize,
 }
 
-/// What a call of [`SeriesWriter::write`] wrote.
+/// The outcome of [`SeriesWriter::write`].
 enum Written {
-    /// A piece; more follows.
+    /// A piece was written, and more follows.
     Part,
-    /// The last piece, with the end of the envelope.
+    /// The last piece was written, with the end of the envelope.
     All {
-        /// Whether warnings are in it.
+        /// Whether the response has warnings.
         warned: bool,
     },
 }
@@ -313,26 +314,26 @@ impl SeriesWriter {
         let mut warnings = self.set.warnings();
         warnings.extend(self.bound.warning(self.found));
         let warned = !warnings.is_empty();
-        json.raw("]").out.extend(Answer::tail(&mut warnings, &mut Vec::new()));
+        json.raw("]").out.extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
         Ok(Written::All { warned })
     }
 }
 
-/// Series that any of the requests finds, each once, sorted.
+/// Returns the sorted union of the series that the requests select.
 pub(super) async fn select_any(
     select: &dyn Select,
     requests: impl Iterator<Item = SelectRequest>,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
     let mut buffered: Vec<_> = requests.collect();
     let streamed = buffered.split_off(buffered.len().saturating_sub(STREAMS_MAX));
-    let mut sets = in_turns(
+    let mut sets = run_bounded(
         buffered
             .into_iter()
             .map(|request| read_all(select, request).boxed())
             .collect(),
     )
     .await?;
-    sets.extend(in_turns(streamed.into_iter().map(|request| select.select(request)).collect()).await?);
+    sets.extend(run_bounded(streamed.into_iter().map(|request| select.select(request)).collect()).await?);
     match sets.pop() {
         Some(lone) if sets.is_empty() => Ok(lone),
         last => {
@@ -359,17 +360,17 @@ async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn
     Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
-pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let number = |name: &str| match asked.first(name) {
         "" => Ok(usize::MAX),
         text => match atoi(text) {
-            // As in Prometheus, a negative number is no limit.
+            // As in Prometheus, a negative number means no limit.
             Ok(number) => Ok(usize::try_from(number).unwrap_or(usize::MAX)),
             Err(_) => Err(ApiError::bad_data(format!("{name} must be a number"))),
         },
     };
     let (families_max, entries_max) = (number("limit")?, number("limit_per_metric")?);
-    // No family at all is an answer, but one without entries is not: 0 is no limit there, as in Prometheus.
+    // As in Prometheus, `limit=0` returns no families, but `limit_per_metric=0` means no limit.
     let entries_max = if entries_max == 0 { usize::MAX } else { entries_max };
     let family = Some(asked.first("metric").to_owned()).filter(|family| !family.is_empty());
     let (querier, asked, family) = (&querier, &asked, &family);
@@ -380,7 +381,7 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) 
     };
     let Listed { mut items, warnings } = asked.list(read).await?;
     items.sort_by(|a, b| a.family.cmp(&b.family));
-    let mut answer = Answer::new().warned(warnings);
+    let mut answer = ApiResponse::new().warned(warnings);
     answer.json.raw("{");
     for entries in items.chunk_by(|a, b| a.family == b.family).take(families_max) {
         write_metadata(&mut answer, entries, entries_max);
@@ -389,8 +390,8 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: Asked) 
     Ok(answer)
 }
 
-/// The entries of one family.
-fn write_metadata(answer: &mut Answer, entries: &[Metadata], entries_max: usize) {
+/// Appends the metadata entries of one family.
+fn write_metadata(answer: &mut ApiResponse, entries: &[Metadata], entries_max: usize) {
     let json = &mut answer.json;
     json.comma().string(&entries[0].family).raw(":[");
     for entry in entries.iter().take(entries_max) {
@@ -402,7 +403,7 @@ fn write_metadata(answer: &mut Answer, entries: &[Metadata], entries_max: usize)
     json.raw("]");
 }
 
-pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let range = asked.range()?;
     if range.is_empty() {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
@@ -421,7 +422,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: Asked)
         };
         asked.list(read).await?
     };
-    let mut answer = Answer::new().warned(warnings);
+    let mut answer = ApiResponse::new().warned(warnings);
     let json = answer.json.raw("[");
     for series in items.iter().filter(|series| !series.exemplars.is_empty()) {
         json.comma()

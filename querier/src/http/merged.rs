@@ -1,7 +1,7 @@
 //! What the frontend inside a querier and the separate one share: the bypass header and the merged response.
 
 use super::{
-    answer::{Answer, json_response},
+    answer::{ApiResponse, json_response},
     result::PIECE_BYTES,
     stream,
 };
@@ -20,7 +20,7 @@ pub(super) fn is_no_store(headers: &HeaderMap) -> bool {
 
 /// A small result in one piece, a large one as a stream that the client must read within `send_timeout`.
 pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) -> Response {
-    let mut head = Answer::new().json;
+    let mut head = ApiResponse::new().json;
     head.raw("{\"resultType\":\"matrix\",\"result\":[");
     let (mut out, mut next) = (head.out, 0);
     // Returns whether the response is complete.
@@ -34,7 +34,7 @@ pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) ->
             next += 1;
         }
         out.extend_from_slice(b"]}");
-        out.extend(Answer::tail(&mut Vec::new(), &mut merged.infos.clone()));
+        out.extend(ApiResponse::tail(&mut Vec::new(), &mut merged.infos.clone()));
         true
     };
     let body = match fill(&mut out) {

@@ -1,7 +1,8 @@
 //! The Prometheus HTTP API.
 //!
-//! [`routes`] gives a router for the node to mount. Each call reads its parameters ([`params`]), asks the [`Querier`] and writes its
-//! answer ([`answer`]); the table of calls ([`catalogue`]) is also the OpenAPI document ([`openapi`]). Answers are those of Prometheus 3.14 to the byte, except where a comment says why not.
+//! [`routes`] returns the router that the node mounts. Each call reads its parameters (`params`), calls the [`Querier`]
+//! and writes its response (`answer`). The table of calls (`catalogue`) also generates the OpenAPI document
+//! (`openapi`). Responses match those of Prometheus 3.14 byte for byte, except where a comment says otherwise.
 
 mod catalogue;
 mod absent;
@@ -47,7 +48,7 @@ use catalogue::Verb;
 use std::{any::Any, sync::Arc};
 use tower_http::{CompressionLevel, catch_panic::CatchPanicLayer, compression::CompressionLayer};
 
-/// All calls, below `/api/v1` and `/federate`, and again below `/prometheus`, where clients of Mimir look.
+/// Returns the router for `/api/v1` and `/federate`. All routes are also served below `/prometheus`, for Mimir clients.
 pub fn routes(querier: Arc<Querier>) -> Router {
     mount(calls(&querier), Origins::of(&querier.settings))
 }
@@ -61,7 +62,7 @@ fn mount(calls: Router, origins: Option<Origins>) -> Router {
         .layer(middleware::from_fn_with_state(Arc::new(origins), layers::cross_origin))
 }
 
-/// Each call with the code that answers it. Which methods it takes is in its row of the catalogue.
+/// Maps each path to its handler. The methods come from the path's catalogue entry.
 fn calls(querier: &Arc<Querier>) -> Router {
     let mut calls = Calls {
         router: Router::new(),
@@ -145,7 +146,7 @@ impl Calls<'_> {
     }
 }
 
-/// A panic is our fault: it costs this request, not the connection. What it says is in the log of the process.
+/// Turns a handler's panic into a 500, so that the connection survives. The panic message is only logged.
 fn panicked(_cause: Box<dyn Any + Send>) -> Response {
     ApiError::new(ErrorKind::Internal, "unexpected error: a handler panicked").into_response()
 }

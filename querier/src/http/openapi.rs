@@ -1,6 +1,6 @@
 //! The OpenAPI document, generated from the catalogue of calls.
 
-use super::catalogue::{Answered, CALLS, Call, ERROR, Kind, Parameter, Sent, Shape, Verb};
+use super::catalogue::{ResponseKind, CALLS, Call, ERROR, Kind, Parameter, BodyKind, Shape, Verb};
 use crate::{service::Querier, status::OtherCall};
 use ::http::{StatusCode, header};
 use axum::{
@@ -82,7 +82,7 @@ fn operation(method: &str, path: &str, tag: &str, about: &str, parameters: Vec<V
 
 fn describe_path(call: &Call) -> Value {
     let describe = |verb: &Verb| {
-        let in_body = *verb != Verb::Get && call.body == Sent::Form;
+        let in_body = *verb != Verb::Get && call.body == BodyKind::Form;
         let in_url = |parameter: &&Parameter| !in_body || parameter.kind == Kind::Path;
         let parameters = call.parameters.iter().filter(in_url).map(describe_parameter).collect();
         let mut operation = operation(
@@ -94,9 +94,9 @@ fn describe_path(call: &Call) -> Value {
             responses(call),
         );
         match call.body {
-            Sent::Form if in_body && !call.parameters.is_empty() => operation["requestBody"] = describe_form(call),
-            Sent::Message(media_type) => operation["requestBody"] = describe_message(media_type),
-            Sent::Form => {}
+            BodyKind::Form if in_body && !call.parameters.is_empty() => operation["requestBody"] = describe_form(call),
+            BodyKind::Message(media_type) => operation["requestBody"] = describe_message(media_type),
+            BodyKind::Form => {}
         }
         (verb.as_str(), operation)
     };
@@ -144,7 +144,7 @@ fn describe_parameter(parameter: &Parameter) -> Value {
     described
 }
 
-/// The parameters as fields of a form.
+/// Describes the call's parameters as a form body.
 fn describe_form(call: &Call) -> Value {
     let (mut properties, mut examples, mut required) = (json!({}), json!({}), Vec::new());
     for parameter in call.parameters.iter().filter(|parameter| parameter.kind != Kind::Path) {
@@ -195,10 +195,10 @@ fn responses(call: &Call) -> Value {
     let in_json = |about, schema| response(about, "application/json", schema);
     let empty = json!({"description": "Success, without content."});
     let mut responses = match call.answer {
-        Answered::Data(shape) => json!({"200": in_json("Success.", envelope(&shape))}),
-        Answered::Raw(media_type) => json!({"200": response("Success.", media_type, schema(&Shape::Text))}),
-        Answered::Nothing => json!({"204": empty}),
-        Answered::NothingOr(shape) => {
+        ResponseKind::Data(shape) => json!({"200": in_json("Success.", envelope(&shape))}),
+        ResponseKind::Raw(media_type) => json!({"200": response("Success.", media_type, schema(&Shape::Text))}),
+        ResponseKind::Nothing => json!({"204": empty}),
+        ResponseKind::NothingOr(shape) => {
             json!({"204": empty, "200": in_json("Success, with warnings or data.", envelope(&shape))})
         }
     };
@@ -217,7 +217,7 @@ fn object(properties: Value, required: &[&str]) -> Value {
     json!({"type": "object", "properties": properties, "required": required, "additionalProperties": false})
 }
 
-/// The JSON schema of a shape.
+/// Returns the JSON schema of a shape.
 fn schema(shape: &Shape) -> Value {
     let each = |shapes: &[Shape]| shapes.iter().map(schema).collect::<Value>();
     match shape {

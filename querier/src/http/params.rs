@@ -1,4 +1,4 @@
-//! What a request asks: its parameters, its tenant, who sent it.
+//! Parses an API request: its parameters, tenants and headers.
 
 use super::{
     answer::ApiError,
@@ -30,27 +30,27 @@ use multer::Multipart;
 use promql::{format::quote, parse::parse_selector};
 use std::{convert::Infallible, fmt::Display, sync::Arc, time::Duration};
 
-/// Size of a form; the same bound as in Go.
+/// The maximum size of a form; the same as in Go.
 pub(super) const FORM_BYTES_MAX: usize = 10 << 20;
 
-/// Parameters that one request may have; each costs memory, and a selector costs a search.
+/// The most parameters in one request; each costs memory, and a selector costs an index lookup.
 const PARAMETERS_MAX: usize = 10_000;
 
-/// How often a request is in memory: as it came, decoded, and in the copies that its evaluation makes.
+/// How many copies of a request are in memory: as received, decoded, and those made by its evaluation.
 const BODY_COPIES: usize = 4;
 
 const STORE_MATCH: &str = "storeMatch[]";
 
-/// What Prometheus says of bytes that are no text.
+/// Prometheus's error text for invalid UTF-8.
 const INVALID_UTF8: &str = "invalid UTF-8 rune";
 
-/// A request of the API, read and checked as far as all calls have it in common.
-pub(crate) struct Asked {
-    /// Those of an encoded form, of the URL, of a form in parts: the order in which Go has them.
+/// An API request, with the parsing and validation common to all calls done.
+pub(crate) struct ApiRequest {
+    /// The parameters in Go's order of precedence: URL-encoded form, URL, multipart form.
     pairs: Vec<(String, String)>,
-    /// Whose samples are asked for. Of several, the first: it is charged with the request.
+    /// The tenant to read. Of several, the first, which is charged for the request.
     pub(crate) tenant: Tenant,
-    /// All of them.
+    /// All tenants that the request names.
     pub(crate) tenants: TenantSet,
     if_unnamed: Option<IfUnnamed>,
     /// All headers, for the log of slow queries.
@@ -61,11 +61,11 @@ pub(crate) struct Asked {
     default_step: Option<DefaultStep>,
     /// The range of a label or series lookup that gives none.
     default_range: Option<TimeRange>,
-    /// Which call it is.
+    /// The catalogue entry of the call.
     call: Option<&'static Call>,
 }
 
-/// The query of an address that is too long for the HTTP library. Who serves the connection adds it to the request.
+/// A request extension with the full query string of a URL too long for the HTTP library. The listener adds it.
 #[derive(Debug, Clone)]
 pub struct WholeQuery(pub Arc<str>);
 
@@ -77,7 +77,7 @@ pub struct DefaultStep(pub Duration);
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRange(pub TimeRange);
 
-impl<S: Send + Sync> FromRequest<S> for Asked {
+impl<S: Send + Sync> FromRequest<S> for ApiRequest {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
@@ -105,18 +105,18 @@ pub(super) async fn receive(body: Body, limit: usize, unreadable: fn(&str) -> Ap
     Ok(bytes.into())
 }
 
-/// How the parameters in a body are written.
+/// The encoding of a form body.
 enum Form {
-    /// `name=value&…`, as nearly everybody sends them.
+    /// `application/x-www-form-urlencoded`.
     Encoded,
-    /// `multipart/form-data` with this boundary, as of `curl -F` and of libraries that are given a form with files.
+    /// `multipart/form-data` with this boundary, as sent by `curl -F` and some client libraries.
     Parts(String),
 }
 
 impl Form {
-    /// What the headers say of the body; `None` when it is no form.
+    /// Returns the form encoding that the headers declare; `None` if the body is not a form.
     fn of(parts: &Parts) -> Option<Self> {
-        // As in Go, only a form in the body of a method that changes things is read: vmalert posts an empty body and calls it JSON.
+        // As in Go, only a form body of a POST or PUT is read. vmalert, for one, posts an empty body declared as JSON.
         if !matches!(parts.method, Method::POST | Method::PUT) {
             return None;
         }
@@ -129,7 +129,7 @@ impl Form {
     }
 }
 
-impl Asked {
+impl ApiRequest {
     /// A request with its body. Fails if it has a blocked query.
     pub(super) async fn with_body(parts: Parts, body: Bytes) -> Result<Self, ApiError> {
         let asked = match Form::of(&parts) {
@@ -149,7 +149,7 @@ impl Asked {
         Ok(asked)
     }
 
-    /// A request whose body is this form, or has none.
+    /// Parses a request with the URL-encoded body `form`, which may be empty.
     pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
         let call = parts.extensions.get::<&'static Call>().copied();
         let tenants = tenants_of(&parts.headers)?.showing(parts.extensions.get().cloned());
@@ -204,7 +204,7 @@ fn form_error(what: impl Display) -> ApiError {
 fn read_pairs(encoded: &[u8], pairs: &mut Vec<(String, String)>) -> Result<(), ApiError> {
     for pair in encoded.split(|byte| *byte == b'&') {
         for (name, value) in form_urlencoded::parse(pair) {
-            if was_mended(pair, &value) {
+            if had_invalid_utf8(pair, &value) {
                 return Err(ApiError::parameter(&name, INVALID_UTF8));
             }
             add_pair(pairs, name.into_owned(), value.into_owned())?;
@@ -213,8 +213,9 @@ fn read_pairs(encoded: &[u8], pairs: &mut Vec<(String, String)>) -> Result<(), A
     Ok(())
 }
 
-/// Whether bytes that are no UTF-8 were replaced when `encoded` was decoded: a selector must not look for another value than it names.
-fn was_mended(encoded: &[u8], decoded: &str) -> bool {
+/// Returns whether decoding `encoded` replaced invalid UTF-8, which would make a selector match another value than the
+/// client sent.
+fn had_invalid_utf8(encoded: &[u8], decoded: &str) -> bool {
     if !decoded.contains(char::REPLACEMENT_CHARACTER) {
         return false;
     }
@@ -232,7 +233,7 @@ fn was_mended(encoded: &[u8], decoded: &str) -> bool {
     str::from_utf8(&bytes).is_err()
 }
 
-/// Reads the parts of a form that are values; files, which no call has a use for, are passed over.
+/// Reads the fields of a multipart form. File parts are skipped, since no call uses them.
 async fn read_parts(body: Bytes, boundary: String, pairs: &mut Vec<(String, String)>) -> Result<(), ApiError> {
     let body = stream::iter([Ok::<_, Infallible>(body)]);
     let mut parts = Multipart::new(body, boundary);
@@ -255,8 +256,8 @@ fn add_pair(pairs: &mut Vec<(String, String)>, name: String, value: String) -> R
     Ok(())
 }
 
-impl Asked {
-    /// What is read must be in the catalogue, or the document would not tell it.
+impl ApiRequest {
+    /// Asserts in debug builds that the catalogue declares the parameter, so that the OpenAPI document is complete.
     fn known(&self, name: &str) {
         if let Some(call) = self.call {
             debug_assert!(call.names(name), "{} reads the undeclared parameter {name}", call.path);
@@ -268,7 +269,7 @@ impl Asked {
         &self.pairs
     }
 
-    /// The first value of a parameter, or the empty string.
+    /// Returns the first value of a parameter, or the empty string.
     pub(crate) fn first(&self, name: &str) -> &str {
         self.known(name);
         self.pairs
@@ -277,7 +278,7 @@ impl Asked {
             .map_or("", |(_, value)| value)
     }
 
-    /// All values of a parameter.
+    /// Returns all values of a parameter.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> + 'a {
         self.known(name);
         self.pairs
@@ -286,12 +287,12 @@ impl Asked {
             .map(|(_, value)| value.as_str())
     }
 
-    /// A time that must be there.
+    /// Parses a required time parameter.
     pub(crate) fn time(&self, name: &str) -> Result<Timestamp, ApiError> {
         parse_time(self.first(name)).map_err(|error| ApiError::parameter(name, error))
     }
 
-    /// A time, or `default` when it is not given.
+    /// Parses a time parameter, or returns `default` if it is absent.
     pub(crate) fn time_or(&self, name: &str, default: Timestamp) -> Result<Timestamp, ApiError> {
         match self.first(name) {
             "" => Ok(default),
@@ -320,7 +321,7 @@ impl Asked {
             .collect()
     }
 
-    /// `step`, in nanoseconds.
+    /// Returns `step` in nanoseconds.
     pub(crate) fn step(&self) -> Result<i64, ApiError> {
         if let (Some(DefaultStep(least)), "") = (self.default_step, self.first("step")) {
             let seconds = self.time("end")?.saturating_sub(self.time("start")?) / 1000 / 250;
@@ -329,7 +330,7 @@ impl Asked {
         parse_nanoseconds(self.first("step")).map_err(|error| ApiError::parameter("step", error))
     }
 
-    /// `timeout`, if given; one in the past is no time at all.
+    /// Returns `timeout`, if given; a negative one counts as zero.
     pub(crate) fn timeout(&self) -> Result<Option<Duration>, ApiError> {
         match self.first("timeout") {
             "" => Ok(None),
@@ -340,7 +341,7 @@ impl Asked {
         }
     }
 
-    /// `lookback_delta` in milliseconds, if given.
+    /// Returns `lookback_delta` in milliseconds, if given.
     pub(crate) fn lookback(&self) -> Result<Option<i64>, ApiError> {
         match self.first("lookback_delta") {
             "" => Ok(None),
@@ -370,7 +371,7 @@ impl Asked {
         Ok(Resolution::at_most(preferred).with_fallback(i64::MAX))
     }
 
-    /// `limit`, 0 for none.
+    /// Returns `limit`; 0 means no limit.
     pub(crate) fn limit(&self) -> Result<usize, ApiError> {
         let text = self.first("limit");
         if text.is_empty() {
@@ -380,18 +381,18 @@ impl Asked {
         usize::try_from(number).map_err(|_| ApiError::parameter("limit", "limit must be non-negative"))
     }
 
-    /// How series are to be read: `partial_response`, `dedup` and `replicaLabels[]`, as in Thanos; `dedup` also takes the name of an
-    /// algorithm.
+    /// Returns the read options from `partial_response`, `dedup` and `replicaLabels[]`, as in Thanos. `dedup` also
+    /// accepts the name of an algorithm.
     pub(crate) fn reading(&self, settings: &QuerierSettings) -> Result<Reading, ApiError> {
-        self.reading_or(settings, settings.partial_response)
+        self.read_options_or(settings, settings.partial_response)
     }
 
-    /// The same for answers that have no place for warnings: they must be whole unless the request says otherwise.
-    pub(crate) fn whole_reading(&self, settings: &QuerierSettings) -> Result<Reading, ApiError> {
-        self.reading_or(settings, false)
+    /// Like [`Self::read_options`] for responses that cannot carry warnings: partial responses are off by default.
+    pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> Result<Reading, ApiError> {
+        self.read_options_or(settings, false)
     }
 
-    fn reading_or(&self, settings: &QuerierSettings, partial: bool) -> Result<Reading, ApiError> {
+    fn read_options_or(&self, settings: &QuerierSettings, partial: bool) -> Result<Reading, ApiError> {
         let partial = self.flag("partial_response", partial)?;
         let asked: Vec<String> = self.all("replicaLabels[]").map(str::to_owned).collect();
         let named = Dedup::named(self.first("dedup"));
@@ -460,7 +461,7 @@ impl Asked {
         Ok(self.limits.source(source, |source| reading.of(source)))
     }
 
-    /// A truth value, or `default` when it is not given.
+    /// Parses a boolean parameter, or returns `default` if it is absent.
     pub(crate) fn flag(&self, name: &str, default: bool) -> Result<bool, ApiError> {
         match self.first(name) {
             "" => Ok(default),
@@ -474,7 +475,7 @@ impl Asked {
     }
 }
 
-/// A whole number, with Go's words when it is none.
+/// Parses an integer, with the error texts of Go's `strconv.Atoi`.
 pub(crate) fn atoi(text: &str) -> Result<i64, String> {
     text.parse::<i64>().map_err(|error| {
         use std::num::IntErrorKind::{NegOverflow, PosOverflow};
@@ -486,8 +487,8 @@ pub(crate) fn atoi(text: &str) -> Result<i64, String> {
     })
 }
 
-/// The label name behind its escaped form `U__…`: `__` is an underscore, `_2e_` the character with that code point. What is no
-/// escaped form stays as it is.
+/// Decodes a label name in the escaped form `U__…`: `__` is an underscore, and `_2e_` the character with that code
+/// point. Any other name is returned unchanged.
 pub(crate) fn unescape_name(name: &str) -> String {
     let unescape = |escaped: &str| -> Option<String> {
         let mut plain = String::with_capacity(escaped.len());
@@ -518,7 +519,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unescaped() {
+    fn escaped_label_names_are_decoded() {
         let cases = [
             ("job", "job"),
             ("U__my_2e_name", "my.name"),
@@ -538,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_fail_in_the_words_of_go() {
+    fn atoi_errors_match_those_of_go() {
         assert_eq!(atoi("42"), Ok(42));
         assert_eq!(atoi("+1"), Ok(1));
         assert_eq!(atoi("x").unwrap_err(), "strconv.Atoi: parsing \"x\": invalid syntax");

@@ -15,8 +15,8 @@ use super::{
     answer::ApiError,
     catalogue::{CALLS, Call},
     layers, mount,
-    params::{Asked, DefaultRange, FORM_BYTES_MAX, WholeQuery, receive},
-    stream::{self, Torn},
+    params::{ApiRequest, DefaultRange, FORM_BYTES_MAX, WholeQuery, receive},
+    stream::{self, Aborted},
 };
 use crate::{
     activity::Activity,
@@ -24,7 +24,7 @@ use crate::{
     limits::ReadLimits,
     metrics::Metrics,
     service::{
-        Late, Origins,
+        NotFinished, Origins,
         evaluate::{EvaluateError, hold_syntax},
         gate::{Gate, Permit},
         unless,
@@ -159,11 +159,11 @@ impl Proxy {
             Ok(response.map(|body| self.holding(permit, body)))
         };
         let result = unless(admitted, self.env.clock.sleep(timeout)).await;
-        result.ok_or(Late::InExecution)?
+        result.ok_or(NotFinished::InExecution)?
     }
 
     /// Fails if a PromQL query covers more time than its tenant may read.
-    async fn check_span(&self, asked: &Asked, times: Times) -> Result<(), ApiError> {
+    async fn check_span(&self, asked: &ApiRequest, times: Times) -> Result<(), ApiError> {
         if asked.limits.values.range_max.is_none() {
             return Ok(());
         }
@@ -196,7 +196,7 @@ impl Proxy {
         stream::body_within(&self.env, self.settings.send_timeout, async move |pieces| {
             let (_permit, mut chunks) = (permit, body.into_data_stream());
             while let Some(chunk) = chunks.next().await {
-                let chunk = chunk.map_err(|error| Torn::Failed(error.to_string()))?;
+                let chunk = chunk.map_err(|error| Aborted::Failed(error.to_string()))?;
                 pieces.send(chunk.into()).await?;
             }
             Ok(())
@@ -225,7 +225,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
     }
     let is_admin = call.is_some_and(|call| call.tag == "admin");
     if call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some() {
-        for bound in Asked::with_body(parts.clone(), body.clone()).await?.defaulted_bounds() {
+        for bound in ApiRequest::with_body(parts.clone(), body.clone()).await?.defaulted_bounds() {
             outgoing
                 .target
                 .push(if outgoing.target.contains('?') { '&' } else { '?' });
@@ -241,11 +241,11 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
     {
         return unless(send, proxy.env.clock.sleep(timeout))
             .await
-            .ok_or(Late::InExecution)?;
+            .ok_or(NotFinished::InExecution)?;
     }
-    let mut asked = Asked::new(parts.clone(), &[])?;
+    let mut asked = ApiRequest::new(parts.clone(), &[])?;
     if asked.limits.values.range_max.is_some() || !asked.limits.values.blocked.is_empty() {
-        asked = Asked::with_body(parts.clone(), body).await?;
+        asked = ApiRequest::with_body(parts.clone(), body).await?;
     }
     let checked = async {
         match call.filter(|_| asked.limits.values.range_max.is_some()) {

@@ -1,13 +1,13 @@
 //! `query` and `query_range`: PromQL over HTTP.
 
 use super::{
-    answer::{Answer, ApiError, ErrorKind, json_response},
+    answer::{ApiResponse, ApiError, ErrorKind, json_response},
     evaluation::Evaluation,
     explain,
     json::Json,
     lookup::TRUNCATED,
     merged::{self, is_no_store},
-    params::Asked,
+    params::ApiRequest,
     result::ValueWriter,
     stream,
     time::NANOSECONDS,
@@ -16,8 +16,8 @@ use crate::{
     fanout::observed::{Depth, ReadReport, observe},
     frontend::{Backend as _, CELLS_MAX, CELLS_PARAMETER, Served, VERSIONS_MEMBER, Versions},
     service::{
-        Late, Querier,
-        evaluate::{EvaluateError, Evaluated, Spent},
+        NotFinished, Querier,
+        evaluate::{EvaluateError, Evaluated, Timings},
         unless,
     },
 };
@@ -31,19 +31,20 @@ use promql::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Evaluations of one range query. Enough for a week at a minute or a year at an hour; clients know the bound by its text.
+/// The most steps in a range query: enough for a week by the minute or a year by the hour. Clients recognise the limit
+/// by its error text.
 const POINTS_MAX: i128 = 11_000;
 
 /// The evaluator reports its own timeouts. A query that waits for an identical one gives up this much later.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
-pub(super) async fn instant(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn instant(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     let limit = asked.limit()?;
     let at = asked.time_or("time", querier.env.clock.now())?;
     run(&querier, &asked, Times::Instant(at), limit).await
 }
 
-pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     let limit = asked.limit()?;
     let (start, end, step_ms) = range_of(&asked)?;
     let frontend = querier.frontend.get();
@@ -51,18 +52,18 @@ pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: Asked) -> 
     run(&querier, &asked, Times::Range { start, end, step_ms }, limit).await
 }
 
-pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let at = asked.time_or("time", querier.env.clock.now())?;
     plan_only(&querier, &asked, Times::Instant(at)).await
 }
 
-pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let (start, end, step_ms) = range_of(&asked)?;
     plan_only(&querier, &asked, Times::Range { start, end, step_ms }).await
 }
 
 /// Evaluates the query with selectors that are planned but return nothing.
-async fn plan_only(querier: &Querier, asked: &Asked, times: Times) -> Result<Answer, ApiError> {
+async fn plan_only(querier: &Querier, asked: &ApiRequest, times: Times) -> Result<ApiResponse, ApiError> {
     let evaluation = Evaluation::new(querier, asked, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
     let warnings = match evaluated {
@@ -70,11 +71,11 @@ async fn plan_only(querier: &Querier, asked: &Asked, times: Times) -> Result<Ans
         Err(EvaluateError::Query(QueryError::Execution(_))) if !reads.is_empty() => Vec::new(),
         evaluated => evaluated?.result.warnings,
     };
-    Ok(Answer::of(&explain::explanation(asked.first("query"), &reads)).warned(warnings))
+    Ok(ApiResponse::of(&explain::explanation(asked.first("query"), &reads)).warned(warnings))
 }
 
 /// `query_versions`: what a frontend in another process validates its cache with.
-pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let range = |text: &str| {
         let (first, last) = text.split_once(',')?;
         Some(TimeRange::new(first.parse().ok()?, last.parse().ok()?))
@@ -89,14 +90,14 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: Asked) 
     let end = steps.iter().map(|steps| steps.max).max().unwrap_or(0);
     let step_ms = (asked.step()? / NANOSECONDS).max(1);
     let evaluation = Evaluation::new(&querier, &asked, Times::Range { start, end, step_ms }, false)?;
-    Ok(Answer::of(&match evaluation.splittable(start, end) {
+    Ok(ApiResponse::of(&match evaluation.splittable(start, end) {
         Some((_, local)) => local.versions(&steps).await,
         None => Versions::Unsplittable,
     }))
 }
 
 /// The cells for which a frontend in another process wants to know the versions that the evaluation has read.
-fn cells_of(asked: &Asked, times: Times) -> Result<Vec<TimeRange>, ApiError> {
+fn cells_of(asked: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError> {
     let Times::Range { step_ms, .. } = times else {
         return Ok(Vec::new());
     };
@@ -117,7 +118,7 @@ fn cells_of(asked: &Asked, times: Times) -> Result<Vec<TimeRange>, ApiError> {
 }
 
 /// Start, end and step of a range query.
-pub(super) fn range_of(asked: &Asked) -> Result<(Timestamp, Timestamp, i64), ApiError> {
+pub(super) fn range_of(asked: &ApiRequest) -> Result<(Timestamp, Timestamp, i64), ApiError> {
     let start = asked.time("start")?;
     let end = asked.time("end")?;
     if end < start {
@@ -128,12 +129,12 @@ pub(super) fn range_of(asked: &Asked) -> Result<(Timestamp, Timestamp, i64), Api
     }
     let step = asked.step()?;
     let step_ms = step / NANOSECONDS;
-    // A step below a millisecond counts as none: time goes in milliseconds.
+    // Timestamps are in milliseconds, so a smaller step counts as zero.
     if step_ms <= 0 {
         let text = "zero or negative query resolution step widths are not accepted. Try a positive integer";
         return Err(ApiError::parameter("step", text));
     }
-    // By the step as it was given: a panel's width over 11,000 is seldom a whole number of milliseconds.
+    // Use the unrounded step: a panel's range divided by 11,000 is seldom a whole number of milliseconds.
     let width = i128::from(end.saturating_sub(start)) * i128::from(NANOSECONDS);
     if width / i128::from(step) > POINTS_MAX {
         return Err(ApiError::bad_data(
@@ -143,7 +144,7 @@ pub(super) fn range_of(asked: &Asked) -> Result<(Timestamp, Timestamp, i64), Api
     Ok((start, end, step_ms))
 }
 
-async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) -> Result<Response, ApiError> {
+async fn run(querier: &Arc<Querier>, asked: &ApiRequest, times: Times, limit: usize) -> Result<Response, ApiError> {
     let stats = Stats::of(asked.first("stats"));
     let evaluation = Evaluation::new(querier, asked, times, stats == Stats::ByStep)?;
     let mut running = querier
@@ -184,7 +185,7 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
     let served = unless(serve, running.cancel.cancelled()).await;
     let served =
         served.ok_or_else(|| ApiError::new(ErrorKind::Canceled, "the query was canceled by an administrator"))?;
-    let served = served.ok_or(Late::InExecution)?;
+    let served = served.ok_or(NotFinished::InExecution)?;
     running.read = (!matches!(served, Served::Whole(Err(_)))).then(|| evaluation.read());
     let Evaluated { mut result, spent } = match served {
         Served::Whole(evaluated) => evaluated?,
@@ -220,14 +221,14 @@ async fn run(querier: &Arc<Querier>, asked: &Asked, times: Times, limit: usize) 
         tail.raw(",\"analysis\":").raw(&analysis.to_string());
     }
     tail.raw("}");
-    tail.out.extend(Answer::tail(&mut result.warnings, &mut result.infos));
+    tail.out.extend(ApiResponse::tail(&mut result.warnings, &mut result.infos));
     if !read.is_empty() {
         tail.out.pop();
         tail.raw(VERSIONS_MEMBER)
             .raw(&serde_json::json!(read).to_string())
             .raw("}");
     }
-    let mut json = Answer::new().json;
+    let mut json = ApiResponse::new().json;
     let writer = ValueWriter::new(&mut json, result.value, tail.out).with_layouts(has_layouts);
     Ok(respond(
         querier,
@@ -247,13 +248,13 @@ fn write_steps(json: &mut Json, counts: impl Iterator<Item = (Timestamp, u64)>) 
     json.raw("]");
 }
 
-/// What a request wants to know of its cost.
+/// The statistics requested by the `stats` parameter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stats {
     None,
     Summary,
     ByStep,
-    /// The summary, by a word that may get a meaning of its own.
+    /// An unrecognised value. It gives the summary, but may get a meaning of its own later.
     Unknown,
 }
 
@@ -268,7 +269,7 @@ impl Stats {
     }
 }
 
-/// Cuts a value to `limit` elements; says whether some went away.
+/// Truncates a value to `limit` elements, and returns whether any were removed.
 fn truncate(value: &mut Value, limit: usize) -> bool {
     let before = match value {
         Value::Vector(samples) => samples.len(),
@@ -287,7 +288,7 @@ fn truncate(value: &mut Value, limit: usize) -> bool {
 }
 
 /// Leaves the object open for more members.
-fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent) {
+fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Timings) {
     let total = spent.queued + spent.prepared + spent.evaluated;
     let timings = [
         ("evalTotalTime", spent.prepared + spent.evaluated),
@@ -316,8 +317,8 @@ fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Spent) {
     json.raw("}");
 }
 
-/// A small answer in one piece with its length, a large one as a stream. What the value takes of the memory for queries is given back when
-/// the last piece is sent.
+/// Sends a small response in one piece with its length, and streams a large one. The value's query memory is released
+/// once the last piece is sent.
 fn respond(querier: &Arc<Querier>, mut json: Json, value: (ValueWriter, Held), incomplete: bool) -> Response {
     let (mut writer, held) = value;
     writer.write(&mut json);
@@ -329,7 +330,7 @@ fn respond(querier: &Arc<Querier>, mut json: Json, value: (ValueWriter, Held), i
     json_response(StatusCode::OK, body, incomplete)
 }
 
-/// Writes piece by piece as the client reads.
+/// Returns a body that is encoded piece by piece as the client reads it.
 fn stream_body(querier: &Arc<Querier>, mut json: Json, mut writer: ValueWriter, held: Held) -> Body {
     stream::body(querier, async move |pieces| {
         let _held = held;

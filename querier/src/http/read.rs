@@ -1,13 +1,14 @@
-//! `/api/v1/read`: series for Prometheus servers and others that evaluate queries themselves.
+//! `/api/v1/read`: remote read, for Prometheus servers and other clients that evaluate queries themselves.
 //!
-//! The answer is one message with samples, or a stream of frames with chunks, as the asker prefers. Neither has a place for
-//! warnings, so an answer that may be incomplete is an error unless the request says `partial_response=true`. Errors are plain text.
+//! The response is one message of samples or a stream of chunk frames, as the client prefers. Neither can carry
+//! warnings, so a possibly incomplete result is an error unless the request has `partial_response=true`. Errors are
+//! plain text.
 
 use super::{
     answer::{ApiError, ErrorKind},
-    params::{Asked, receive},
+    params::{ApiRequest, receive},
     result::PIECE_BYTES,
-    stream::{self, Torn},
+    stream::{self, Aborted},
 };
 use crate::{
     limits::{Exceeded, Limits},
@@ -38,7 +39,7 @@ use proto::{
 use std::{fmt::Display, sync::Arc, vec};
 use storage::chunk::{ENCODING_FLOAT_HISTOGRAM, ENCODING_XOR, encode_samples};
 
-/// Bytes of a request as they come; matchers and times need no more.
+/// The maximum compressed size of a request, which holds only matchers and times.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// No snappy body expands more.
@@ -61,10 +62,10 @@ pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) 
 
 async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
-    let asked = Asked::new(parts, &[])?;
-    let reading = asked.whole_reading(&querier.settings)?;
+    let asked = ApiRequest::new(parts, &[])?;
+    let reading = asked.strict_read_options(&querier.settings)?;
     let timeout = querier.settings.timeout;
-    // Who sends slowly must not hold a place meanwhile.
+    // Read the body first, so that a slow client does not hold a permit.
     let body = querier
         .within(timeout, receive(body, REQUEST_BYTES_MAX, |error| unreadable(error)))
         .await
@@ -110,7 +111,7 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
                 requests: requests.into_iter().enumerate(),
                 current: None,
             };
-            // The first piece is made before the answer begins: what fails there still becomes an error of its own.
+            // Produce the first piece before the response starts, so that an early failure still gets an error status.
             let first = querier.within(timeout, frames.next()).await.ok_or_else(too_late)??;
             Ok(streamed(querier, first, frames, permit))
         }
@@ -149,7 +150,8 @@ fn unreadable(what: impl Display) -> ApiError {
     ApiError::bad_data(format!("read request: {what}"))
 }
 
-/// What a query asks of a source. Hints may narrow the time; the rest of them helps nobody who returns every sample.
+/// Converts a remote read query to a select request. Hints may narrow the time range; the other hints are useless when
+/// every sample is returned.
 fn select_request(query: &Query, account: Arc<dyn Account>) -> Result<SelectRequest, ApiError> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
         Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
@@ -174,7 +176,7 @@ fn select_request(query: &Query, account: Arc<dyn Account>) -> Result<SelectRequ
 
 // --- Samples ----------------------------------------------------------------------------------------------------------
 
-/// A message that counts as memory of queries until its last byte is sent.
+/// A response body that is charged to the query memory until its last byte is sent.
 struct Message {
     bytes: Vec<u8>,
     _claim: Claim,
@@ -186,7 +188,7 @@ impl AsRef<[u8]> for Message {
     }
 }
 
-/// One message with all samples of all queries.
+/// Encodes all samples of all queries as one message.
 async fn samples(
     querier: &Arc<Querier>,
     select: &dyn Select,
@@ -237,7 +239,7 @@ fn log_warnings(set: &dyn SeriesSet) {
     }
 }
 
-/// Adds the series of a batch; says how many samples they have, or `None` when there are more than `room`.
+/// Encodes the series of a batch. Returns their number of samples, or `None` if it exceeds `room`.
 fn encode_batch(
     (encoder, claim): (&mut SamplesEncoder, &mut Claim),
     batch: Vec<Series>,
@@ -254,7 +256,7 @@ fn encode_batch(
             return Ok(None);
         }
         encoder.series(&series.labels, &buffer);
-        // Twice: what is encoded is copied when its result ends, and once more when it is compressed.
+        // Claim twice the size: the encoding is copied when its result ends, and again when it is compressed.
         claim.set(2 * encoder.held_bytes()).map_err(no_room)?;
     }
     Ok(Some(added))
@@ -262,7 +264,7 @@ fn encode_batch(
 
 // --- Frames -----------------------------------------------------------------------------------------------------------
 
-/// The frames of an answer, a piece at a time.
+/// Produces the frames of a streamed response, one piece at a time.
 struct Frames {
     querier: Arc<Querier>,
     select: Arc<dyn Select>,
@@ -282,11 +284,11 @@ fn streamed(querier: &Arc<Querier>, first: Option<Vec<u8>>, mut frames: Frames, 
     let body = match first {
         None => Body::empty(),
         Some(first) => stream::body(querier, async move |pieces| {
-            let _in_turn = permit;
+            let _permit = permit;
             let mut piece = Some(first);
             while let Some(bytes) = piece {
                 pieces.send(bytes).await?;
-                piece = frames.next().await.map_err(|error| Torn::Failed(error.text))?;
+                piece = frames.next().await.map_err(|error| Aborted::Failed(error.text))?;
             }
             Ok(())
         }),
@@ -298,7 +300,7 @@ fn streamed(querier: &Arc<Querier>, first: Option<Vec<u8>>, mut frames: Frames, 
 }
 
 impl Frames {
-    /// The next frames, together about as long as a piece; `None` at the end.
+    /// Returns the next frames, about `PIECE_BYTES` in total; `None` at the end.
     async fn next(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
         loop {
             let Some(mut current) = self.next_batch().await? else {
@@ -319,7 +321,7 @@ impl Frames {
         }
     }
 
-    /// The query to go on with, with series at hand.
+    /// Returns the current query with a batch of series loaded, moving on to the next query if needed.
     async fn next_batch(&mut self) -> Result<Option<Current>, ApiError> {
         loop {
             if let Some(mut current) = self.current.take() {
@@ -346,7 +348,7 @@ impl Frames {
     }
 }
 
-/// Frames of the next series of the batch, until they are long enough for a piece.
+/// Encodes the next series of the batch as frames, until they fill a piece.
 fn write_frames(current: &mut Current, frame_bytes_max: usize) -> Result<Vec<u8>, SelectError> {
     let mut piece = Vec::new();
     let mut buffer = SampleBuffer::default();
@@ -355,7 +357,7 @@ fn write_frames(current: &mut Current, frame_bytes_max: usize) -> Result<Vec<u8>
         let room = frame_room(&series.labels, frame_bytes_max);
         let mut rest = &chunks[..];
         while !rest.is_empty() {
-            // The chunk that reaches the bound is the last one of its frame.
+            // The chunk that reaches the size limit is the last of its frame.
             let mut bytes = 0;
             let fits = rest.iter().take_while(|chunk| {
                 let fits = bytes < room;
@@ -373,8 +375,8 @@ fn write_frames(current: &mut Current, frame_bytes_max: usize) -> Result<Vec<u8>
     Ok(piece)
 }
 
-/// Chunks as they are stored when every reader can take them: of the three old encodings, one behind the other. Otherwise the
-/// samples are packed anew.
+/// Returns the stored chunks if every client can read them: they use the three original encodings and do not overlap.
+/// Otherwise re-encodes the samples.
 fn chunks_of(series: &Series, range: TimeRange, buffer: &mut SampleBuffer) -> Result<Vec<Chunk>, SelectError> {
     let mut chunks = series.samples.chunks()?;
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));

@@ -1,7 +1,7 @@
-//! The value of a query as JSON, piece by piece.
+//! Writes the value of a query as JSON, piece by piece.
 //!
-//! A small answer is one piece. A large one is written as the client reads it, a few hundred kilobytes at a time, and what has been
-//! written is freed: an answer is never in memory twice.
+//! A small response is one piece. A large one is written as the client reads it, a few hundred kilobytes at a time, and
+//! written series are freed, so a result is never in memory twice.
 
 use super::json::Json;
 use model::{
@@ -13,13 +13,13 @@ use promql::format::number::{write_fixed, write_short_timestamp, write_value};
 use promql::value::{MatrixSeries, Point, Value, VectorSample};
 use std::{sync::Arc, vec};
 
-/// A piece is cut as soon as it has so many bytes. One series is never split.
+/// A piece ends once it has this many bytes. A series is never split.
 pub(super) const PIECE_BYTES: usize = 512 << 10;
 
-/// A value on its way to the client.
+/// Writes a query's value incrementally.
 pub(super) struct ValueWriter {
     rest: Rest,
-    /// What follows the value.
+    /// The bytes that follow the value; `None` once written.
     tail: Option<Vec<u8>>,
     has_layouts: bool,
 }
@@ -31,7 +31,7 @@ enum Rest {
 }
 
 impl ValueWriter {
-    /// Begins a value: its type first, so that clients can read what follows as a stream. `tail` comes after it.
+    /// Starts a value with its type, so that clients can parse the rest as a stream. `tail` is written after the value.
     pub(super) fn new(json: &mut Json, value: Value, tail: Vec<u8>) -> Self {
         json.raw("{\"resultType\":\"").raw(value.kind()).raw("\",\"result\":[");
         let rest = match value {
@@ -62,7 +62,7 @@ impl ValueWriter {
         Self { has_layouts, ..self }
     }
 
-    /// Appends the next piece; false when nothing was left.
+    /// Appends the next piece; returns false if nothing was left.
     pub(super) fn write(&mut self, json: &mut Json) -> bool {
         let end = json.out.len() + PIECE_BYTES;
         while json.out.len() < end {
@@ -79,7 +79,7 @@ impl ValueWriter {
                 json.raw("]").out.extend_from_slice(&tail);
                 return true;
             }
-            // The separator goes behind an element, since a piece does not know what the last one ended with.
+            // Write the separator after an element, because a new piece cannot see how the previous one ended.
             if self.has_next() {
                 json.raw(",");
             }
@@ -87,7 +87,7 @@ impl ValueWriter {
         true
     }
 
-    /// Whether everything has been written.
+    /// Returns whether everything has been written.
     pub(super) fn finished(&self) -> bool {
         self.tail.is_none()
     }
@@ -194,7 +194,7 @@ pub(super) fn write_histogram_point(json: &mut Json, at: Timestamp, histogram: &
     json.raw("]");
 }
 
-/// Count, sum, and the buckets that hold something; `buckets` is left out when none does.
+/// Writes the count, the sum and the non-empty buckets; `buckets` is omitted if there are none.
 pub(super) fn write_histogram(json: &mut Json, histogram: &Histogram) {
     json.raw("{")
         .key("count")
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn each_type_has_its_shape() {
+    fn each_value_type_has_the_prometheus_json_shape() {
         let cases = [
             (
                 Value::Scalar { at: 1500, value: 1e21 },
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zero_bucket_cuts_its_neighbours() {
+    fn zero_bucket_clamps_the_bounds_of_its_neighbours() {
         let histogram = Histogram {
             zero_threshold: 0.75,
             zero_count: 1.0,
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_value_comes_in_pieces_that_fit_together() {
+    fn large_value_is_written_in_pieces_that_form_valid_json() {
         let series = |index: usize| MatrixSeries {
             labels: labels(&index.to_string()),
             floats: (0..1000).map(|at| (at * 1000, at as f64 + 0.25)).collect(),
@@ -372,10 +372,10 @@ mod tests {
         assert_eq!(read["result"][99]["values"][999], serde_json::json!([999, "999.25"]));
     }
 
-    /// Answers that a Thanos querier gave, read and written again: the text must be the same to the byte.
+    /// Parses responses recorded from a Thanos querier and writes them again; the text must be identical.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "recorded answers are read from disk")]
-    fn recorded_answers_are_written_alike() {
+    fn recorded_thanos_responses_are_reproduced_exactly() {
         let shared = std::env::var("NARTHEX_SHARED")
             .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared").to_owned());
         let mut compared = 0;
@@ -390,7 +390,7 @@ mod tests {
                 let Some(value) = recorded_value(&read["data"]) else {
                     continue;
                 };
-                let mut json = crate::http::answer::Answer::new().json;
+                let mut json = crate::http::answer::ApiResponse::new().json;
                 let mut writer = ValueWriter::new(&mut json, value, Vec::new());
                 while writer.write(&mut json) {}
                 let written = String::from_utf8(json.out).unwrap();
@@ -409,7 +409,8 @@ mod tests {
         }
     }
 
-    /// The value of a recorded answer; `None` when it is of another call or has histograms, whose spans are not recorded.
+    /// Returns the value of a recorded response; `None` if it is not a query result or has histograms, whose spans are
+    /// not recorded.
     fn recorded_value(data: &serde_json::Value) -> Option<Value> {
         let number = |value: &serde_json::Value| -> f64 {
             let text = value.as_str().unwrap();

@@ -1,10 +1,10 @@
 //! `/api/v1/rules`, `/api/v1/alerts` and `/api/v1/alertmanagers`.
 
 use super::{
-    answer::{Answer, ApiError},
+    answer::{ApiResponse, ApiError},
     json::Json,
     lookup::selectors,
-    params::{Asked, atoi},
+    params::{ApiRequest, atoi},
     time::format_rfc3339,
 };
 use crate::{
@@ -23,11 +23,11 @@ use model::{
 use promql::format::quote;
 use std::{sync::Arc, time::Duration};
 
-async fn groups(querier: &Querier, asked: &Asked) -> Result<Listed<GroupStatus>, ApiError> {
+async fn groups(querier: &Querier, asked: &ApiRequest) -> Result<Listed<GroupStatus>, ApiError> {
     asked.list(|tenants| groups_of(querier, asked, tenants)).await
 }
 
-async fn groups_of(querier: &Querier, asked: &Asked, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
+async fn groups_of(querier: &Querier, asked: &ApiRequest, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
     let reading = asked.reading(&querier.settings)?;
     let mut all = match querier.status.rules() {
         Some(source) => source.groups(&asked.tenant).await?,
@@ -63,7 +63,7 @@ fn token(group: &GroupStatus) -> String {
     )
 }
 
-pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let selectors = selectors(&querier, &asked).await?;
     let alerting = match asked.first("type").to_ascii_lowercase().as_str() {
         "" => None,
@@ -121,7 +121,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: Asked) -> 
         group.rules.retain(is_wanted);
         !group.rules.is_empty() && is_named("rule_group[]", &group.name) && is_named("file[]", &group.file)
     });
-    let mut response = Answer::new().warned(warnings);
+    let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"groups\":[");
     for group in groups.iter().take(limit) {
         json.comma()
@@ -146,7 +146,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: Asked) -> 
 }
 
 /// The most groups to return, and the token of the first.
-fn page(asked: &Asked) -> Result<(usize, &str), ApiError> {
+fn page(asked: &ApiRequest) -> Result<(usize, &str), ApiError> {
     let (limit, token) = (asked.first("group_limit"), asked.first("group_next_token"));
     let (parameter, reason) = match (limit, atoi(limit)) {
         ("", _) if token.is_empty() => return Ok((usize::MAX, token)),
@@ -239,9 +239,9 @@ fn write_alert(json: &mut Json, alert: &Alert) {
     json.key("value").value(alert.value).raw("}");
 }
 
-pub(super) async fn alerts(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn alerts(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let Listed { items, warnings } = groups(&querier, &asked).await?;
-    let mut response = Answer::new().warned(warnings);
+    let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"alerts\":[");
     let rules = items
         .iter()
@@ -254,8 +254,8 @@ pub(super) async fn alerts(State(querier): State<Arc<Querier>>, asked: Asked) ->
     Ok(response)
 }
 
-pub(super) async fn alertmanagers(State(querier): State<Arc<Querier>>) -> Answer {
-    let mut response = Answer::new();
+pub(super) async fn alertmanagers(State(querier): State<Arc<Querier>>) -> ApiResponse {
+    let mut response = ApiResponse::new();
     let json = response.json.raw("{\"activeAlertmanagers\":[");
     for url in querier
         .status

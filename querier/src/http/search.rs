@@ -1,19 +1,21 @@
-//! Searches names of metrics, names of labels and their values. Experimental, as in Prometheus, and off unless the operator has switched it on.
+//! The search API for metric names, label names and label values. Experimental, as in Prometheus, and disabled by
+//! default.
 //!
-//! The answer is lines of JSON: results in batches, the first with what makes them incomplete, then whether there are more. All names are
-//! looked through before the first line, so whatever goes wrong is an ordinary error with its status code.
+//! The response is newline-delimited JSON: batches of results, the first with any warnings, then a line that says
+//! whether there are more. The search finishes before the first line is sent, so any failure is an ordinary error with
+//! a status code.
 
 mod best;
 mod score;
 
 use super::{
-    answer::{Answer, ApiError, ErrorKind},
+    answer::{ApiResponse, ApiError, ErrorKind},
     json::Json,
     lookup::{list_names, selectors},
-    params::{Asked, atoi, unescape_name},
+    params::{ApiRequest, atoi, unescape_name},
     stream,
 };
-use crate::service::{Late, Querier};
+use crate::service::{NotFinished, Querier};
 use ::http::header;
 use axum::{
     extract::State,
@@ -29,45 +31,45 @@ use model::{
 };
 use promql::format::number::write_fixed;
 use promql::format::quote;
-use score::{Algorithm, Like, Sought};
+use score::{Algorithm, Fuzzy, SearchTerms};
 use std::{collections::HashMap, mem::take, sync::Arc};
 use tokio::task::yield_now;
 
-/// Results of an answer and of a line when the request names no number.
+/// The default number of results per response and per line.
 const RESULTS: usize = 100;
 
-/// Results of a line at most, whatever the request names: a line is made as a whole.
+/// The most results per line, because a line is built in memory.
 const LINE_RESULTS_MAX: usize = 10_000;
 
-/// Texts that one request may look for, and the length of each: every name is compared with all of them.
+/// The most search terms in a request, and the maximum length of each; every name is compared with all of them.
 const TEXTS_MAX: usize = 20;
 const TEXT_BYTES_MAX: usize = 256;
 
-/// Comparisons of a name with a text before others have their turn on this thread: about a millisecond's work at most. That of a client
-/// that has left ends there.
+/// The number of comparisons, about a millisecond's work at most, after which the task yields. A search whose client
+/// has disconnected ends there.
 const COMPARED_AT_ONCE: usize = 100;
 
-/// What a series of a family may be called behind the family's name.
+/// The suffixes that a metric name may add to its family name.
 const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_count", "_sum", "_created", "_info"];
 
-pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     let with_metadata = asked.flag("include_metadata", false)?;
     answer(&querier, &asked, Some(METRIC_NAME.to_owned()), with_metadata).await
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     answer(&querier, &asked, None, false).await
 }
 
-pub(super) async fn label_values(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn label_values(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
     let label = unescape_name(asked.first("label"));
     answer(&querier, &asked, Some(label), false).await
 }
 
-/// Searches the values of `label`, or the names of labels.
+/// Searches the values of `label`, or label names if it is `None`.
 async fn answer(
     querier: &Arc<Querier>,
-    asked: &Asked,
+    asked: &ApiRequest,
     label: Option<String>,
     with_metadata: bool,
 ) -> Result<Response, ApiError> {
@@ -78,7 +80,7 @@ async fn answer(
     if label.as_deref() == Some("") {
         return Err(ApiError::parameter("label", "a label name is required"));
     }
-    let question = Question::read(querier, asked, label).await?;
+    let question = SearchRequest::read(querier, asked, label).await?;
     let batch = match number(asked, "batch_size")? {
         Some(0) => return Err(ApiError::parameter("batch_size", "must be greater than 0")),
         batch => batch.unwrap_or(RESULTS).min(LINE_RESULTS_MAX),
@@ -94,12 +96,12 @@ async fn answer(
         Ok::<_, SelectError>(results)
     };
     let done = querier.within(querier.settings.timeout, work).await;
-    let mut results = done.ok_or(Late::InExecution)??;
+    let mut results = done.ok_or(NotFinished::InExecution)??;
     let body = stream::body(querier, async move |pieces| {
-        let _in_turn = permit;
+        let _permit = permit;
         let mut warnings = take(&mut results.warnings);
         let batches = results.found.chunks(batch);
-        // Warnings need a line, even of nothing.
+        // Warnings need a line even if there are no results.
         let lone = (results.found.is_empty() && !warnings.is_empty()).then_some(&[][..]);
         for found in batches.chain(lone) {
             let line = results.line(found, take(&mut warnings), with_score);
@@ -115,21 +117,21 @@ async fn answer(
     Ok((headers, body).into_response())
 }
 
-/// What a request wants to know.
-struct Question {
-    /// Whose values are searched; `None` for names of labels.
+/// A parsed search request.
+struct SearchRequest {
+    /// The label whose values are searched; `None` to search label names.
     label: Option<String>,
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
-    sought: Sought,
+    terms: SearchTerms,
     order: Order,
     results_max: usize,
-    /// Names that are looked at.
+    /// The most names to examine.
     names_max: usize,
 }
 
-impl Question {
-    async fn read(querier: &Querier, asked: &Asked, label: Option<String>) -> Result<Self, ApiError> {
+impl SearchRequest {
+    async fn read(querier: &Querier, asked: &ApiRequest, label: Option<String>) -> Result<Self, ApiError> {
         let names_max = querier.settings.items_max;
         let by_score = word(asked, "sort_by", &[("alpha", false), ("score", true)])?;
         let descending = match asked.first("sort_dir") {
@@ -140,7 +142,7 @@ impl Question {
             label,
             selectors: selectors(querier, asked).await?,
             range: asked.range()?,
-            sought: sought(asked)?,
+            terms: terms(asked)?,
             order: Order { by_score, descending },
             results_max: match number(asked, "limit")?.unwrap_or(RESULTS) {
                 0 => names_max,
@@ -151,8 +153,8 @@ impl Question {
     }
 
     async fn ask(self, select: &dyn Select) -> Result<Results, SelectError> {
-        // Where names come in the order that is wanted and all fit, the first ones are enough.
-        let first_will_do = self.sought.is_everything() && (self.order.by_score || !self.order.descending);
+        // If every name matches and sources return them in the requested order, the first ones suffice.
+        let first_will_do = self.terms.is_everything() && (self.order.by_score || !self.order.descending);
         let names_max = if first_will_do {
             self.results_max
         } else {
@@ -170,12 +172,12 @@ impl Question {
             warnings.push(text);
         }
         let mut best = Best::new(self.order, self.results_max);
-        let at_once = COMPARED_AT_ONCE / self.sought.texts().max(1);
+        let at_once = COMPARED_AT_ONCE / self.terms.texts().max(1);
         for (index, name) in names.items.into_iter().enumerate() {
             if index % at_once == at_once - 1 {
                 yield_now().await;
             }
-            if let Some(score) = self.sought.score(&name) {
+            if let Some(score) = self.terms.score(&name) {
                 best.add(Found { name, score });
             }
         }
@@ -189,8 +191,8 @@ impl Question {
     }
 }
 
-/// What is looked for, and how near names must come to it.
-fn sought(asked: &Asked) -> Result<Sought, ApiError> {
+/// Parses the search terms and the fuzzy matching options.
+fn terms(asked: &ApiRequest) -> Result<SearchTerms, ApiError> {
     let algorithm = word(
         asked,
         "fuzz_alg",
@@ -199,11 +201,11 @@ fn sought(asked: &Asked) -> Result<Sought, ApiError> {
             ("jarowinkler", Algorithm::JaroWinkler),
         ],
     )?;
-    let like = match number(asked, "fuzz_threshold")? {
+    let fuzzy = match number(asked, "fuzz_threshold")? {
         Some(percent) if percent > 100 => {
             return Err(ApiError::parameter("fuzz_threshold", "must be between 0 and 100"));
         }
-        percent => percent.map(|percent| Like {
+        percent => percent.map(|percent| Fuzzy {
             algorithm,
             score_min: percent as f64 / 100.0,
         }),
@@ -218,15 +220,15 @@ fn sought(asked: &Asked) -> Result<Sought, ApiError> {
         let text = format!("longer than {TEXT_BYTES_MAX} bytes");
         return Err(ApiError::parameter("search[]", text));
     }
-    Ok(Sought::new(
+    Ok(SearchTerms::new(
         asked.all("search[]"),
         asked.flag("case_sensitive", true)?,
-        like,
+        fuzzy,
     ))
 }
 
-/// The meaning of a parameter that is one of a few words; the first when it is not given.
-fn word<T: Copy>(asked: &Asked, name: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
+/// Parses a parameter that takes one of `words`; the first is the default.
+fn word<T: Copy>(asked: &ApiRequest, name: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
     let text = asked.first(name);
     words
         .iter()
@@ -235,8 +237,8 @@ fn word<T: Copy>(asked: &Asked, name: &str, words: &[(&str, T)]) -> Result<T, Ap
         .ok_or_else(|| ApiError::parameter(name, format!("not supported value {}", quote(text))))
 }
 
-/// A number that is not negative, if given.
-fn number(asked: &Asked, name: &str) -> Result<Option<usize>, ApiError> {
+/// Parses an optional non-negative integer parameter.
+fn number(asked: &ApiRequest, name: &str) -> Result<Option<usize>, ApiError> {
     let text = asked.first(name);
     if text.is_empty() {
         return Ok(None);
@@ -246,18 +248,18 @@ fn number(asked: &Asked, name: &str) -> Result<Option<usize>, ApiError> {
     Ok(Some(number))
 }
 
-/// What was found.
+/// The results of a search.
 struct Results {
     found: Vec<Found>,
-    /// Whether a limit left some out.
+    /// Whether a limit excluded some matches.
     has_more: bool,
     warnings: Vec<String>,
-    /// By family; `None` when it is not wanted.
+    /// Metadata by family; `None` if it was not requested.
     metadata: Option<HashMap<String, Metadata>>,
 }
 
 impl Results {
-    /// Looks up what is known of the metrics that were found.
+    /// Loads the metric metadata.
     async fn add_metadata(&mut self, select: &dyn Select) -> Result<(), SelectError> {
         let listed = select.metadata(None).await?;
         self.warnings.extend(listed.warnings);
@@ -266,7 +268,7 @@ impl Results {
         Ok(())
     }
 
-    /// What is known of a metric, by its own name or that of its family.
+    /// Returns the metadata of a metric, by its own name or that of its family.
     fn metadata_of(&self, name: &str) -> Option<&Metadata> {
         let families = self.metadata.as_ref()?;
         let family = || {
@@ -277,7 +279,7 @@ impl Results {
         families.get(name).or_else(family)
     }
 
-    /// A line of the answer.
+    /// Encodes one line of the response.
     fn line(&self, found: &[Found], mut warnings: Vec<String>, with_score: bool) -> Vec<u8> {
         let mut json = Json::new();
         json.raw("{").key("results").raw("[");
@@ -293,7 +295,7 @@ impl Results {
             }
             json.raw("}");
         }
-        json.raw("]").out.extend(Answer::tail(&mut warnings, &mut Vec::new()));
+        json.raw("]").out.extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
         json.raw("\n");
         json.out
     }

@@ -1,9 +1,9 @@
-//! The status pages: who we are, how we are set, what the head holds.
+//! The status routes: build information, configuration and head statistics.
 
 use super::{
-    answer::{Answer, ApiError},
+    answer::{ApiResponse, ApiError},
     exposition::{families, write_families},
-    params::{Asked, atoi},
+    params::{ApiRequest, atoi},
     time::format_rfc3339,
 };
 use crate::{
@@ -18,14 +18,14 @@ use model::{select::SelectError, tenant::Tenant};
 use promql::ast::Function;
 use std::sync::Arc;
 
-/// Entries of each list of `status/tsdb` when the request names no number, and at most.
+/// The default and the maximum length of each list in `status/tsdb`.
 const STATS_ENTRIES: i64 = 10;
 const STATS_ENTRIES_MAX: i64 = 10_000;
 
-/// Clients read `version` to learn what they may ask, so it is that of the API. There is no `features`: Grafana would take us for
-/// Mimir.
-pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> Answer {
-    let mut answer = Answer::new();
+/// Clients detect features by `version`, so it is the Prometheus version that the API follows. `features` is omitted,
+/// or Grafana would treat the server as Mimir.
+pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
+    let mut answer = ApiResponse::new();
     let json = answer.json.raw("{").text_member("version", PROMETHEUS_VERSION);
     json.text_member("revision", &querier.status.revision());
     for key in ["branch", "buildUser", "buildDate", "goVersion"] {
@@ -37,10 +37,10 @@ pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> Answer {
     answer
 }
 
-pub(super) async fn flags(State(querier): State<Arc<Querier>>) -> Answer {
+pub(super) async fn flags(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut flags = querier.status.flags();
     flags.sort();
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     answer.json.raw("{");
     for (name, value) in flags {
         answer.json.comma().string(&name).raw(":").string(&value);
@@ -49,8 +49,8 @@ pub(super) async fn flags(State(querier): State<Arc<Querier>>) -> Answer {
     answer
 }
 
-pub(super) async fn config(State(querier): State<Arc<Querier>>) -> Answer {
-    let mut answer = Answer::new();
+pub(super) async fn config(State(querier): State<Arc<Querier>>) -> ApiResponse {
+    let mut answer = ApiResponse::new();
     answer
         .json
         .raw("{")
@@ -59,10 +59,10 @@ pub(super) async fn config(State(querier): State<Arc<Querier>>) -> Answer {
     answer
 }
 
-pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> Answer {
+pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let started = format_rfc3339(querier.status.started());
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get() as i64);
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     let json = answer
         .json
         .raw("{")
@@ -84,7 +84,7 @@ pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> Answer {
     answer
 }
 
-pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let limit = match asked.first("limit") {
         "" => STATS_ENTRIES,
         text => atoi(text)
@@ -96,7 +96,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: Asked) -> R
         return Err(ApiError::bad_data(format!("limit must not exceed {STATS_ENTRIES_MAX}")));
     }
     let (stats, warnings) = head_stats(&querier, &asked.tenant, limit as usize).await?;
-    let mut answer = Answer::new().warned(warnings);
+    let mut answer = ApiResponse::new().warned(warnings);
     let json = answer
         .json
         .raw("{")
@@ -162,9 +162,9 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
     Ok(querier.lookup(tenant, stats).await??)
 }
 
-/// The local blocks of the tenant, oldest first.
-pub(super) async fn blocks(State(querier): State<Arc<Querier>>, asked: Asked) -> Answer {
-    let mut answer = Answer::new();
+/// Lists the tenant's local blocks, oldest first.
+pub(super) async fn blocks(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> ApiResponse {
+    let mut answer = ApiResponse::new();
     answer.json.raw("{").key("blocks").raw("[");
     for block in querier.status.blocks(&asked.tenant) {
         answer.json.comma().raw(&block);
@@ -173,22 +173,22 @@ pub(super) async fn blocks(State(querier): State<Arc<Querier>>, asked: Asked) ->
     answer
 }
 
-/// What `/metrics` shows, whatever its reader asks for: the process has no tenant.
-pub(super) async fn self_metrics(State(querier): State<Arc<Querier>>) -> Answer {
-    let mut answer = Answer::new();
+/// Returns the content of `/metrics` as JSON. It describes the process, so it is the same for every tenant.
+pub(super) async fn self_metrics(State(querier): State<Arc<Querier>>) -> ApiResponse {
+    let mut answer = ApiResponse::new();
     write_families(&mut answer.json, &families(&querier.status.metrics()));
     answer
 }
 
-/// There is no replay to watch here: the head answers when it is ready.
-pub(super) async fn walreplay() -> Answer {
-    let mut answer = Answer::new();
+/// Always reports zeros; replay progress is shown by `/-/ready`.
+pub(super) async fn walreplay() -> ApiResponse {
+    let mut answer = ApiResponse::new();
     answer.json.raw("{\"min\":0,\"max\":0,\"current\":0}");
     answer
 }
 
-/// What clients may use, by category.
-pub(super) async fn features(State(querier): State<Arc<Querier>>) -> Answer {
+/// Lists the features that clients may use, by category.
+pub(super) async fn features(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let experimental = querier.settings.experimental_functions;
     let api = [
         "exemplars",
@@ -199,7 +199,7 @@ pub(super) async fn features(State(querier): State<Arc<Querier>>) -> Answer {
         "remote_write_receiver",
     ];
     let settings = &querier.settings;
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     let json = answer.json.raw("{").key("api").raw("{");
     for name in api {
         json.key(name).raw("true");

@@ -1,7 +1,7 @@
-//! Bodies that are written while the client reads them.
+//! Response bodies that are produced while the client reads them.
 //!
-//! A few pieces wait at most. A client that stops reading, or reads too slowly, gets a broken answer after the time for sending, and
-//! what was left of the result is freed; one that leaves ends the writing at once.
+//! Only a few pieces are buffered. If the client stalls or reads too slowly, the response is aborted after the send
+//! timeout and the rest of the result is freed. A disconnect stops the writer at once.
 
 use crate::service::{Querier, unless};
 use axum::body::Body;
@@ -15,51 +15,51 @@ use model::{env::Env, quota};
 use std::{future::Future, io, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// Pieces of an answer that wait for the client.
+/// The number of pieces buffered for the client.
 const PIECES_MAX: usize = 2;
 
-/// What travels to the client's side.
+/// A message from the writer to the response body.
 enum Piece {
     Bytes(Bytes),
-    /// All was written. Without it the answer is torn, and the client must not take it for whole.
+    /// The body is complete. Without this, the response is aborted so that the client cannot mistake it for complete.
     End,
 }
 
-/// Where a writer puts the pieces.
+/// The writer's end of the channel.
 pub(super) struct Pieces {
     sender: mpsc::Sender<Piece>,
 }
 
-/// Why a body ends early.
-pub(super) enum Torn {
-    /// The client left.
+/// The reason why a body ends early.
+pub(super) enum Aborted {
+    /// The client disconnected.
     Gone,
-    /// The rest could not be made.
+    /// The rest of the body could not be produced.
     Failed(String),
 }
 
 impl Pieces {
-    /// Waits until there is room for `bytes` and puts them there.
-    pub(super) async fn send(&self, bytes: Vec<u8>) -> Result<(), Torn> {
+    /// Queues `bytes`, waiting until the buffer has room.
+    pub(super) async fn send(&self, bytes: Vec<u8>) -> Result<(), Aborted> {
         let piece = Piece::Bytes(Bytes::from(bytes));
-        self.sender.send(piece).await.map_err(|_| Torn::Gone)
+        self.sender.send(piece).await.map_err(|_| Aborted::Gone)
     }
 }
 
-/// A body that `write` fills.
+/// Returns a body that `write` produces in a separate task.
 pub(super) fn body<W, F>(querier: &Arc<Querier>, write: W) -> Body
 where
     W: FnOnce(Arc<Pieces>) -> F,
-    F: Future<Output = Result<(), Torn>> + Send + 'static,
+    F: Future<Output = Result<(), Aborted>> + Send + 'static,
 {
     body_within(&querier.env, querier.settings.send_timeout, write)
 }
 
-/// The same with a given time for sending.
+/// Like [`body`], with an explicit send timeout.
 pub(super) fn body_within<W, F>(env: &Env, timeout: Duration, write: W) -> Body
 where
     W: FnOnce(Arc<Pieces>) -> F,
-    F: Future<Output = Result<(), Torn>> + Send + 'static,
+    F: Future<Output = Result<(), Aborted>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     let pieces = Arc::new(Pieces { sender: sender.clone() });
@@ -70,22 +70,22 @@ where
         let work = unless(select(writing, left), clock.sleep(timeout));
         let written = match work.await {
             Some(Either::Left((written, _))) => written,
-            Some(Either::Right(_)) => Err(Torn::Gone),
-            None => Err(Torn::Failed("the client did not read it in time".to_owned())),
+            Some(Either::Right(_)) => Err(Aborted::Gone),
+            None => Err(Aborted::Failed("the client did not read it in time".to_owned())),
         };
         match written {
-            // The client is at the last pieces; whether it leaves now makes no difference.
+            // Only the last pieces remain, so a disconnect at this point does not matter.
             Ok(()) => drop(unless(sender.send(Piece::End), clock.sleep(timeout)).await),
-            Err(Torn::Gone) => {}
-            Err(Torn::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),
+            Err(Aborted::Gone) => {}
+            Err(Aborted::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),
         }
     };
     env.spawn.task("send response", Box::pin(quota::inherit(bounded)));
-    // Compression asks once more after the end.
+    // Fused, because the compression layer polls once more after the end.
     Body::from_stream(stream::unfold(Some(receiver), next_piece).fuse())
 }
 
-/// The next piece; an error when the writer gave up before the last one.
+/// Returns the next piece, or an error if the writer stopped before the end.
 async fn next_piece(
     receiver: Option<mpsc::Receiver<Piece>>,
 ) -> Option<(io::Result<Bytes>, Option<mpsc::Receiver<Piece>>)> {

@@ -1,9 +1,9 @@
-//! `format_query` and `parse_query`: what a query looks like, written well or as a tree. No samples are read.
+//! `format_query` and `parse_query`: a query pretty-printed or as a syntax tree. No samples are read.
 
 use super::{
-    answer::{Answer, ApiError},
+    answer::{ApiResponse, ApiError},
     lookup::parsed,
-    params::Asked,
+    params::ApiRequest,
 };
 use crate::service::{Querier, evaluate::syntax_bytes};
 use axum::extract::State;
@@ -14,22 +14,22 @@ use std::sync::Arc;
 /// Memory for printing one token: a node of the JSON tree and its text, or a deeply indented line.
 const PRINTED_BYTES_PER_TOKEN: usize = 4 << 10;
 
-pub(super) async fn format_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn format_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let (text, _hold) = printed(&querier, &asked, print::pretty).await?;
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     answer.json.string(&text);
     Ok(answer)
 }
 
-pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let (text, _hold) = printed(&querier, &asked, |expr| print::json(expr).to_string()).await?;
-    let mut answer = Answer::new();
+    let mut answer = ApiResponse::new();
     answer.json.raw(&text);
     Ok(answer)
 }
 
 /// The query of the request, printed on a thread that may block, and the charge for that.
-async fn printed(querier: &Querier, asked: &Asked, print: fn(&Expr) -> String) -> Result<(String, Hold), ApiError> {
+async fn printed(querier: &Querier, asked: &ApiRequest, print: fn(&Expr) -> String) -> Result<(String, Hold), ApiError> {
     let expr = parsed(querier, asked).await?;
     let expr = expr.map_err(|error| ApiError::unparsed("query", &error))?;
     let hold = Hold::of(count_tokens(asked.first("query")) * PRINTED_BYTES_PER_TOKEN)?;

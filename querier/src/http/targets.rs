@@ -1,9 +1,9 @@
 //! `/api/v1/targets` and `/api/v1/scrape_pools`: the targets of the Prometheus servers behind sidecars.
 
 use super::{
-    answer::{Answer, ApiError},
+    answer::{ApiResponse, ApiError},
     json::Json,
-    params::Asked,
+    params::ApiRequest,
     rules::{allowed, seconds, time_or_never},
 };
 use crate::{service::Querier, tenants::TenantSet};
@@ -17,13 +17,13 @@ use std::{
 };
 
 /// Targets in order, with those of HA replicas merged: the most recent scrape is shown.
-async fn fetch(querier: &Querier, asked: &Asked, state: TargetState) -> Result<Listed<Target>, ApiError> {
+async fn fetch(querier: &Querier, asked: &ApiRequest, state: TargetState) -> Result<Listed<Target>, ApiError> {
     asked.list(|tenants| fetch_of(querier, asked, tenants, state)).await
 }
 
 async fn fetch_of(
     querier: &Querier,
-    asked: &Asked,
+    asked: &ApiRequest,
     tenants: &TenantSet,
     state: TargetState,
 ) -> Result<Listed<Target>, ApiError> {
@@ -62,7 +62,7 @@ fn pool(target: &Target) -> &str {
     }
 }
 
-pub(super) async fn targets(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn targets(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let state = match asked.first("state").to_ascii_lowercase().as_str() {
         "" | "any" => Some(TargetState::Any),
         "active" => Some(TargetState::Active),
@@ -75,7 +75,7 @@ pub(super) async fn targets(State(querier): State<Arc<Querier>>, asked: Asked) -
     };
     let wanted = asked.first("scrapePool");
     items.retain(|target| wanted.is_empty() || wanted == pool(target));
-    let mut response = Answer::new().warned(warnings);
+    let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"activeTargets\":[");
     for target in &items {
         if let Some(scrape) = &target.scrape {
@@ -134,10 +134,10 @@ fn write_active(json: &mut Json, discovered: &Labels, scrape: &Scrape) {
         .raw("}");
 }
 
-pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let Listed { items, warnings } = fetch(&querier, &asked, TargetState::Active).await?;
     let pools: BTreeSet<&str> = items.iter().map(pool).collect();
-    let mut response = Answer::new().warned(warnings);
+    let mut response = ApiResponse::new().warned(warnings);
     response.json.raw("{\"scrapePools\":").strings(pools).raw("}");
     Ok(response)
 }

@@ -1,4 +1,4 @@
-//! Times and durations as clients write them in parameters.
+//! Parses the times and durations in request parameters.
 
 use jiff::{SignedDuration, civil::DateTime};
 use model::time::{self, Timestamp};
@@ -6,20 +6,20 @@ use promql::format::quote;
 use regex::Regex;
 use std::sync::LazyLock;
 
-/// The earliest time that Prometheus can express; clients send it to mean "from the beginning". It leaves room for arithmetic.
+/// Prometheus's minimum time, which clients send to mean "from the beginning". It leaves room for arithmetic.
 pub(crate) const TIME_MIN: Timestamp = -9_223_309_901_257_974_000;
 
-/// The latest time that Prometheus can express.
+/// Prometheus's maximum time.
 pub(crate) const TIME_MAX: Timestamp = 9_223_309_901_257_974_999;
 
-/// The two extremes as Go prints them, with years that no RFC 3339 reader takes.
+/// The two extremes as Go prints them; their years are not valid RFC 3339.
 const TIME_MIN_TEXT: &str = "-292273086-05-16T16:47:06Z";
 const TIME_MAX_TEXT: &str = "292277025-08-18T07:12:54.999999999Z";
 
-/// A time: seconds as a decimal number, rounded to milliseconds, or RFC 3339.
+/// Parses a time: RFC 3339, or decimal seconds rounded to milliseconds.
 pub(crate) fn parse_time(text: &str) -> Result<Timestamp, String> {
     let parsed = match text.parse::<f64>() {
-        // Times that are too far away are meant to be that: before or behind everything.
+        // Clamp out-of-range times, which mean "before everything" or "after everything".
         Ok(seconds) if seconds.is_finite() => {
             let far = if seconds < 0.0 { TIME_MIN } else { TIME_MAX };
             Some(millis_of(seconds).unwrap_or(far).clamp(TIME_MIN, TIME_MAX))
@@ -34,7 +34,7 @@ pub(crate) fn parse_time(text: &str) -> Result<Timestamp, String> {
     parsed.ok_or_else(|| format!("cannot parse {} to a valid timestamp", quote(text)))
 }
 
-/// A duration in milliseconds, cut to them as Go does; see [`parse_nanoseconds`].
+/// Parses a duration in milliseconds, truncated as in Go; see [`parse_nanoseconds`].
 pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     parse_nanoseconds(text).map(|nanoseconds| nanoseconds / NANOSECONDS)
 }
@@ -42,10 +42,10 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
 /// Nanoseconds in a millisecond.
 pub(crate) const NANOSECONDS: i64 = 1_000_000;
 
-/// A duration in nanoseconds: seconds as a decimal number, or a Prometheus duration such as `1h30m`.
+/// Parses a duration in nanoseconds: decimal seconds, or a Prometheus duration such as `1h30m`.
 pub(crate) fn parse_nanoseconds(text: &str) -> Result<i64, String> {
     if let Ok(seconds) = text.parse::<f64>() {
-        // Go counts in nanoseconds; what does not fit there is an error everywhere.
+        // Go's durations are nanoseconds in an int64, so Prometheus rejects anything larger.
         if seconds.abs() * 1e9 > i64::MAX as f64 {
             return Err(format!(
                 "cannot parse {} to a valid duration. It overflows int64",
@@ -65,7 +65,7 @@ fn no_duration(text: &str) -> String {
     format!("cannot parse {} to a valid duration", quote(text))
 }
 
-/// Rounds seconds to milliseconds; `None` when they are no number or do not fit.
+/// Rounds seconds to milliseconds; `None` if they are not finite or overflow.
 fn millis_of(seconds: f64) -> Option<i64> {
     if !seconds.is_finite() || seconds.abs() > (i64::MAX / 1000) as f64 {
         return None;
@@ -128,7 +128,7 @@ mod tests {
             ("9999-12-31T23:59:59Z", 253_402_300_799_000),
             (TIME_MIN_TEXT, TIME_MIN),
             (TIME_MAX_TEXT, TIME_MAX),
-            // What promtool sends when no start or end is given.
+            // promtool sends these when no start or end is given.
             ("-9223309901257974", TIME_MIN),
             ("9223309901257974", TIME_MAX - 999),
             ("-9223372036854775", TIME_MIN),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn formatted_times_read_back() {
+    fn formatted_times_round_trip() {
         assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
         assert_eq!(format_rfc3339(1_435_781_451_781), "2015-07-01T20:10:51.781Z");
         for day in -800_000..800_000_i64 {

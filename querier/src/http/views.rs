@@ -1,8 +1,8 @@
 //! Cluster-wide views: the stores, and running and slow queries.
 
 use super::{
-    answer::{Answer, ApiError},
-    params::Asked,
+    answer::{ApiResponse, ApiError},
+    params::ApiRequest,
     time::format_rfc3339,
 };
 use crate::{
@@ -17,7 +17,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 const SLOW_LISTED_MAX: usize = 500;
 
 /// The endpoints and the other ring members by component, in the format of Thanos.
-pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> Answer {
+pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut by_component: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for status in querier.cluster().statuses() {
         let sets = status.label_sets.iter().map(|set| BTreeMap::from_iter(set.iter()));
@@ -33,18 +33,18 @@ pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> Answer {
         let list = by_component.entry(component.unwrap_or_else(|| "unknown".to_owned()));
         list.or_default().push(store);
     }
-    Answer::of(&by_component)
+    ApiResponse::of(&by_component)
 }
 
-pub(super) async fn tenant_queries(State(querier): State<Arc<Querier>>, asked: Asked) -> Answer {
+pub(super) async fn tenant_queries(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> ApiResponse {
     queries(&querier, Some(asked.tenants.to_string())).await
 }
 
-pub(super) async fn all_queries(State(querier): State<Arc<Querier>>) -> Answer {
+pub(super) async fn all_queries(State(querier): State<Arc<Querier>>) -> ApiResponse {
     queries(&querier, None).await
 }
 
-async fn queries(querier: &Querier, tenants: Option<String>) -> Answer {
+async fn queries(querier: &Querier, tenants: Option<String>) -> ApiResponse {
     let (replies, warnings) = querier.cluster().view(&ListQueries(tenants)).await;
     let mut all = Queries::default();
     for (node, mut queries) in replies {
@@ -57,10 +57,10 @@ async fn queries(querier: &Querier, tenants: Option<String>) -> Answer {
     all.active.sort_by_key(|record| record.started_at);
     all.slow.sort_by_key(|record| Reverse(record.started_at));
     all.slow.truncate(SLOW_LISTED_MAX);
-    Answer::of(&all).warned(warnings)
+    ApiResponse::of(&all).warned(warnings)
 }
 
-pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, asked: Asked) -> Result<Answer, ApiError> {
+pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
     let request = CancelQuery {
         tenants: asked.tenants.to_string(),
         id: asked.first("id").to_owned(),
@@ -70,5 +70,5 @@ pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, asked: Ask
     }
     let (replies, warnings) = querier.cluster().view(&request).await;
     let canceled = replies.iter().any(|(_, canceled)| *canceled);
-    Ok(Answer::of(&json!({ "canceled": canceled })).warned(warnings))
+    Ok(ApiResponse::of(&json!({ "canceled": canceled })).warned(warnings))
 }

@@ -3,7 +3,7 @@
 use model::{label::Labels, sample::Exemplar, select::ExemplarSeries};
 use std::collections::BTreeMap;
 
-/// Exemplars of equal labels together, ascending, none twice.
+/// Merges the exemplars of series with equal labels, in time order and without duplicates.
 pub(crate) fn merge_exemplars(answers: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
     let mut merged: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
     for series in answers {
@@ -17,7 +17,7 @@ pub(crate) fn merge_exemplars(answers: Vec<ExemplarSeries>) -> Vec<ExemplarSerie
     merged.into_iter().map(finish).collect()
 }
 
-/// The same with series that differ in nothing but `replica_labels` as one without them.
+/// Removes `replica_labels` from the series and then merges them like [`merge_exemplars`].
 pub(crate) fn join_replicas(mut answers: Vec<ExemplarSeries>, replica_labels: &[String]) -> Vec<ExemplarSeries> {
     let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
     for series in &mut answers {

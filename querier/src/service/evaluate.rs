@@ -36,8 +36,8 @@ use tracing::{Instrument as _, trace_span};
 /// How much of a query its span holds.
 const TRACED_BYTES_MAX: usize = 2048;
 
-/// After its deadline an evaluation has this long to notice it, before the client is answered without it.
-const NOTICE: Duration = Duration::from_secs(1);
+/// How long after its deadline an evaluation may take to stop, before the client gets a timeout without waiting for it.
+const CANCEL_GRACE: Duration = Duration::from_secs(1);
 
 /// Memory for each byte of an expression while it is parsed, planned or printed, and for each byte of its strings.
 const SYNTAX_BYTES_PER_BYTE: usize = 256;
@@ -68,10 +68,10 @@ pub(crate) fn syntax_bytes(text: &str) -> impl Iterator<Item = (u8, bool)> {
     })
 }
 
-/// So often a query is tried again, each time for another place that was found damaged.
+/// The most retries of a query, each after a different corruption was found.
 const TRIES_MAX: usize = 8;
 
-/// Evaluates queries within bounds.
+/// Evaluates queries within the concurrency, memory and time limits.
 pub(crate) struct Evaluator {
     env: Env,
     engine: Engine,
@@ -80,16 +80,16 @@ pub(crate) struct Evaluator {
     pools: Option<Pools>,
 }
 
-/// What all queries, and those of one tenant, may hold together.
+/// The sample pools that bound all queries together, and those of each tenant.
 struct Pools {
     all: Arc<Pool>,
     tenant_samples_max: usize,
-    /// Pools of the tenants that have a query running.
+    /// The pools of the tenants with a running query.
     tenants: Mutex<HashMap<Tenant, Weak<Pool>>>,
 }
 
 impl Pools {
-    /// Room for `samples_max` samples, of which one tenant gets half, but as much as its largest query may take.
+    /// Creates pools for `samples_max` samples. One tenant gets half, but at least enough for one maximal query.
     fn new(samples_max: usize, query_samples_max: usize) -> Self {
         Self {
             all: Pool::new("this process", samples_max),
@@ -110,24 +110,24 @@ impl Pools {
     }
 }
 
-/// An answer and where the time went.
+/// A query result with its timings.
 pub(crate) struct Evaluated {
     pub(crate) result: QueryResult,
-    pub(crate) spent: Spent,
+    pub(crate) spent: Timings,
 }
 
-/// Where the time of a query went.
+/// The time that a query spent in each phase.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Spent {
-    /// Waiting for a turn.
+pub(crate) struct Timings {
+    /// Time waiting in the queue.
     pub(crate) queued: Duration,
-    /// Parsing and reading.
+    /// Time parsing and loading series.
     pub(crate) prepared: Duration,
-    /// Computing.
+    /// Time evaluating.
     pub(crate) evaluated: Duration,
 }
 
-/// Why there is no answer.
+/// The reason why a query has no result.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EvaluateError {
     #[error(transparent)]
@@ -137,10 +137,10 @@ pub(crate) enum EvaluateError {
 }
 
 impl Evaluator {
-    /// An evaluator whose queries hold `samples_max` samples together at most.
+    /// Creates an evaluator whose queries together hold at most `samples_max` samples.
     pub(crate) fn new(env: Env, engine: Engine, gate: Gate, samples_max: usize) -> Self {
         let options = engine.options();
-        // Bytes count in pools as well, as the samples that would take as many.
+        // Pools also count bytes, converted to the equivalent number of samples.
         let query_samples_max = options.samples_max.saturating_add(options.bytes_max / SAMPLE_BYTES);
         let pools = (samples_max < usize::MAX).then(|| Pools::new(samples_max, query_samples_max));
         Self {
@@ -151,7 +151,7 @@ impl Evaluator {
         }
     }
 
-    /// What an answer to `tenant` that is no query's takes of the memory for queries: nothing yet.
+    /// Returns an empty claim on the query memory, for a response to `tenant` other than a PromQL result.
     pub(crate) fn claim(&self, tenant: &Tenant) -> Claim {
         Claim::new(self.pools_of(tenant))
     }
@@ -171,8 +171,8 @@ impl Evaluator {
         Arc::new(ClaimAccount::new(self.claim(tenant)))
     }
 
-    /// Evaluates `query` over what `source` gives, all within `timeout`. Who met a damaged chunk while reading knows of it from then on and
-    /// does without, so it is tried again, as long as something else is found damaged each time.
+    /// Evaluates `query` over `source` within `timeout`. A source that hits a corrupt chunk avoids it from then on, so
+    /// the query is retried as long as each attempt finds a different corruption.
     pub(crate) async fn run(
         &self,
         tenant: &Tenant,
@@ -214,11 +214,11 @@ impl Evaluator {
         let started = self.env.clock.monotonic();
         let deadline = started + timeout;
         let (prepared, turn) = match compiles_quickly(&query.text) {
-            // Before the queue, so that a typo is told at once.
+            // Parse before queueing, so that a syntax error is reported at once.
             true => (self.engine.prepare(&query)?, None),
             false => {
                 let turn = self.enter(tenant, deadline).await?;
-                let (prepared, turn) = self.prepare_aside(query, turn, deadline).await?;
+                let (prepared, turn) = self.prepare_blocking(query, turn, deadline).await?;
                 (prepared, Some(turn))
             }
         };
@@ -248,11 +248,11 @@ impl Evaluator {
             Box::new(quota::inherit_blocking(move || {
                 let result = loaded.evaluate(&cancel);
                 drop(permit);
-                // Nobody may be waiting any more; then the result is for nobody.
+                // The caller may have stopped waiting; the result is then dropped.
                 let _ = sender.send(result);
             })),
         );
-        let outcome = self.until(deadline + NOTICE, async {
+        let outcome = self.until(deadline + CANCEL_GRACE, async {
             work.await;
             receiver.await
         });
@@ -261,7 +261,7 @@ impl Evaluator {
             Some(Err(_)) => return Err(QueryError::Internal("the evaluation panicked".into()).into()),
             None => return Err(timed_out("expression evaluation").into()),
         };
-        let spent = Spent {
+        let spent = Timings {
             queued: entered.saturating_sub(parsed),
             prepared: parsed.saturating_sub(started) + loaded_at.saturating_sub(entered),
             evaluated: self.env.clock.monotonic().saturating_sub(loaded_at),
@@ -269,16 +269,16 @@ impl Evaluator {
         Ok(Evaluated { result, spent })
     }
 
-    /// Waits for a turn.
+    /// Waits for a permit until `deadline`.
     async fn enter(&self, tenant: &Tenant, deadline: Duration) -> Result<Permit, EvaluateError> {
         let turn = self.until(deadline, self.gate.enter(tenant));
         let turn = turn.instrument(trace_span!(target: "spans", "queue")).await;
         Ok(turn.ok_or_else(|| timed_out("query queue"))??)
     }
 
-    /// Reads a query where it may take long: thousands of expressions take seconds to be understood. `turn` goes along, so that it is
-    /// free only when the reading has ended, whether somebody still waits for it or not.
-    async fn prepare_aside(
+    /// Parses a query on a blocking thread, since thousands of expressions can take seconds. The thread holds the
+    /// permit, so that it is released only when parsing ends, even if the caller stops waiting.
+    async fn prepare_blocking(
         &self,
         query: Query,
         turn: Permit,
@@ -293,7 +293,7 @@ impl Evaluator {
         }
     }
 
-    /// The output of `work`, or `None` when it is not there at `deadline`.
+    /// Returns the output of `work`, or `None` if it is not ready by `deadline`.
     async fn until<T>(&self, deadline: Duration, work: impl Future<Output = T> + Send) -> Option<T> {
         let left = deadline.saturating_sub(self.env.clock.monotonic());
         match select(pin!(work), self.env.clock.sleep(left)).await {

@@ -1,4 +1,4 @@
-//! Deleting series and making snapshots over HTTP: off, on, and when it fails.
+//! Tests the admin API for deletions and snapshots: disabled, enabled and failing.
 
 use crate::common::{api::Api, fleet};
 use futures::future::BoxFuture;
@@ -14,16 +14,16 @@ use querier::QuerierSettings;
 use serde_json::json;
 use std::sync::Arc;
 
-/// Notes what it is asked, and answers as it is told.
+/// A fake that records its calls and returns the configured outcome.
 #[derive(Default)]
-struct Notes {
+struct FakeAdmin {
     calls: Mutex<Vec<String>>,
     unreached: Vec<String>,
     error: Option<AdminError>,
 }
 
-impl Notes {
-    fn note<T>(&self, call: String, answer: T) -> BoxFuture<'_, Result<T, AdminError>>
+impl FakeAdmin {
+    fn record<T>(&self, call: String, answer: T) -> BoxFuture<'_, Result<T, AdminError>>
     where
         T: Send + 'static,
     {
@@ -33,7 +33,7 @@ impl Notes {
     }
 }
 
-impl Administer for Notes {
+impl Administer for FakeAdmin {
     fn delete_series<'a>(
         &'a self,
         tenant: &'a Tenant,
@@ -44,26 +44,26 @@ impl Administer for Notes {
             series: 1,
             unreached: self.unreached.clone(),
         };
-        self.note(
+        self.record(
             format!("delete {tenant} {selectors:?} {}..{}", range.min, range.max),
             deleted,
         )
     }
 
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
-        self.note(format!("clean {tenant}"), ())
+        self.record(format!("clean {tenant}"), ())
     }
 
     fn snapshot<'a>(&'a self, tenant: &'a Tenant, skip_head: bool) -> BoxFuture<'a, Result<String, AdminError>> {
-        self.note(
+        self.record(
             format!("snapshot {tenant} {skip_head}"),
             "20240301T000000Z-1".to_owned(),
         )
     }
 }
 
-fn api(notes: &Arc<Notes>) -> Api {
-    let admin: Arc<dyn Administer> = notes.clone();
+fn api(fake: &Arc<FakeAdmin>) -> Api {
+    let admin: Arc<dyn Administer> = fake.clone();
     Api::administered(fleet().shared(), QuerierSettings::default(), Some(admin))
 }
 
@@ -74,7 +74,7 @@ async fn call(api: &Api, method: Method, path: &str) -> crate::common::api::Repl
 }
 
 #[tokio::test]
-async fn without_the_switch_nothing_is_done() {
+async fn admin_routes_fail_when_the_admin_api_is_disabled() {
     let off = Api::new(fleet());
     for path in PATHS {
         for method in [Method::POST, Method::PUT] {
@@ -91,9 +91,9 @@ async fn without_the_switch_nothing_is_done() {
 }
 
 #[tokio::test]
-async fn each_operation_reaches_who_does_it() {
-    let notes = Arc::new(Notes::default());
-    let api = api(&notes);
+async fn each_admin_operation_reaches_the_handler_with_its_arguments() {
+    let fake = Arc::new(FakeAdmin::default());
+    let api = api(&fake);
     let uri = "/api/v1/admin/tsdb/delete_series";
     let reply = api
         .post(
@@ -102,7 +102,7 @@ async fn each_operation_reaches_who_does_it() {
         )
         .await;
     assert_eq!((reply.status, reply.body.len()), (StatusCode::NO_CONTENT, 0));
-    // PUT may carry a form as well, and another tenant.
+    // A PUT may also carry a form, here for another tenant.
     let headers = [
         ("content-type", "application/x-www-form-urlencoded"),
         ("thanos-tenant", "a"),
@@ -118,7 +118,7 @@ async fn each_operation_reaches_who_does_it() {
         assert_eq!(name, json!({"name": "20240301T000000Z-1"}));
     }
     assert_eq!(
-        *notes.calls.lock(),
+        *fake.calls.lock(),
         [
             "delete default-tenant [[job=\"node\", __name__=\"up\"], [__name__=~\"a.*\"]] 1500..2000",
             "delete a [[__name__=\"old\"]] -9223309901257974000..9223309901257974999",
@@ -131,8 +131,8 @@ async fn each_operation_reaches_who_does_it() {
 
 #[tokio::test]
 async fn a_deletion_ignores_only_what_cannot_have_been_meant_to_restrict_it() {
-    let notes = Arc::new(Notes::default());
-    let api = api(&notes);
+    let fake = Arc::new(FakeAdmin::default());
+    let api = api(&fake);
     let (uri, json) = (
         "/api/v1/admin/tsdb/delete_series?match[]=up",
         [("content-type", "application/json")],
@@ -152,7 +152,7 @@ async fn a_deletion_ignores_only_what_cannot_have_been_meant_to_restrict_it() {
         assert_eq!(reply.status, 400, "{name}");
     }
     assert_eq!(api.call(Method::POST, uri, &json, r#"{"end": 5}"#).await.status, 400);
-    assert_eq!(*notes.calls.lock(), [""; 0]);
+    assert_eq!(*fake.calls.lock(), [""; 0]);
     for (parameter, body) in [("&_=1", ""), ("&timeout=5s", ""), ("&authKey=a", ""), ("", "{}")] {
         let reply = api.call(Method::POST, &format!("{uri}{parameter}"), &json, body).await;
         assert_eq!(reply.status, StatusCode::NO_CONTENT, "{parameter}");
@@ -161,9 +161,9 @@ async fn a_deletion_ignores_only_what_cannot_have_been_meant_to_restrict_it() {
 }
 
 #[tokio::test]
-async fn mistakes_delete_nothing() {
-    let notes = Arc::new(Notes::default());
-    let api = api(&notes);
+async fn invalid_requests_delete_nothing() {
+    let fake = Arc::new(FakeAdmin::default());
+    let api = api(&fake);
     let cases = [
         ("delete_series", "no match[] parameter provided"),
         (
@@ -198,7 +198,7 @@ async fn mistakes_delete_nothing() {
             "delete_series?match[]=up{",
             "invalid parameter \"match[]\": 1:4: parse error: unexpected end of input inside braces",
         ),
-        // One good selector does not save the other.
+        // One valid selector does not excuse an invalid one.
         (
             "delete_series?match[]=up&match[]={a=~%22.*%22}",
             "invalid parameter \"match[]\": match[] must contain at least one non-empty matcher",
@@ -215,34 +215,34 @@ async fn mistakes_delete_nothing() {
     for (path, text) in cases {
         call(&api, Method::POST, path).await.fails(400, "bad_data", text);
     }
-    assert_eq!(*notes.calls.lock(), [""; 0]);
+    assert_eq!(*fake.calls.lock(), [""; 0]);
 }
 
 #[tokio::test]
-async fn what_a_deletion_does_not_reach_is_said() {
+async fn data_that_a_deletion_missed_is_reported_as_a_warning() {
     let unreached = "block 01HQ… lies in the bucket".to_owned();
-    let notes = Arc::new(Notes {
+    let fake = Arc::new(FakeAdmin {
         unreached: vec![unreached.clone()],
-        ..Notes::default()
+        ..FakeAdmin::default()
     });
-    let reply = call(&api(&notes), Method::POST, PATHS[0]).await;
+    let reply = call(&api(&fake), Method::POST, PATHS[0]).await;
     assert_eq!(reply.json()["warnings"], json!([unreached]));
     assert_eq!(reply.data(), json!({}));
 }
 
 #[tokio::test]
-async fn errors_say_whether_to_ask_again() {
+async fn only_temporary_admin_errors_carry_retry_after() {
     let cases = [
         (AdminError::Unavailable("starting".into()), 503, "unavailable"),
         (AdminError::Storage("disk full".into()), 500, "internal"),
     ];
     for (error, code, kind) in cases {
-        let notes = Arc::new(Notes {
+        let fake = Arc::new(FakeAdmin {
             error: Some(error.clone()),
-            ..Notes::default()
+            ..FakeAdmin::default()
         });
         for path in PATHS {
-            let reply = call(&api(&notes), Method::POST, path).await;
+            let reply = call(&api(&fake), Method::POST, path).await;
             reply.fails(code, kind, &error.to_string());
             assert_eq!(reply.headers.contains_key("retry-after"), code == 503);
         }
@@ -251,8 +251,8 @@ async fn errors_say_whether_to_ask_again() {
 
 #[tokio::test]
 async fn a_dry_run_counts_each_sample_once_and_deletes_nothing() {
-    let notes = Arc::new(Notes::default());
-    let api = api(&notes);
+    let fake = Arc::new(FakeAdmin::default());
+    let api = api(&fake);
     let total = async |query: &str| {
         let result = api
             .post("/api/v1/query", &format!("query={query}&time=4000000000&dedup=false"))
@@ -284,5 +284,5 @@ async fn a_dry_run_counts_each_sample_once_and_deletes_nothing() {
         "bad_data",
         "the request body must be application/x-www-form-urlencoded",
     );
-    assert_eq!(*notes.calls.lock(), [""; 0]);
+    assert_eq!(*fake.calls.lock(), [""; 0]);
 }

@@ -1,4 +1,4 @@
-//! Queries at their bounds: limits, time, the queue, large answers, sources that fail.
+//! Tests queries at their limits: result size, timeouts, queueing, large responses and failing sources.
 
 use crate::common::{
     Memory, NOW,
@@ -23,7 +23,7 @@ use std::{
 use tokio::sync::Mutex;
 use tower::ServiceExt;
 
-/// Times of the tests in seconds.
+/// `NOW` in seconds.
 const SECOND: i64 = NOW / 1000;
 
 fn api() -> Api {
@@ -33,7 +33,7 @@ fn api() -> Api {
 // --- Limits -----------------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn a_limit_cuts_the_result_and_says_so() {
+async fn limit_truncates_the_result_with_a_warning() {
     let reply = api()
         .get(&format!("/api/v1/query?query=up&time={SECOND}&limit=1"))
         .await
@@ -55,7 +55,7 @@ async fn a_limit_cuts_the_result_and_says_so() {
 }
 
 #[tokio::test]
-async fn wrong_parameters_are_told_in_the_words_of_prometheus() {
+async fn invalid_query_parameters_give_prometheus_error_texts() {
     let points =
         "exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)";
     let step = "invalid parameter \"step\": zero or negative query resolution step widths are not accepted. Try a positive integer";
@@ -145,7 +145,7 @@ async fn too_many_samples_are_refused() {
 }
 
 #[tokio::test]
-async fn bombs_end_in_an_error() {
+async fn pathological_expressions_are_rejected() {
     let deep = encoded(&"(".repeat(100_000));
     let long = encoded(&"x".repeat(2 << 20));
     let regex = encoded("up{a=~\"((a{1000}){1000}){1000}\"}");
@@ -161,11 +161,11 @@ async fn bombs_end_in_an_error() {
     }
 }
 
-/// A query that keeps a processor busy for minutes, however fast it is: hundreds of thousands of medians of tens of thousands of values.
+/// A query that takes minutes on any CPU: hundreds of thousands of medians of tens of thousands of values.
 const SLOW_QUERY: &str = "max_over_time(quantile_over_time(0.5, up[1h:10ms])[1h:10ms])";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_ends_with_its_time() {
+async fn query_times_out_while_a_source_is_slow() {
     let slow = Memory {
         delay: Duration::from_secs(30),
         ..ten_minutes()
@@ -190,20 +190,20 @@ async fn a_query_ends_with_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_computation_ends_with_its_time() {
+async fn query_times_out_during_evaluation() {
     let uri = format!("/api/v1/query?query={}&timeout=30ms&time={SECOND}", encoded(SLOW_QUERY));
     let reply = api().get(&uri).await;
     reply.fails(503, "timeout", "query timed out in expression evaluation");
 }
 
-/// Whether a query has a place.
+/// Returns whether a query holds a permit.
 fn is_running(registry: &Registry) -> bool {
     let mut text = String::new();
     encode(&mut text, registry).unwrap();
     text.contains("narthex_querier_running{kind=\"query\"} 1")
 }
 
-/// Reads long expressions only when it may.
+/// A spawner that holds back blocking work, such as parsing a long expression, while `may_read` is locked.
 struct SlowReader {
     threads: Arc<dyn Spawn>,
     may_read: Arc<Mutex<()>>,
@@ -229,7 +229,7 @@ impl Spawn for SlowReader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_expression_keeps_its_place_until_it_is_read() {
+async fn long_expression_holds_its_permit_until_parsed() {
     let (env, may_read) = (env(), Arc::<Mutex<()>>::default());
     let reader = SlowReader {
         threads: env.spawn.clone(),
@@ -265,7 +265,7 @@ async fn a_long_expression_keeps_its_place_until_it_is_read() {
         if !is_running(&registry) {
             assert_eq!(ask("1m").await.unwrap().status(), StatusCode::OK);
             let _reading = may_read.lock().await;
-            // Nobody waits longer than they said.
+            // The client's timeout also applies during parsing.
             assert_eq!(ask("50ms").await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
             return;
         }
@@ -275,7 +275,7 @@ async fn a_long_expression_keeps_its_place_until_it_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_stops_its_query() {
+async fn client_disconnect_cancels_its_query() {
     let settings = QuerierSettings {
         queries_max: 1,
         ..QuerierSettings::default()
@@ -295,7 +295,7 @@ async fn a_client_that_leaves_stops_its_query() {
     assert!(asked.is_err(), "the query was too fast to leave it: {asked:?}");
     for _ in 0..200 {
         if !is_running(&registry) {
-            // The only place is free again.
+            // The only permit is free again.
             let request = Request::builder()
                 .uri("/api/v1/query?query=1")
                 .body(Body::empty())
@@ -309,7 +309,7 @@ async fn a_client_that_leaves_stops_its_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queries_take_turns_and_the_queue_is_bounded() {
+async fn excess_queries_wait_in_a_bounded_queue() {
     let slow = Memory {
         delay: Duration::from_millis(300),
         ..ten_minutes()
@@ -333,7 +333,7 @@ async fn queries_take_turns_and_the_queue_is_bounded() {
     waiting.fails(503, "timeout", "query timed out in query queue");
 }
 
-// --- Large answers ----------------------------------------------------------------------------------------------------
+// --- Large responses ---
 
 fn large() -> Memory {
     let samples: Vec<_> = (0..2000)
@@ -352,7 +352,7 @@ fn large_uri() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_answer_is_streamed_whole() {
+async fn large_response_is_streamed_completely() {
     let api = Api::new(large());
     let reply = api.get(&large_uri()).await;
     assert!(reply.body.len() > 2 << 20, "{}", reply.body.len());
@@ -371,7 +371,7 @@ async fn a_large_answer_is_streamed_whole() {
     assert!(packed.body.len() < reply.body.len() / 3);
 }
 
-/// So many series that their labels fill several pieces.
+/// Returns enough series for their labels to fill several response pieces.
 fn many_series() -> Memory {
     let long = "x".repeat(200);
     (0..6000).fold(Memory::new(), |memory, index| {
@@ -406,7 +406,7 @@ async fn labels_of_many_series_are_streamed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_leaves_or_does_not_read_series_gives_the_place_free() {
+async fn disconnected_or_stalled_series_client_releases_its_permit() {
     let settings = QuerierSettings {
         lookups_max: 1,
         send_timeout: Duration::from_millis(200),
@@ -427,7 +427,7 @@ async fn who_leaves_or_does_not_read_series_gives_the_place_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_tenant_does_not_take_every_place() {
+async fn one_tenant_cannot_take_every_permit() {
     let slow = || Memory {
         delay: Duration::from_millis(1500),
         ..ten_minutes()
@@ -462,7 +462,7 @@ async fn one_tenant_does_not_take_every_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_gets_a_broken_answer() {
+async fn response_is_aborted_if_the_client_does_not_read() {
     let settings = QuerierSettings {
         send_timeout: Duration::from_millis(50),
         ..QuerierSettings::default()
@@ -482,7 +482,7 @@ async fn a_client_that_does_not_read_gets_a_broken_answer() {
 // --- Sources that fail ------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn a_partial_answer_says_so_or_fails_when_that_was_asked() {
+async fn partial_result_warns_or_fails_as_requested() {
     let bad = Memory::failing(SelectError::Unavailable("connection refused".into()));
     let sources = vec![("good".into(), ten_minutes().shared()), ("bad".into(), bad.shared())];
     let api = Api::with(
@@ -514,7 +514,7 @@ async fn many_warnings_are_cut_to_ten() {
 }
 
 #[tokio::test]
-async fn errors_of_sources_have_their_codes() {
+async fn source_errors_map_to_status_codes() {
     let cases = [
         (SelectError::Limit("too many series".into()), 422, "execution"),
         (SelectError::Unavailable("starting".into()), 503, "unavailable"),
@@ -530,7 +530,7 @@ async fn errors_of_sources_have_their_codes() {
 }
 
 #[tokio::test]
-async fn who_met_damage_is_asked_again() {
+async fn query_is_retried_after_a_corrupt_chunk() {
     let source = Memory {
         damage: Some(SelectError::Corrupt("block 1, offset 7".into())),
         ..ten_minutes()
@@ -542,7 +542,7 @@ async fn who_met_damage_is_asked_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_panic_costs_one_request() {
+async fn panic_fails_only_its_own_request() {
     let broken = Memory {
         broken_code: true,
         ..ten_minutes()

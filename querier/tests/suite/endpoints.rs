@@ -1,4 +1,4 @@
-//! Other processes as sources: StoreAPI over real connections on loopback, between our server and our client.
+//! Tests endpoints as sources: the StoreAPI client against the server, over real connections on loopback.
 
 use crate::common::{Memory, NOW, Tenants, collect, env};
 use futures::future::BoxFuture;
@@ -29,7 +29,7 @@ use storage::chunk::{ChunkSamples, encode_samples};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A server on loopback that ends with the test.
+/// A server on loopback that stops when dropped.
 struct Server {
     address: SocketAddr,
     stop: Option<DropGuard>,
@@ -51,14 +51,14 @@ async fn serve_as(select: Arc<dyn SelectTenants>, description: Description) -> S
     serve_at("127.0.0.1:0", select, description).await
 }
 
-async fn serve_at(place: &str, select: Arc<dyn SelectTenants>, description: Description) -> Server {
+async fn serve_at(bind_address: &str, select: Arc<dyn SelectTenants>, description: Description) -> Server {
     let service = StoreService::new(select, move || Some(description.clone()), selectors_of);
-    serve_routes(place, proto::thanos::routes(service)).await
+    serve_routes(bind_address, proto::thanos::routes(service)).await
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test's server")]
-async fn serve_routes(place: &str, routes: axum::Router) -> Server {
-    let listener = TcpListener::bind(place).await.unwrap();
+async fn serve_routes(bind_address: &str, routes: axum::Router) -> Server {
+    let listener = TcpListener::bind(bind_address).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (ready, follow) = watch::channel(true);
     let stop = CancellationToken::new();
@@ -72,7 +72,7 @@ async fn serve_routes(place: &str, routes: axum::Router) -> Server {
             &security,
             stopped.clone().cancelled_owned(),
         );
-        // Connections are cut, as by a process that dies.
+        // Drop the connections abruptly, as a crash would.
         tokio::select! { _ = served => {}, () = async { stopped.cancelled().await; tokio::time::sleep(Duration::from_millis(50)).await } => {} }
     });
     Server {
@@ -96,7 +96,7 @@ impl Server {
     }
 }
 
-/// Wraps a source so that its samples are chunks, as those of real sources are.
+/// Wraps a source so that its samples are encoded as chunks, like those of real sources.
 struct Chunked(Memory);
 
 struct ChunkedSet(Box<dyn SeriesSet>);
@@ -164,7 +164,7 @@ fn one(memory: Memory) -> Arc<dyn SelectTenants> {
     Arc::new(One(Arc::new(Chunked(memory)), Tenant::default()))
 }
 
-/// Two hours of many series, one of them with more chunks than fit a frame.
+/// Returns two hours of many series, one of them with more chunks than fit in a frame.
 fn plenty() -> Memory {
     let times: Vec<i64> = (0..480).map(|i| NOW - 7_200_000 + i * 15_000).collect();
     let mut memory = Memory::new();
@@ -182,27 +182,27 @@ fn all() -> SelectRequest {
     SelectRequest::new(vec![Matcher::not_equal("no_such_label", "x")], TimeRange::ALL)
 }
 
-async fn answer(select: &dyn Select, request: SelectRequest) -> Result<Vec<(Labels, SampleBuffer)>, SelectError> {
+async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Vec<(Labels, SampleBuffer)>, SelectError> {
     let mut set = select.select(request).await?;
     collect(&mut *set).await
 }
 
 #[tokio::test]
-async fn near_and_far_answer_equally() {
-    let near = Chunked(plenty());
+async fn remote_source_returns_the_same_data_as_a_local_one() {
+    let local_source = Chunked(plenty());
     let server = serve(one(plenty())).await;
-    let far = server.endpoint().tenant(&Tenant::default());
-    assert_eq!(answer(&*far, all()).await.unwrap(), answer(&near, all()).await.unwrap());
+    let remote = server.endpoint().tenant(&Tenant::default());
+    assert_eq!(read_all(&*remote, all()).await.unwrap(), read_all(&local_source, all()).await.unwrap());
 
-    // Only a part of the time: what is outside may come, what is inside must.
+    // With a narrower range, samples outside it may be returned, and those inside must be.
     let range = TimeRange::new(NOW - 3_600_000, NOW - 3_000_000);
     let narrow = SelectRequest::new(vec![Matcher::new(MatchOp::Regex, "i", "0.*").unwrap()], range);
-    let (far_series, near_series) = (
-        answer(&*far, narrow.clone()).await.unwrap(),
-        answer(&near, narrow).await.unwrap(),
+    let (remote_series, local_series) = (
+        read_all(&*remote, narrow.clone()).await.unwrap(),
+        read_all(&local_source, narrow).await.unwrap(),
     );
-    assert_eq!(far_series.len(), 100);
-    for ((labels, mut got), (expected_labels, expected)) in far_series.into_iter().zip(near_series) {
+    assert_eq!(remote_series.len(), 100);
+    for ((labels, mut got), (expected_labels, expected)) in remote_series.into_iter().zip(local_series) {
         assert_eq!(labels, expected_labels);
         let mut cut = SampleBuffer::default();
         for (at, value) in got.timestamps.drain(..).zip(got.values.drain(..)) {
@@ -219,33 +219,33 @@ async fn near_and_far_answer_equally() {
     }
 
     let limited = SelectRequest { limit: 7, ..all() };
-    assert_eq!(answer(&*far, limited).await.unwrap().len(), 7);
+    assert_eq!(read_all(&*remote, limited).await.unwrap().len(), 7);
     let bare = SelectRequest {
         labels_only: true,
         ..all()
     };
-    let bare = answer(&*far, bare).await.unwrap();
+    let bare = read_all(&*remote, bare).await.unwrap();
     assert_eq!(bare.len(), 301);
     assert!(bare.iter().all(|(_, samples)| samples.is_empty()));
 
-    let names = far.label_names(vec![], TimeRange::ALL, 0).await.unwrap();
+    let names = remote.label_names(vec![], TimeRange::ALL, 0).await.unwrap();
     assert_eq!(names.items, ["__name__", "i"]);
-    let values = far.label_values("i".into(), vec![Matcher::equal("i", "long")], TimeRange::ALL, 0);
+    let values = remote.label_values("i".into(), vec![Matcher::equal("i", "long")], TimeRange::ALL, 0);
     assert_eq!(values.await.unwrap().items, ["long"]);
 }
 
 #[tokio::test]
-async fn exemplars_and_metadata_come_over_the_wire() {
+async fn exemplars_and_metadata_are_served_over_grpc() {
     let memory = Memory::new()
         .about("up", MetricType::Gauge, "Whether it is up")
         .exemplar(&[("__name__", "x"), ("http.code", "5")], &[("trace", "t")], NOW, 2.5);
     let expected = memory.clone();
     let server = serve(memory.shared()).await;
-    let far = server.endpoint().tenant(&Tenant::default());
+    let remote = server.endpoint().tenant(&Tenant::default());
     let selectors = vec![vec![Matcher::equal("http.code", "5")], vec![Matcher::equal("a", "b")]];
-    let found = far.exemplars(selectors, TimeRange::ALL).await.unwrap();
+    let found = remote.exemplars(selectors, TimeRange::ALL).await.unwrap();
     assert_eq!(found, expected.exemplars.into());
-    let about = async |family: Option<&str>| far.metadata(family.map(str::to_owned)).await.unwrap();
+    let about = async |family: Option<&str>| remote.metadata(family.map(str::to_owned)).await.unwrap();
     assert_eq!(about(None).await, expected.metadata.clone().into());
     assert_eq!(about(Some("up")).await, expected.metadata.into());
     assert_eq!(about(Some("down")).await, Listed::default());
@@ -380,7 +380,7 @@ async fn the_first_read_of_a_thanos_querier_takes_no_series_label_for_the_tenant
     set.update(&BTreeSet::from([server.address.to_string()]));
     for _ in 0..2 {
         let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
-        let found = answer(&*fanout.tenant(&tenant), request).await.unwrap();
+        let found = read_all(&*fanout.tenant(&tenant), request).await.unwrap();
         assert_eq!(
             Vec::from_iter(found.iter().map(|(labels, _)| labels.metric_name())),
             ["own"]
@@ -389,7 +389,7 @@ async fn the_first_read_of_a_thanos_querier_takes_no_series_label_for_the_tenant
 }
 
 #[tokio::test]
-async fn a_tenant_sees_only_its_own() {
+async fn tenant_sees_only_its_own_data() {
     let (a, b) = (Tenant::new("a").unwrap(), Tenant::new("b").unwrap());
     let sources = Tenants::default().with(a.clone(), Memory::new().floats(&[("of", "a")], &[(NOW, 1.0)]));
     let sources = sources.with(b.clone(), Memory::new().floats(&[("of", "b")], &[(NOW, 1.0)]));
@@ -403,16 +403,16 @@ async fn a_tenant_sees_only_its_own() {
 }
 
 #[tokio::test]
-async fn only_endpoints_that_may_hold_the_answer_are_asked() {
+async fn endpoint_that_cannot_hold_matching_data_is_not_queried() {
     let memory = Memory::new().floats(&[("__name__", "up")], &[(NOW, 1.0)]);
     let calls = memory.calls.clone();
-    let told = description(
+    let announced = description(
         TimeRange::new(NOW - 1000, NOW),
         &[&[("region", "eu")], &[("region", "us")]],
     );
-    let server = serve_as(memory.shared(), told).await;
+    let server = serve_as(memory.shared(), announced).await;
     let select = server.endpoint().tenant(&Tenant::default());
-    let ask = |matcher: Matcher, range| answer(&*select, SelectRequest::new(vec![matcher], range));
+    let ask = |matcher: Matcher, range| read_all(&*select, SelectRequest::new(vec![matcher], range));
     ask(Matcher::equal("region", "asia"), TimeRange::ALL).await.unwrap();
     ask(Matcher::equal("__name__", "up"), TimeRange::new(0, NOW - 1001))
         .await
@@ -425,20 +425,20 @@ async fn only_endpoints_that_may_hold_the_answer_are_asked() {
 }
 
 #[tokio::test]
-async fn errors_and_warnings_keep_their_meaning() {
+async fn errors_and_warnings_are_preserved_over_grpc() {
     for error in [
         SelectError::Limit("too much".into()),
         SelectError::Corrupt("bad chunk".into()),
     ] {
         let server = serve(Memory::failing(error.clone()).shared()).await;
         let select = server.endpoint().tenant(&Tenant::default());
-        assert_eq!(answer(&*select, all()).await.unwrap_err(), error);
+        assert_eq!(read_all(&*select, all()).await.unwrap_err(), error);
     }
     let mut memory = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
     memory.late_error = Some(SelectError::Unavailable("disk gone".into()));
     let server = serve(memory.shared()).await;
     let select = server.endpoint().tenant(&Tenant::default());
-    let error = answer(&*select, all()).await.unwrap_err();
+    let error = read_all(&*select, all()).await.unwrap_err();
     assert_eq!(error, SelectError::Unavailable("disk gone".into()));
 
     let mut memory = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
@@ -454,20 +454,20 @@ async fn errors_and_warnings_keep_their_meaning() {
     memory.broken_code = true;
     let server = serve(memory.shared()).await;
     let select = server.endpoint().tenant(&Tenant::default());
-    let error = answer(&*select, all()).await.unwrap_err();
+    let error = read_all(&*select, all()).await.unwrap_err();
     assert!(matches!(error, SelectError::Unavailable(_)), "{error}");
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_is_a_warning_or_an_error_and_costs_no_time() {
+async fn dead_endpoint_gives_a_warning_or_an_error_by_policy() {
     let held = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
     let mut server = serve(one(held.clone())).await;
     let (endpoint, local) = (server.endpoint(), one(held));
     let sources = |replicated| {
-        let (near, far) = (Source::sole("near", local.clone()), Arc::new(endpoint.clone()));
+        let (local_source, remote) = (Source::sole("near", local.clone()), Arc::new(endpoint.clone()));
         match replicated {
-            true => vec![Source::replica("near", local.clone()), Source::replica("far", far)],
-            false => vec![near, Source::sole("far", far)],
+            true => vec![Source::replica("near", local.clone()), Source::replica("far", remote)],
+            false => vec![local_source, Source::sole("far", remote)],
         }
     };
     let partial = Fanout::new(vec![]).with_policy(Policy::Partial);
@@ -495,7 +495,7 @@ async fn a_dead_endpoint_is_a_warning_or_an_error_and_costs_no_time() {
         );
     }
     assert!(strict.tenant(&tenant).select(all()).await.is_err());
-    // One of two replicas is down, and a write needs only one: the other holds everything: the answer is whole.
+    // One of two replicas is down, and one failure is tolerated, so the result is complete.
     let mut set = replicas.tenant(&tenant).select(all()).await.unwrap();
     assert_eq!(collect(&mut *set).await.unwrap().len(), 1);
     assert_eq!(set.warnings(), [""; 0]);
@@ -505,19 +505,19 @@ async fn a_dead_endpoint_is_a_warning_or_an_error_and_costs_no_time() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_back_is_found_by_questions() {
+async fn queries_detect_that_an_endpoint_has_recovered() {
     let held = || one(Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]));
     let server = serve(held()).await;
-    let (endpoint, place) = (server.endpoint(), server.address.to_string());
+    let (endpoint, bind_address) = (server.endpoint(), server.address.to_string());
     let select = endpoint.tenant(&Tenant::default());
-    assert_eq!(answer(&*select, all()).await.unwrap().len(), 1);
+    assert_eq!(read_all(&*select, all()).await.unwrap().len(), 1);
     drop(server);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(endpoint.probe().await.is_err());
-    let _server = serve_at(&place, held(), description(TimeRange::ALL, &[])).await;
-    // Nobody probes it any more.
+    let _server = serve_at(&bind_address, held(), description(TimeRange::ALL, &[])).await;
+    // No probe runs from here on, so the queries must notice the recovery.
     let mut refused = 0;
-    while answer(&*select, all()).await.is_err() {
+    while read_all(&*select, all()).await.is_err() {
         refused += 1;
         assert!(refused < 100, "it is not found");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -535,17 +535,17 @@ async fn failing_queries_do_not_open_the_circuit_breaker() {
         let endpoint = server.endpoint();
         let healthy = endpoint.tenant(&Tenant::default());
         for _ in 0..5 {
-            assert_eq!(answer(&*endpoint.tenant(&broken), all()).await.unwrap_err(), error);
+            assert_eq!(read_all(&*endpoint.tenant(&broken), all()).await.unwrap_err(), error);
             let invalid = healthy.label_values(String::new(), Vec::new(), TimeRange::ALL, 0).await;
             assert_eq!(invalid.unwrap_err().to_string(), "label name is empty");
         }
         assert_eq!(endpoint.status().error, None);
-        assert!(answer(&*healthy, all()).await.is_ok());
+        assert!(read_all(&*healthy, all()).await.is_ok());
     }
 }
 
 #[tokio::test]
-async fn a_slow_endpoint_is_given_up_after_its_time() {
+async fn slow_endpoint_times_out() {
     let mut memory = Memory::new();
     memory.delay = Duration::from_secs(60);
     let server = serve(memory.shared()).await;
@@ -554,11 +554,11 @@ async fn a_slow_endpoint_is_given_up_after_its_time() {
         ..EndpointSettings::default()
     };
     let select = server.endpoint_with(settings).tenant(&Tenant::default());
-    let error = answer(&*select, all()).await.unwrap_err();
+    let error = read_all(&*select, all()).await.unwrap_err();
     assert_eq!(error, SelectError::Unavailable("no response within 0.3 s".into()));
 }
 
-/// Series without end, counted as they are taken.
+/// An endless series stream that counts the series taken from it.
 struct Endless(Arc<AtomicUsize>);
 
 impl SeriesSet for Endless {
@@ -602,14 +602,14 @@ impl Select for Endless {
 }
 
 #[tokio::test]
-async fn a_reader_that_pauses_or_leaves_stops_the_other_side() {
+async fn paused_or_dropped_reader_stops_the_server_side() {
     let taken = Arc::new(AtomicUsize::new(0));
     let server = serve(Arc::new(One(Arc::new(Endless(taken.clone())), Tenant::default()))).await;
     let select = server.endpoint().tenant(&Tenant::default());
     let mut set = select.select(all()).await.unwrap();
     assert!(set.next().await.unwrap().is_ok());
     tokio::time::sleep(Duration::from_millis(500)).await;
-    // The windows of a connection hold 9 MiB, frames and buffers a few more: far from all that there is.
+    // Flow control windows hold 9 MiB, and frames and buffers a few more.
     let paused = taken.load(Ordering::Relaxed);
     assert!(
         paused < 400,
@@ -623,7 +623,7 @@ async fn a_reader_that_pauses_or_leaves_stops_the_other_side() {
 }
 
 #[tokio::test]
-async fn queriers_stack_and_their_endpoints_change() {
+async fn stacked_queriers_follow_endpoint_changes() {
     let (first, second) = (
         serve(one(Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]))).await,
         serve(one(Memory::new().floats(&[("a", "1")], &[(NOW + 1, 2.0)]))).await,
@@ -640,11 +640,11 @@ async fn queriers_stack_and_their_endpoints_change() {
     set.probe_all().await;
     let lower = serve(fanout.clone()).await;
     let upper = lower.endpoint().tenant(&Tenant::default());
-    let found = answer(&*upper, all()).await.unwrap();
+    let found = read_all(&*upper, all()).await.unwrap();
     assert_eq!(found[0].1.timestamps, [NOW, NOW + 1]);
     assert_eq!(set.statuses().len(), 2);
     set.update(&addresses(&[&second]));
-    let found = answer(&*upper, all()).await.unwrap();
+    let found = read_all(&*upper, all()).await.unwrap();
     assert_eq!(found[0].1.timestamps, [NOW + 1]);
     drop(second);
     tokio::time::sleep(Duration::from_millis(200)).await;

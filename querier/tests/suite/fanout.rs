@@ -1,4 +1,4 @@
-//! Several sources that look like one: exact unions, and failures that are never silent.
+//! Tests the fan-out: unions of sources are exact, and failures are always reported.
 
 use crate::common::{Held, Memory, collect, ready};
 use model::{
@@ -20,7 +20,7 @@ use querier::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// A sample by its bits, so that NaN equals itself: value and start of a float, sum of a histogram.
+/// A sample as bits, so that NaN equals itself: a float's value and start timestamp, or a histogram's sum.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Bits {
     Float(u64, Timestamp),
@@ -59,7 +59,7 @@ pub(crate) fn bits_of(buffer: &SampleBuffer) -> Vec<(Timestamp, Bits)> {
     all
 }
 
-/// What the union must be, the slow and obvious way.
+/// Computes the expected union with a simple reference implementation.
 fn model_union(parts: &[SampleBuffer], range: TimeRange) -> Vec<(Timestamp, Bits)> {
     let mut union: BTreeMap<Timestamp, Bits> = BTreeMap::new();
     for part in parts {
@@ -98,7 +98,7 @@ pub(crate) fn histogram(at: Timestamp, sum: f64) -> HistogramSample {
     }
 }
 
-/// Samples of one source: dense times, so that sources collide often.
+/// Generates the samples of one source, with dense timestamps so that sources often collide.
 fn buffer() -> impl Strategy<Value = SampleBuffer> {
     let sample = (
         0..3_i64,
@@ -136,7 +136,7 @@ proptest! {
             parts.push(parts[copy].clone());
         }
         let range = if wide { TimeRange::ALL } else { TimeRange::new(min.min(max), min.max(max)) };
-        // What the caller has in its buffer stays there.
+        // The buffer's existing content must be kept.
         let mut read = SampleBuffer::default();
         read.push_float(-1_000_000, 7.0);
         read.histograms.push(histogram(-999_999, 7.0));
@@ -173,7 +173,7 @@ proptest! {
 }
 
 #[test]
-fn a_value_beats_a_stale_marker_of_the_same_time_only() {
+fn value_overrides_a_stale_marker_only_at_the_same_timestamp() {
     let mut first = SampleBuffer::default();
     first.push_float(1, STALE_NAN);
     first.push_float(2, 2.0);
@@ -189,7 +189,7 @@ fn a_value_beats_a_stale_marker_of_the_same_time_only() {
 }
 
 #[test]
-fn a_reset_is_not_denied_where_another_source_fills_in() {
+fn not_reset_hint_is_cleared_after_a_sample_from_another_source() {
     let run = |samples: &[(Timestamp, f64, ResetHint)]| {
         let sample = |&(at, count, reset_hint)| {
             let mut sample = histogram(at, 1.0);
@@ -213,7 +213,7 @@ fn a_reset_is_not_denied_where_another_source_fills_in() {
 }
 
 #[test]
-fn equal_chunks_of_replicas_are_given_once() {
+fn identical_chunks_of_replicas_are_returned_once() {
     let mut old = SampleBuffer::default();
     old.push_float(1, 1.0);
     let mut new = SampleBuffer::default();
@@ -268,7 +268,7 @@ async fn series_of_all_sources_are_merged() {
 }
 
 #[tokio::test]
-async fn nothing_is_sorted_for_a_merge_with_nothing() {
+async fn result_is_not_sorted_when_the_other_sources_are_empty() {
     let lone = || Memory {
         unsorted: true,
         ..source("a")
@@ -290,13 +290,13 @@ async fn nothing_is_sorted_for_a_merge_with_nothing() {
         series.first().unwrap().0 > series.last().unwrap().0,
         "the order was changed"
     );
-    // A source that may hold something is no reason to give up the merge, and its failure is told.
+    // A failed source does not count as empty, and its failure is reported.
     let error = answer(Memory::failing(refused()), Policy::Strict).await.unwrap_err();
     assert_eq!(error.to_string(), "source b failed: connection refused");
 }
 
 #[tokio::test]
-async fn a_lone_source_is_handed_through() {
+async fn single_source_is_passed_through_unsorted() {
     let lone = Memory {
         unsorted: true,
         ..source("a")
@@ -318,7 +318,7 @@ async fn a_lone_source_is_handed_through() {
 }
 
 #[tokio::test]
-async fn an_answer_of_nobody_says_so() {
+async fn read_without_sources_warns() {
     for policy in [Policy::Strict, Policy::Partial] {
         let fanout = Fanout::new(vec![]).with_policy(policy);
         let (series, warnings) = ask(&fanout).await.unwrap();
@@ -328,7 +328,7 @@ async fn an_answer_of_nobody_says_so() {
 }
 
 #[tokio::test]
-async fn a_failing_source_fails_a_strict_question() {
+async fn failing_source_fails_a_strict_query() {
     let sources = || {
         vec![
             ("good".into(), source("a").shared()),
@@ -347,7 +347,7 @@ async fn a_failing_source_fails_a_strict_question() {
 }
 
 #[tokio::test]
-async fn a_failing_source_is_named_by_a_partial_answer() {
+async fn partial_result_names_the_failed_source() {
     let bad = Memory::failing(refused());
     let fanout = Fanout::new(vec![
         ("good".into(), source("a").shared()),
@@ -366,7 +366,7 @@ async fn a_failing_source_is_named_by_a_partial_answer() {
 }
 
 #[tokio::test]
-async fn a_lone_source_that_fails_is_named_and_is_an_error_under_every_policy() {
+async fn failure_of_the_only_source_is_an_error_under_every_policy() {
     let refusing = || Memory::failing(refused());
     let breaking = || Memory {
         late_error: Some(refused()),
@@ -392,7 +392,7 @@ async fn a_lone_source_that_fails_is_named_and_is_an_error_under_every_policy() 
 }
 
 #[tokio::test]
-async fn a_source_that_breaks_off_is_named_too() {
+async fn source_that_fails_mid_stream_is_named() {
     let broken = || Memory {
         late_error: Some(refused()),
         ..source("b")
@@ -408,7 +408,7 @@ async fn a_source_that_breaks_off_is_named_too() {
 }
 
 #[tokio::test]
-async fn a_limit_fails_even_a_partial_question() {
+async fn limit_error_fails_even_a_partial_query() {
     let greedy = Memory::failing(SelectError::Limit("more than 5 series".into()));
     let fanout = Fanout::new(vec![("a".into(), source("a").shared()), ("b".into(), greedy.shared())]);
     let error = ask(&fanout.with_policy(Policy::Partial)).await.unwrap_err();
@@ -416,7 +416,7 @@ async fn a_limit_fails_even_a_partial_question() {
 }
 
 #[tokio::test]
-async fn an_unsorted_source_is_found_out() {
+async fn unsorted_source_is_detected() {
     let unsorted = Memory {
         unsorted: true,
         ..source("b")
@@ -476,7 +476,7 @@ async fn replicas_that_were_not_queried_count_as_failed() {
 }
 
 #[tokio::test]
-async fn as_many_replicas_may_fail_as_the_quorum_makes_up_for() {
+async fn replica_failures_within_the_quorum_are_tolerated() {
     assert_eq!(ask(&replicas(0)).await.unwrap(), (20, vec![]));
     assert_eq!(
         ask(&replicas(1)).await.unwrap(),
@@ -495,7 +495,7 @@ async fn as_many_replicas_may_fail_as_the_quorum_makes_up_for() {
 }
 
 #[tokio::test]
-async fn fewer_replicas_may_fail_for_times_with_fewer_copies() {
+async fn under_replicated_ranges_tolerate_fewer_failures() {
     let fanout = Fanout::new(vec![]).with_policy(Policy::Partial);
     let sources = [source("x"), Memory::failing(refused())];
     let sources = sources
@@ -533,7 +533,7 @@ async fn exemplars_and_metadata_are_merged_without_repetition() {
             .about("up", MetricType::Gauge, "alive")
             .exemplar(&[("__name__", "up")], &[("trace", "1")], 5, 1.0)
     };
-    // What is said of a family comes in the order in which each source gives it: the newest first.
+    // A family's metadata keeps the order in which the source returns it, newest first.
     let more = about(Memory::new().about("up", MetricType::Gauge, "is it up")).exemplar(
         &[("__name__", "up")],
         &[("trace", "2")],
@@ -567,7 +567,7 @@ async fn exemplars_and_metadata_are_merged_without_repetition() {
 }
 
 #[tokio::test]
-async fn no_kind_of_answer_passes_over_a_source_in_silence() {
+async fn every_lookup_reports_source_failures_and_warnings() {
     let doubtful = Memory {
         warnings: vec!["block 7 is damaged".into()],
         ..source("b")

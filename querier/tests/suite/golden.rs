@@ -1,7 +1,8 @@
-//! Buckets that Thanos wrote, asked through our API, give the answers that Thanos gave: without dedup, and with its own penalty
-//! algorithm, at every resolution.
+//! Golden tests: over buckets written by Thanos, the API returns the responses recorded from Thanos, without
+//! deduplication and with the penalty algorithm, at every resolution.
 //!
-//! The data lies outside of the repository: in the folder that `NARTHEX_SHARED` names, or in `shared` beside the repository.
+//! The data is outside the repository, in the directory named by `NARTHEX_SHARED` or in `shared` next to the
+//! repository.
 #![expect(clippy::disallowed_methods, reason = "a test that reads recorded answers")]
 
 use crate::common::api::Status;
@@ -27,8 +28,8 @@ use storage::{
 };
 use tower::ServiceExt as _;
 
-/// Answers that differ on purpose, by name without the bucket, and why.
-const KEPT: &[(&str, &str)] = &[
+/// The responses that differ on purpose: the name without the bucket, and the reason.
+const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     (
         "values-cluster",
         "Thanos lists a value that the external label hides from every query",
@@ -41,7 +42,7 @@ const KEPT: &[(&str, &str)] = &[
 
 /// Answers on downsampled data that differ on purpose: prefixes of their names, how far they may be from our answer on
 /// raw data where the two are comparable, and why.
-const KEPT_DOWNSAMPLED: &[(&[&str], Option<f64>, &str)] = &[
+const KNOWN_DOWNSAMPLED_DIFFERENCES: &[(&[&str], Option<f64>, &str)] = &[
     (
         &[
             "range-rate-14d-dedup_false",
@@ -113,7 +114,7 @@ const KEPT_DOWNSAMPLED: &[(&[&str], Option<f64>, &str)] = &[
     ),
 ];
 
-/// Values that an answer's float may differ by, relatively.
+/// The relative tolerance for floats.
 const TOLERANCE: f64 = 1e-9;
 
 fn golden() -> Option<PathBuf> {
@@ -127,7 +128,7 @@ fn golden() -> Option<PathBuf> {
     None
 }
 
-/// A wall clock that stands behind the marks in the buckets: 2026-11-01T00:00:00Z.
+/// A wall clock fixed at 2026-11-01T00:00:00Z, later than the markers in the buckets.
 struct AfterRecording(Arc<dyn Clock>);
 
 impl Clock for AfterRecording {
@@ -169,9 +170,9 @@ async fn router_with(golden: &Path, bucket: &str, scratch: &Path, querier: Queri
         ..crate::common::env()
     };
     let mut settings = GatewaySettings::new(scratch.join("cache"));
-    // Thanos's store shows every external label.
+    // Thanos's store gateway shows every external label.
     settings.replica_labels.clear();
-    // The answers were recorded without a delay.
+    // The responses were recorded without a deletion mark delay.
     settings.deletion_marks_delay = Duration::ZERO;
     let mut registry = Registry::default();
     let store = Arc::new(LocalFileSystem::new_with_prefix(scratch.join(bucket)).unwrap());
@@ -182,8 +183,8 @@ async fn router_with(golden: &Path, bucket: &str, scratch: &Path, querier: Queri
     Some(routes(Querier::new(env, querier, fanout, status, &mut registry)))
 }
 
-/// The question as a path with parameters. Where Thanos used its default algorithm we name it.
-fn question(recorded: &Value) -> String {
+/// Returns the recorded request as a URL, with `dedup=true` replaced by Thanos's algorithm, `penalty`.
+fn request_url(recorded: &Value) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     for (name, values) in recorded["params"].as_object().unwrap() {
         for value in values.as_array().unwrap() {
@@ -201,13 +202,13 @@ fn question(recorded: &Value) -> String {
     format!("{}?{}", recorded["path"].as_str().unwrap(), query.finish())
 }
 
-/// Whether the question is about samples as they were scraped.
+/// Returns whether the request reads raw rather than downsampled data.
 fn is_raw(recorded: &Value) -> bool {
     let resolution = recorded["params"]["max_source_resolution"][0].as_str();
     resolution.is_none_or(|resolution| resolution == "0s")
 }
 
-/// Where the two differ first; lists of series compare as sets.
+/// Describes the first difference between two values; lists of series are compared as sets.
 fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Option<String> {
     match (expected, got) {
         (Value::Array(expected), Value::Array(got)) => {
@@ -242,7 +243,7 @@ fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Opt
     }
 }
 
-/// Series by their labels; other lists as they are.
+/// Sorts a list of series by labels, and leaves lists of scalars unchanged.
 fn in_order(list: &[Value]) -> Vec<Value> {
     let mut list = list.to_vec();
     if list.first().is_some_and(|item| item.get("metric").is_some()) {
@@ -262,8 +263,8 @@ fn number(value: &Value) -> Option<f64> {
     }
 }
 
-async fn ask(router: &axum::Router, question: &str) -> Value {
-    let request = http::Request::get(question).body(axum::body::Body::empty()).unwrap();
+async fn ask(router: &axum::Router, request_url: &str) -> Value {
+    let request = http::Request::get(request_url).body(axum::body::Body::empty()).unwrap();
     let answer = router.clone().oneshot(request).await.unwrap();
     let body = answer.into_body().collect().await.unwrap().to_bytes();
     serde_json::from_slice(&body).unwrap_or(Value::Null)
@@ -273,7 +274,7 @@ async fn ask(router: &axum::Router, question: &str) -> Value {
 async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f64) -> Option<String> {
     let mut raw = recorded.clone();
     raw["params"]["max_source_resolution"][0] = "0s".into();
-    let gaps = |recorded| question(recorded).replace("dedup=penalty", "dedup=gaps");
+    let gaps = |recorded| request_url(recorded).replace("dedup=penalty", "dedup=gaps");
     let (expected, got) = (ask(router, &gaps(&raw)).await, ask(router, &gaps(recorded)).await);
     difference(&expected["data"], &got["data"], "data", tolerance)
 }
@@ -313,7 +314,7 @@ async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampl
 }
 
 #[tokio::test]
-async fn thanos_buckets_give_thanos_answers() {
+async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
     let Some(golden) = golden() else { return };
     let read = |name: &str| -> Value { serde_json::from_slice(&std::fs::read(golden.join(name)).unwrap()).unwrap() };
     let recorded = read("queries.json");
@@ -331,16 +332,16 @@ async fn thanos_buckets_give_thanos_answers() {
             asked += 1;
             let name = entry["name"].as_str().unwrap().split_once('/').unwrap().1;
             let expected = read(entry["answer_file"].as_str().unwrap());
-            let got = ask(&router, &question(entry)).await;
+            let got = ask(&router, &request_url(entry)).await;
             let difference = difference(&expected["status"], &got["status"], "status", 0.0)
                 .or_else(|| difference(&expected["data"]["result"], &got["data"]["result"], "result", TOLERANCE))
                 .or_else(|| match expected["data"].is_array() {
                     true => difference(&expected["data"], &got["data"], "data", TOLERANCE),
                     false => None,
                 });
-            let mut reason = KEPT.iter().find(|(kept, _)| *kept == name).map(|(_, reason)| reason);
+            let mut reason = KNOWN_DIFFERENCES.iter().find(|(kept, _)| *kept == name).map(|(_, reason)| reason);
             let is_named = |prefixes: &[&str]| !is_raw(entry) && prefixes.iter().any(|prefix| name.starts_with(prefix));
-            if let Some((_, tolerance, why)) = KEPT_DOWNSAMPLED.iter().find(|(prefixes, ..)| is_named(prefixes)) {
+            if let Some((_, tolerance, why)) = KNOWN_DOWNSAMPLED_DIFFERENCES.iter().find(|(prefixes, ..)| is_named(prefixes)) {
                 reason = Some(why);
                 assert_eq!(got["status"], "success", "{name}");
                 if let Some(tolerance) = tolerance {

@@ -1,4 +1,4 @@
-//! Calls that look things up, as Grafana, promtool, pint and others make them.
+//! Tests lookups as Grafana, promtool, pint and other clients make them.
 
 use crate::common::{
     Memory, NOW,
@@ -27,7 +27,7 @@ async fn grafana_label_names_for_the_editor() {
 }
 
 #[tokio::test]
-async fn grafana_label_names_cut_by_its_limit() {
+async fn grafana_label_names_are_truncated_by_limit() {
     let reply = api().post("/api/v1/labels", "limit=2").await;
     let expected = concat!(
         r#"{"status":"success","data":["__name__","code"],"#,
@@ -134,7 +134,7 @@ async fn grafana_exemplars_of_a_panel() {
 }
 
 #[tokio::test]
-async fn grafana_rules_and_alerts_are_empty_but_there() {
+async fn rules_and_alerts_are_empty_and_validate_parameters() {
     api()
         .get("/api/v1/rules")
         .await
@@ -178,7 +178,7 @@ async fn grafana_rules_and_alerts_are_empty_but_there() {
 }
 
 #[tokio::test]
-async fn grafana_takes_us_for_a_prometheus_without_ruler() {
+async fn buildinfo_makes_grafana_detect_prometheus_not_mimir() {
     let info = api().get("/api/v1/status/buildinfo").await.data();
     let version: Vec<u32> = info["version"]
         .as_str()
@@ -207,7 +207,7 @@ async fn pint_reads_flags_and_config() {
 }
 
 #[tokio::test]
-async fn promtool_asks_for_years_around_now() {
+async fn promtool_extreme_time_bounds_are_accepted() {
     let window = "start=-9223309901257974&end=9223309901257974";
     let series = api().get(&format!("/api/v1/series?match[]=old&{window}")).await.data();
     assert_eq!(series, json!([{"__name__": "old", "job": "gone"}]));
@@ -242,13 +242,13 @@ async fn the_ui_reads_runtime_and_head_status() {
 }
 
 #[tokio::test]
-async fn the_ui_asks_for_blocks() {
+async fn status_lists_local_blocks() {
     let blocks = api().get("/api/v1/status/tsdb/blocks").await.data();
     assert_eq!(blocks, json!({"blocks": [{"level": 1}, {"level": 2}]}));
 }
 
 #[tokio::test]
-async fn the_process_shows_its_own_metrics() {
+async fn self_metrics_are_served_as_json() {
     let tasks = json!({"name": "tasks", "labels": {"kind": "a"}, "value": "2"});
     assert_eq!(
         api().get("/api/v1/status/self_metrics").await.data(),
@@ -257,7 +257,7 @@ async fn the_process_shows_its_own_metrics() {
 }
 
 #[tokio::test]
-async fn the_ui_asks_for_replay_and_features() {
+async fn status_reports_wal_replay_and_features() {
     assert_eq!(
         api().get("/api/v1/status/walreplay").await.data(),
         json!({"min": 0, "max": 0, "current": 0})
@@ -275,7 +275,7 @@ async fn the_ui_asks_for_replay_and_features() {
 }
 
 #[tokio::test]
-async fn the_ui_asks_for_targets_we_do_not_have() {
+async fn target_and_notification_routes_return_empty_results() {
     let targets =
         |counts: serde_json::Value| json!({"activeTargets": [], "droppedTargets": [], "droppedTargetCounts": counts});
     for (state, counts) in [("any", json!({})), ("Dropped", json!({})), ("active", json!(null))] {
@@ -296,7 +296,7 @@ async fn the_ui_asks_for_targets_we_do_not_have() {
 }
 
 #[tokio::test]
-async fn the_ui_explains_a_query_by_its_tree() {
+async fn parse_query_returns_the_syntax_tree() {
     let query = encoded("sum by (job) (rate(up{job=~\"n.*\"}[5m] offset 1m)) / on (job) group_left () -(up) > bool 2");
     let tree = api().get(&format!("/api/v1/parse_query?query={query}")).await.data();
     let rate = &tree["lhs"]["lhs"]["expr"];
@@ -355,7 +355,7 @@ async fn the_ui_explains_a_query_by_its_tree() {
 }
 
 #[tokio::test]
-async fn the_ui_formats_a_query() {
+async fn format_query_pretty_prints_or_reports_the_parse_error() {
     let expected = r#"{"status":"success","data":"sum by (job) (rate(up{a=\"b\"}[5m]))"}"#;
     api()
         .post("/api/v1/format_query", "query=sum(rate(up{a='b'}[5m]))by(job)")
@@ -409,7 +409,7 @@ async fn prometheus_federates_the_newest_samples() {
     let everything = api().get("/federate?match[]={__name__=~%22.*%22}").await;
     assert_eq!(everything.status, StatusCode::OK, "{}", everything.text());
     assert!(everything.text().contains("up{instance=\"b:1\",job=\"node\"} 0"));
-    // No matcher at all is one that everything satisfies.
+    // An empty selector matches every series.
     let everything = api().get("/federate?match[]={}").await;
     assert!(everything.text().contains("up{instance=\"b:1\",job=\"node\"} 0"));
     let wrong = api().get("/federate?match[]={a=1}").await;
@@ -417,7 +417,7 @@ async fn prometheus_federates_the_newest_samples() {
 }
 
 #[tokio::test]
-async fn names_of_recording_rules_are_written_as_they_are() {
+async fn federation_keeps_colons_in_metric_names() {
     let rule = Memory::new().floats(
         &[("__name__", "job:rate:sum"), ("instance", "a")],
         &[(NOW - 1_000, 1.0)],

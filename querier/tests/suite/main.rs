@@ -1,4 +1,4 @@
-//! The querier from outside, an idea in each module. They are one program, since each program is linked with everything that it uses.
+//! The querier's integration tests, one topic per module. They form one binary to save linking time.
 
 mod administration;
 mod bounds;

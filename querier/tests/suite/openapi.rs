@@ -1,5 +1,5 @@
-//! The OpenAPI document against the server: every call it documents is made as its examples say, and every answer is held against
-//! the schema that it promises.
+//! Checks the OpenAPI document against the server: every documented call is made with its examples, and every response
+//! is validated against its schema.
 
 use crate::common::{
     api::{Api, Reply, encoded},
@@ -20,10 +20,10 @@ use querier::QuerierSettings;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Does whatever it is told.
-struct Willing;
+/// An admin handler for which every operation succeeds.
+struct SucceedingAdmin;
 
-impl Administer for Willing {
+impl Administer for SucceedingAdmin {
     fn delete_series<'a>(
         &'a self,
         _tenant: &'a Tenant,
@@ -56,7 +56,7 @@ fn api() -> Api {
         search: true,
         ..QuerierSettings::default()
     };
-    Api::administered(fleet().shared(), settings, Some(Arc::new(Willing)))
+    Api::administered(fleet().shared(), settings, Some(Arc::new(SucceedingAdmin)))
 }
 
 async fn document(api: &Api) -> Value {
@@ -65,7 +65,7 @@ async fn document(api: &Api) -> Value {
     serde_saphyr::from_str(reply.text()).unwrap_or_else(|error| panic!("{error}:\n{}", reply.text()))
 }
 
-/// A documented call: method, path as documented, and what is said about it.
+/// A documented operation: its method, path template and OpenAPI description.
 struct Operation {
     method: Method,
     path: String,
@@ -86,10 +86,10 @@ fn operations(document: &Value) -> Vec<Operation> {
     all
 }
 
-/// Name and example of each parameter, in URL or form, an element at a time.
+/// Returns the name, location and example of each parameter, with one entry per element of an array.
 fn examples(about: &Value) -> Vec<(String, String, String)> {
     let mut all = Vec::new();
-    let mut add = |name: &str, place: &str, example: &Value| {
+    let mut add = |name: &str, location: &str, example: &Value| {
         let items = match example {
             Value::Array(items) => items.clone(),
             Value::Null => Vec::new(),
@@ -97,12 +97,12 @@ fn examples(about: &Value) -> Vec<(String, String, String)> {
         };
         for item in items {
             let text = item.as_str().map_or_else(|| item.to_string(), str::to_owned);
-            all.push((name.to_owned(), place.to_owned(), text));
+            all.push((name.to_owned(), location.to_owned(), text));
         }
     };
     for parameter in about["parameters"].as_array().into_iter().flatten() {
-        let place = parameter["in"].as_str().unwrap();
-        add(parameter["name"].as_str().unwrap(), place, &parameter["example"]);
+        let location = parameter["in"].as_str().unwrap();
+        add(parameter["name"].as_str().unwrap(), location, &parameter["example"]);
     }
     let form = &about["requestBody"]["content"]["application/x-www-form-urlencoded"];
     for (name, example) in form["example"].as_object().into_iter().flatten() {
@@ -111,16 +111,16 @@ fn examples(about: &Value) -> Vec<(String, String, String)> {
     all
 }
 
-/// Makes the call as documented, without the parameter `without`.
+/// Makes the call with its documented examples, omitting the parameter `without`.
 async fn make(api: &Api, operation: &Operation, without: &str) -> Reply {
     let mut path = operation.path.clone();
     let (mut url, mut form) = (String::new(), String::new());
-    for (name, place, value) in examples(&operation.about) {
+    for (name, location, value) in examples(&operation.about) {
         if name == without {
             continue;
         }
         let pair = format!("{}={}&", encoded(&name), encoded(&value));
-        match place.as_str() {
+        match location.as_str() {
             "path" => path = path.replace(&format!("{{{name}}}"), &encoded(&value)),
             "query" => url.push_str(&pair),
             _ => form.push_str(&pair),
@@ -145,7 +145,7 @@ async fn make(api: &Api, operation: &Operation, without: &str) -> Reply {
     api.send(request.unwrap()).await
 }
 
-/// What is wrong with `value` by the words of `schema`.
+/// Returns the violations of `schema` by `value`.
 fn faults(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document.pointer(reference.strip_prefix('#').unwrap()).unwrap();
@@ -210,7 +210,7 @@ fn faults(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec<Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_documented_call_is_answered_as_documented() {
+async fn every_documented_call_responds_as_documented() {
     let api = api();
     let document = document(&api).await;
     let operations = operations(&document);
@@ -221,7 +221,7 @@ async fn every_documented_call_is_answered_as_documented() {
         let reply = make(&api, operation, "").await;
         let answers = &operation.about["responses"];
         let code = reply.status.as_u16().to_string();
-        // Each is documented to go well, and does, but for the one that never finds anything.
+        // Every example should get a documented status.
         let Some(answer) = answers.get(&code) else {
             complaints.push(format!("{name}: {code} is not documented: {}", reply.text()));
             continue;
@@ -243,7 +243,7 @@ async fn every_documented_call_is_answered_as_documented() {
 }
 
 #[tokio::test]
-async fn only_what_is_documented_is_served() {
+async fn only_documented_methods_are_served() {
     let api = api();
     let document = document(&api).await;
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -261,7 +261,7 @@ async fn only_what_is_documented_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_required_is_missed_in_the_documented_form() {
+async fn missing_required_parameter_gives_the_documented_error() {
     let api = api();
     let document = document(&api).await;
     let mut missed = 0;
@@ -290,7 +290,7 @@ async fn what_is_required_is_missed_in_the_documented_form() {
 }
 
 #[test]
-fn the_checker_finds_what_is_wrong() {
+fn schema_checker_detects_violations() {
     let schema = json!({"type": "object", "required": ["a"], "additionalProperties": false, "properties": {
         "a": {"type": "array", "prefixItems": [{"type": "number"}, {"type": "string"}], "minItems": 2},
         "b": {"anyOf": [{"type": "integer"}, {"type": "null"}]},

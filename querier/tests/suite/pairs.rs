@@ -1,5 +1,5 @@
-//! HA pairs against an oracle: what a target counted is known, two scrapers saw it with jitter, slow answers, gaps and restarts of
-//! the target, and what comes out must tell the same.
+//! Tests HA pairs against an oracle. Two scrapers observe a known counter with jitter, slow responses, gaps and target
+//! restarts, and the deduplicated result must match the true count.
 
 use crate::common::{Held, Memory, NOW, api::Api, api::encoded};
 use model::{
@@ -13,15 +13,15 @@ use querier::{QuerierSettings, replica::ReplicaSamples};
 use serde_json::json;
 
 const INTERVAL: i64 = 15_000;
-/// A scrape starts at most so much late, and is answered at most so much later.
+/// The maximum delay of a scrape's start, and below of its response.
 const JITTER_MAX: i64 = 1_500;
 const LATENCY_MAX: i64 = 4_000;
 
-/// Counts `rate` events a second from each of its starts on.
+/// A counter that grows by `rate` per second and resets at each start.
 #[derive(Debug, Clone)]
 struct Target {
     rate: f64,
-    /// When it started, ascending; the first long ago.
+    /// The start times, ascending; the first is long before the test range.
     starts: Vec<i64>,
 }
 
@@ -36,31 +36,32 @@ impl Target {
     }
 }
 
-/// Chance that a seed decides, so that a failure repeats.
-fn chance(seed: u64, number: i64) -> u64 {
+/// Returns a deterministic pseudo-random number, so that failures are reproducible.
+fn random(seed: u64, number: i64) -> u64 {
     let mut bits = seed ^ (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ bits >> 31
 }
 
-/// What a scraper saw: the time at which it asked, and what was counted when the answer came. It is away in `gaps`.
+/// Simulates a scraper: each sample has the time of the request and the count at the time of the response. Scrapes in
+/// `gaps` are missed.
 fn scraped(target: &Target, seed: u64, phase: i64, scrapes: i64, gaps: &[(i64, i64)]) -> Vec<(i64, f64)> {
     let away = |scrape: i64| {
         gaps.iter()
             .any(|(from, length)| (*from..from + length).contains(&scrape))
     };
     let see = |scrape: i64| {
-        let late = chance(seed, scrape * 2) as i64 & i64::MAX;
-        let slow = chance(seed, scrape * 2 + 1) as i64 & i64::MAX;
-        // One answer in five is slow.
+        let late = random(seed, scrape * 2) as i64 & i64::MAX;
+        let slow = random(seed, scrape * 2 + 1) as i64 & i64::MAX;
+        // One response in five is slow.
         let latency = if slow % 5 == 0 {
             slow / 5 % LATENCY_MAX
         } else {
             slow % 50
         };
-        let asked = phase + scrape * INTERVAL + late % JITTER_MAX;
-        (asked, target.counter_at(asked + latency))
+        let requested_at = phase + scrape * INTERVAL + late % JITTER_MAX;
+        (requested_at, target.counter_at(requested_at + latency))
     };
     (0..scrapes).filter(|scrape| !away(*scrape)).map(see).collect()
 }
@@ -88,8 +89,8 @@ fn histograms(samples: &[(i64, f64)]) -> Vec<HistogramSample> {
     samples.iter().map(sample).collect()
 }
 
-/// Resets that the values show, and what they gain in all.
-fn told(values: &[f64]) -> (usize, f64) {
+/// Returns the number of resets in `values` and their total increase.
+fn resets_and_increase(values: &[f64]) -> (usize, f64) {
     let mut gained = 0.0;
     let mut resets = 0;
     for pair in values.windows(2) {
@@ -108,14 +109,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_counter_gains_what_was_counted_and_is_reset_only_when_it_was(
+    fn deduplicated_counter_has_the_true_increase_and_no_false_resets(
         seeds in (any::<u64>(), any::<u64>()),
         phase in JITTER_MAX..INTERVAL - JITTER_MAX,
         gaps in (gaps(), gaps()),
         restarts in prop::collection::btree_set(20..180_i64, 0..3),
         rate in 1.0..200.0_f64,
     ) {
-        // Restarts that are far enough from one another to be told apart.
+        // Restarts are at least a scrape interval apart.
         let starts = std::iter::once(-86_400_000).chain(restarts.iter().map(|scrape| scrape * INTERVAL + 40));
         let target = Target { rate, starts: starts.collect() };
         let first = scraped(&target, seeds.0, 0, 200, &gaps.0);
@@ -132,11 +133,12 @@ proptest! {
                 true => joined.histograms.iter().map(|sample| (sample.at, sample.histogram.count)).unzip(),
                 false => (joined.timestamps.clone(), joined.values.clone()),
             };
-            let (resets, gained) = told(&values);
+            let (resets, gained) = resets_and_increase(&values);
             let (begin, end) = (times[0], times[times.len() - 1]);
             let restarted = target.restarts_within(begin..=end + LATENCY_MAX);
             prop_assert!(resets <= restarted, "{resets} resets, {restarted} restarts: {times:?} {values:?}");
-            // What was counted between the last look and a restart nobody saw; slow answers count later than they say.
+            // Allow for increases lost between the last scrape and a restart, and for slow responses, whose values are
+            // newer than their timestamps.
             let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
             let unseen = (LATENCY_MAX + restarted as i64 * (longest + LATENCY_MAX)) as f64 / 1000.0 * rate + 4.0;
             let counted = (end - begin) as f64 / 1000.0 * rate;
@@ -146,7 +148,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn rates_and_sums_of_pairs_are_those_of_the_targets() {
+async fn summed_rates_of_pairs_match_the_true_rates() {
     let (mut memory, begin, scrapes) = (Memory::new(), NOW - 3_600_000, 240);
     let mut rates = 0.0;
     for (number, rate) in [5.0, 20.0, 80.0].into_iter().enumerate() {
@@ -192,7 +194,7 @@ async fn rates_and_sums_of_pairs_are_those_of_the_targets() {
 }
 
 #[tokio::test]
-async fn exemplars_of_a_pair_are_those_of_one_series() {
+async fn exemplars_of_a_pair_are_deduplicated() {
     let memory = ["a", "b"].into_iter().fold(Memory::new(), |memory, replica| {
         let series = [("__name__", "up"), ("replica", replica)];
         memory.exemplar(&series, &[("trace", "1")], NOW - 1_000, 2.0)

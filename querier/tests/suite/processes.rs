@@ -1,4 +1,4 @@
-//! Members of a ring as sources: what counts where they differ, and who is not waited for.
+//! Tests ring members as sources: which value wins when they differ, and which members are waited for.
 
 use crate::{
     common::{Held, Memory, collect},
@@ -17,7 +17,7 @@ use proptest::prelude::*;
 use querier::{Fanout, Policy, Source, union::UnionSamples};
 use std::{collections::BTreeMap, time::Duration};
 
-/// What a process has: 0 stands for a stale marker, small numbers for floats, others for histograms.
+/// The samples of one process, as codes: 0 is a stale marker, up to `FLOATS` a float, and above that a histogram.
 type Holds = BTreeMap<Timestamp, u8>;
 
 const FLOATS: u8 = 3;
@@ -37,7 +37,7 @@ fn samples_of(holds: &Holds) -> Box<dyn Samples> {
     Box::new(Held(buffer))
 }
 
-/// What must come out, the slow and obvious way.
+/// Computes the expected result with a simple reference implementation.
 fn elected(processes: &[Holds]) -> Vec<(Timestamp, Bits)> {
     let mut votes: BTreeMap<Timestamp, BTreeMap<u8, usize>> = BTreeMap::new();
     for (&at, &code) in processes.iter().flatten() {
@@ -58,7 +58,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_most_processes_have_counts_whoever_is_asked(
+    fn majority_value_wins_regardless_of_source_order(
         base in prop::collection::btree_map(0..60_i64, 0..6_u8, 0..30),
         changes in prop::collection::vec((prop::collection::btree_map(0..60_i64, 0..6_u8, 0..3), 0..60_i64, 0..20_i64), 1..6),
     ) {
@@ -87,7 +87,7 @@ fn holding(value: f64) -> Memory {
     Memory::new().floats(&[("__name__", "up")], &[(1, 5.0), (2, value), (3, 5.0)])
 }
 
-/// The answer to a question, and what it says of itself.
+/// Runs a query and returns its values and warnings.
 async fn ask(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectError> {
     let select = fanout.tenant(&Tenant::default());
     let request = SelectRequest::new(vec![Matcher::equal("__name__", "up")], TimeRange::ALL);
@@ -98,9 +98,9 @@ async fn ask(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectError> {
 }
 
 #[tokio::test]
-async fn a_value_that_the_quorum_refused_is_not_answered() {
+async fn value_rejected_by_the_quorum_is_not_returned() {
     let (kept, refused) = (1.0, 2.0);
-    // A member asks itself first; the blocks in a bucket of its own are copies of what it has.
+    // A member's local sources come first, and its own bucket holds copies of its head, so they get one vote.
     for (own, others) in [
         (refused, [kept, kept]),
         (kept, [kept, refused]),
@@ -119,7 +119,7 @@ async fn a_value_that_the_quorum_refused_is_not_answered() {
 }
 
 #[tokio::test]
-async fn a_replica_that_hangs_is_given_up_and_comes_back() {
+async fn hanging_replica_is_skipped_after_the_grace_period_until_it_recovers() {
     let clock = TestClock::with(0, Sleep::Advance);
     let fanout = Fanout::new(vec![]).with_patience(clock.clone());
     let members = |third: Memory| {
@@ -155,7 +155,7 @@ async fn a_replica_that_hangs_is_given_up_and_comes_back() {
 }
 
 #[tokio::test]
-async fn who_is_needed_is_waited_for() {
+async fn slow_source_is_waited_for_if_it_is_needed() {
     let fanout = Fanout::new(vec![]).with_patience(TestClock::with(0, Sleep::Advance));
     let slow = || Memory {
         delay: Duration::from_millis(20),
@@ -172,7 +172,7 @@ async fn who_is_needed_is_waited_for() {
 }
 
 #[tokio::test]
-async fn what_nobody_knows_yet_is_missed() {
+async fn unknown_ring_gives_a_warning_or_an_error_by_policy() {
     let lack = "the ring is not known yet";
     for policy in [Policy::Partial, Policy::Strict] {
         let fanout = Fanout::new(vec![]).with_policy(policy);

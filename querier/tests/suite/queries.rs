@@ -1,4 +1,4 @@
-//! `query` and `query_range`, as Grafana, promtool, vmalert and others call them, and as attackers might.
+//! Tests `query` and `query_range` as Grafana, promtool, vmalert and other clients call them.
 
 use crate::common::{
     Memory, NOW, Tenants,
@@ -15,7 +15,7 @@ use querier::QuerierSettings;
 use serde_json::json;
 use std::sync::Arc;
 
-/// Times of the tests in seconds.
+/// `NOW` in seconds.
 const SECOND: i64 = NOW / 1000;
 
 fn api() -> Api {
@@ -32,7 +32,7 @@ async fn grafana_health_check() {
 }
 
 #[tokio::test]
-async fn grafana_panel() {
+async fn grafana_panel_with_fractional_start_and_step() {
     let form = format!("query=up&start={}.25&end={}.25&step=15.5", SECOND - 62, SECOND);
     let reply = api().post("/api/v1/query_range", &form).await;
     let data = reply.data();
@@ -56,7 +56,7 @@ async fn grafana_panel() {
 }
 
 #[tokio::test]
-async fn grafana_asks_again_and_gets_the_same_grid() {
+async fn overlapping_range_queries_return_the_same_points() {
     let ask = |start: i64, end: i64| format!("/api/v1/query_range?query=up&start={start}&end={end}&step=15");
     let all = api().get(&ask(SECOND - 300, SECOND - 60)).await.data();
     let later = api().get(&ask(SECOND - 150, SECOND - 60)).await.data();
@@ -92,7 +92,7 @@ async fn grafana_instant_panel_with_stats() {
 }
 
 #[tokio::test]
-async fn samples_are_counted_step_by_step_where_that_is_switched_on() {
+async fn per_step_stats_are_reported_when_enabled() {
     let ask = |query: &str, stats: &str| {
         let (start, end) = (SECOND - 60, SECOND);
         format!(
@@ -236,7 +236,7 @@ async fn promtool_instant_and_range() {
 }
 
 #[tokio::test]
-async fn vmalert_posts_an_empty_body_and_calls_it_json() {
+async fn vmalert_post_with_an_empty_json_body_is_accepted() {
     let uri = format!("/api/v1/query?query=up&time={SECOND}&step=60s");
     let headers = [("content-type", "application/json")];
     let reply = api().call(Method::POST, &uri, &headers, "").await;
@@ -257,7 +257,7 @@ async fn vmalert_restores_its_state() {
 }
 
 #[tokio::test]
-async fn an_autoscaler_asks_for_its_tenant() {
+async fn tenant_header_selects_the_queried_tenant() {
     let tenant = |name: &str| Tenant::new(name).unwrap();
     let own = |value: f64| Memory::new().floats(&[("__name__", "load")], &[(NOW - 1000, value)]);
     let api = Api::tenants(
@@ -275,7 +275,7 @@ async fn an_autoscaler_asks_for_its_tenant() {
 }
 
 #[tokio::test]
-async fn perses_and_others_ask_below_prometheus() {
+async fn prometheus_prefix_and_head_requests_are_served() {
     let reply = api()
         .get(&format!("/prometheus/api/v1/query?query=up&time={SECOND}"))
         .await;

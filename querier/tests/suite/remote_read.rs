@@ -1,4 +1,4 @@
-//! Remote read: both forms of answers, what is negotiated, what goes wrong.
+//! Tests remote read: both response types, their negotiation, and failures.
 
 use crate::common::{Memory, NOW, Tenants, api::Api};
 use axum::body::Body;
@@ -44,7 +44,7 @@ fn histogram(at: i64, count: f64) -> HistogramSample {
     }
 }
 
-/// Two counters of an hour, and a native histogram.
+/// Returns two counters of one hour, and a native histogram.
 fn world() -> Memory {
     let samples: Vec<_> = (0..240)
         .map(|index| (NOW - 3_600_000 + index * 15_000, index as f64 * 1.5))
@@ -111,7 +111,7 @@ fn label<'a>(frame: &'a FramedSeries, name: &str) -> &'a str {
         .map_or("", |(_, value)| value)
 }
 
-// --- Both forms ---------------------------------------------------------------------------------------------------------
+// --- Both response types ---
 
 #[tokio::test(flavor = "multi_thread")]
 async fn samples_come_in_one_message_with_a_result_for_each_query() {
@@ -160,14 +160,14 @@ async fn chunks_come_in_frames_sorted_by_labels() {
     assert_eq!(shown, [(0, "latency", ""), (1, "up", "a"), (1, "up", "b")]);
     assert_eq!(decoded(&frames[0]).histograms.len(), 2);
     assert_eq!(frames[0].chunks[0].encoding, 2);
-    // Only the chunk that the span touches, whole as it is stored.
+    // Only the chunk that overlaps the range is sent, and it is sent whole.
     assert_eq!(frames[1].chunks.len(), 1);
     assert_eq!(decoded(&frames[1]).timestamps.len(), 120);
     assert_eq!(frames[1].chunks[0].max_time, NOW - 15_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_series_goes_on_in_further_frames() {
+async fn long_series_spans_several_frames() {
     let settings = QuerierSettings {
         remote_read_frame_bytes_max: 100,
         ..QuerierSettings::default()
@@ -200,15 +200,15 @@ async fn hints_narrow_the_time() {
         decode_samples(message).unwrap()[0][0].floats.len()
     };
     assert_eq!(floats(&reply), 2);
-    // Hints that say nothing narrow nothing.
+    // Empty hints do not narrow the range.
     narrowed.hints = Some(Hints::default());
     let reply = post(&api, URI, request(&[], vec![narrowed])).await;
     assert_eq!(floats(&reply), 240);
 }
 
-/// Sources whose chunks overlap, or are of a kind that old readers do not know, are packed anew.
+/// Chunks that overlap, or whose encoding old clients do not know, are re-encoded.
 #[tokio::test(flavor = "multi_thread")]
-async fn overlapping_chunks_are_sent_as_one_row() {
+async fn overlapping_chunks_are_reencoded_without_overlap() {
     let half = |first: i64, count: i64| {
         let samples: Vec<_> = (0..count)
             .map(|index| (NOW - 600_000 + (first + index) * 1000, (first + index) as f64))
@@ -235,7 +235,7 @@ async fn overlapping_chunks_are_sent_as_one_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_answer_is_streamed_in_pieces() {
+async fn large_response_is_streamed_in_pieces() {
     let samples: Vec<_> = (0..600)
         .map(|index| (NOW - 600_000 + index * 1000, (index as f64).sqrt()))
         .collect();
@@ -252,10 +252,10 @@ async fn a_large_answer_is_streamed_in_pieces() {
     assert!(frames.iter().all(|frame| decoded(frame).values.len() == 600));
 }
 
-// --- What goes wrong -----------------------------------------------------------------------------------------------------
+// --- Failures ---
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_cannot_be_understood_are_refused() {
+async fn malformed_requests_are_rejected() {
     let api = Api::new(world());
     let refused = async |body: Vec<u8>, text: &str| {
         let reply = post(&api, URI, body).await;
@@ -270,7 +270,7 @@ async fn requests_that_cannot_be_understood_are_refused() {
     };
     refused(b"no snappy".to_vec(), "read request:").await;
     refused(snappy(b"\x0a\xff"), "invalid protobuf in ReadRequest").await;
-    // A few bytes that claim to be four gigabytes.
+    // A snappy header that declares four gigabytes.
     refused(vec![0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0], "limit of 33554432 bytes").await;
     refused(
         request(&[5, 6], vec![query("up", 0, NOW)]),
@@ -285,7 +285,7 @@ async fn requests_that_cannot_be_understood_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_samples_for_one_message() {
+async fn sample_limit_applies_only_to_unstreamed_responses() {
     let settings = QuerierSettings {
         remote_read_samples_max: 481,
         ..QuerierSettings::default()
@@ -305,7 +305,7 @@ async fn too_many_samples_for_one_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_take_of_the_memory_for_queries() {
+async fn unstreamed_responses_are_charged_to_the_query_memory() {
     let with = |samples_together_max| {
         let settings = QuerierSettings {
             samples_together_max,
@@ -322,7 +322,7 @@ async fn messages_take_of_the_memory_for_queries() {
         refused.text()
     );
     assert!(refused.headers.contains_key("retry-after"));
-    // What a message took is free when it is sent.
+    // A response's memory is released once it is sent.
     let api = with(2000);
     for _ in 0..5 {
         assert_eq!(post(&api, URI, read()).await.status, StatusCode::OK);
@@ -330,7 +330,7 @@ async fn messages_take_of_the_memory_for_queries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_incomplete_answer_is_an_error_unless_it_is_wanted() {
+async fn incomplete_result_is_an_error_unless_partial_is_requested() {
     let bad = Memory::failing(SelectError::Unavailable("connection refused".into()));
     let sources = vec![("good".into(), world().shared()), ("bad".into(), bad.shared())];
     let api = Api::with(
@@ -352,7 +352,7 @@ async fn an_incomplete_answer_is_an_error_unless_it_is_wanted() {
     }
 }
 
-/// Sends a request whose answer breaks off, and gives what came before.
+/// Sends a request whose response is aborted, and returns the bytes received before that.
 async fn torn(api: &Api, body: Vec<u8>) -> Vec<u8> {
     let request = Request::post(URI).body(Body::from(body)).unwrap();
     let mut response = api.router.clone().oneshot(request).await.unwrap();
@@ -368,7 +368,7 @@ async fn torn(api: &Api, body: Vec<u8>) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_fails_on_the_way_tears_the_answer() {
+async fn source_failure_mid_stream_aborts_the_response() {
     let late = Memory {
         late_error: Some(SelectError::Unavailable("connection reset".into())),
         batch: 1,
@@ -382,7 +382,7 @@ async fn a_source_that_fails_on_the_way_tears_the_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_take_turns_and_a_reader_who_leaves_or_sleeps_loses_the_turn() {
+async fn disconnected_or_stalled_reader_releases_its_permit() {
     let settings = QuerierSettings {
         remote_reads_max: 1,
         queue_max: 1,
@@ -408,7 +408,7 @@ async fn reads_take_turns_and_a_reader_who_leaves_or_sleeps_loses_the_turn() {
             .clone()
             .oneshot(Request::post(URI).body(Body::from(body)).unwrap())
     };
-    // The first one does not read, so it keeps the only turn until its time for sending is over.
+    // The first client does not read, so it holds the only permit until the send timeout.
     let sleeping = big().await.unwrap();
     let clock = TestClock::new(NOW);
     let started = clock.monotonic();
@@ -419,7 +419,7 @@ async fn reads_take_turns_and_a_reader_who_leaves_or_sleeps_loses_the_turn() {
         "two reads ran at once"
     );
     assert!(sleeping.into_body().collect().await.is_err(), "a torn answer was whole");
-    // This one leaves; the next need not wait for its time to be over.
+    // This client disconnects, so the next need not wait for the send timeout.
     let leaving = big().await.unwrap();
     drop(leaving);
     let started = clock.monotonic();
@@ -429,7 +429,7 @@ async fn reads_take_turns_and_a_reader_who_leaves_or_sleeps_loses_the_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_sends_a_request_slowly_holds_no_turn() {
+async fn slowly_sent_request_holds_no_permit() {
     let settings = QuerierSettings {
         remote_reads_max: 1,
         queue_max: 0,
@@ -468,9 +468,9 @@ async fn a_tenant_reads_its_own_series_only() {
     assert_eq!(ask("thanos-tenant", "../b").await.status, StatusCode::BAD_REQUEST);
 }
 
-/// Bytes of a chunk that nobody should have to trust.
+/// Checks the test helpers that decode frames and chunks.
 #[tokio::test]
-async fn chunks_of_the_tests_are_real() {
+async fn test_helpers_decode_an_encoded_chunk() {
     let chunk = encode_floats(&[1, 2], &[1.0, 2.0]);
     let labels = Labels::new([("a", "b")]).unwrap();
     let mut out = Vec::new();

@@ -1,4 +1,4 @@
-//! HA pairs: one replica speaks, the other fills its gaps.
+//! Tests gap-filling deduplication: one replica is used, and the others fill its gaps.
 
 use crate::common::{Held, Memory, NOW, api::Api, collect};
 use model::{
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The scrape interval of the tests.
 const INTERVAL: i64 = 15_000;
 
-/// Samples at `phase`, `phase + INTERVAL`, … for the scrapes in `scrapes`; the value says which replica.
+/// Returns a sample at `phase + scrape * INTERVAL` for each of `scrapes`; the value identifies the replica.
 fn scraped(replica: f64, phase: i64, scrapes: impl IntoIterator<Item = i64>) -> SampleBuffer {
     let mut samples = SampleBuffer::default();
     for scrape in scrapes {
@@ -49,7 +49,7 @@ fn pairs(samples: &SampleBuffer) -> Vec<(Timestamp, u64)> {
         .collect()
 }
 
-/// The longest silence between values, end markers not counted.
+/// Returns the longest gap between samples, ignoring stale markers.
 fn longest_silence(samples: &SampleBuffer) -> i64 {
     let alive: Vec<Timestamp> = samples
         .timestamps
@@ -62,7 +62,7 @@ fn longest_silence(samples: &SampleBuffer) -> i64 {
 }
 
 #[test]
-fn of_two_healthy_replicas_the_first_speaks() {
+fn first_of_two_healthy_replicas_is_used() {
     let first = scraped(1.0, 0, 0..100);
     let second = scraped(2.0, 7_000, 0..100);
     assert_eq!(
@@ -81,7 +81,7 @@ fn of_two_healthy_replicas_the_first_speaks() {
 }
 
 #[test]
-fn a_gap_is_filled_by_the_other() {
+fn gap_is_filled_from_the_other_replica() {
     let first = scraped(1.0, 0, (0..20).chain(40..60));
     let second = scraped(2.0, 7_000, 0..60);
     let joined = read(&[first.clone(), second.clone()], TimeRange::new(0, 2_000_000));
@@ -93,7 +93,7 @@ fn a_gap_is_filled_by_the_other() {
         Some(&1.0),
         "the first speaks again when it is back"
     );
-    // The other way round the first never falls silent.
+    // In the reverse order, the first replica has no gap to fill.
     assert_eq!(read(&[second.clone(), first], TimeRange::new(0, 2_000_000)), second);
 }
 
@@ -107,7 +107,7 @@ fn a_single_missed_scrape_is_filled_too() {
 }
 
 #[test]
-fn a_replica_that_is_gone_or_comes_late_is_replaced() {
+fn missing_or_late_starting_replica_is_replaced() {
     let none = SampleBuffer::default();
     let second = scraped(2.0, 7_000, 0..40);
     assert_eq!(
@@ -126,7 +126,7 @@ fn a_replica_that_is_gone_or_comes_late_is_replaced() {
 }
 
 #[test]
-fn a_series_that_ends_ends_once() {
+fn series_that_ends_on_both_replicas_gets_one_stale_marker() {
     for (our_end, their_end) in [(300_000, 303_000), (303_000, 300_000), (300_000, 314_000)] {
         let first = with_marker(scraped(1.0, 0, 0..20), our_end);
         let second = with_marker(scraped(2.0, 7_000, 0..19), their_end);
@@ -141,8 +141,8 @@ fn a_series_that_ends_ends_once() {
 }
 
 #[test]
-fn an_end_that_only_one_replica_sees_is_no_end() {
-    // The first cannot reach the target for a while: a marker, silence, then samples again.
+fn stale_marker_of_only_one_replica_is_dropped() {
+    // The first replica cannot reach the target for a while: a stale marker, a gap, then samples again.
     let mut first = with_marker(scraped(1.0, 0, 0..20), 20 * INTERVAL);
     scraped(1.0, 0, 40..60)
         .timestamps
@@ -174,7 +174,7 @@ fn three_replicas_fill_each_others_gaps() {
 }
 
 #[test]
-fn overlapping_questions_get_equal_answers() {
+fn overlapping_ranges_return_the_same_samples() {
     let first = scraped(1.0, 0, (0..30).chain(33..50).chain(90..120));
     let second = scraped(2.0, 7_000, (0..60).chain(70..120));
     let whole = read(&[first.clone(), second.clone()], TimeRange::new(0, 1_800_000));
@@ -196,7 +196,7 @@ proptest! {
     })]
 
     #[test]
-    fn nothing_is_invented_and_no_gap_stays_that_one_replica_could_fill(
+    fn result_has_only_real_samples_and_no_fillable_gaps(
         seen in prop::collection::vec((prop::bool::weighted(0.85), prop::bool::weighted(0.85)), 30..120),
         phase in 0..INTERVAL,
     ) {
@@ -266,7 +266,7 @@ async fn series_lose_their_replica_label_and_stay_sorted() {
 }
 
 #[tokio::test]
-async fn requests_can_switch_it_on_and_off() {
+async fn request_parameters_enable_and_disable_deduplication() {
     let count = async |api: &Api, uri: &str| api.get(uri).await.data().as_array().unwrap().len();
     let set = QuerierSettings {
         replica_labels: vec!["replica".into()],

@@ -1,4 +1,4 @@
-//! What every call has in common: parameters, HTTP, tenants, and sources that fail.
+//! Tests the behaviour common to all calls: parameters, HTTP, tenants and failing sources.
 
 use crate::common::{Memory, NOW, Tenants, api::Api, fleet};
 use http::{Method, StatusCode};
@@ -11,10 +11,10 @@ fn api() -> Api {
     Api::new(fleet())
 }
 
-// --- What is wrong with a request -----------------------------------------------------------------------------------
+// --- Invalid requests ---
 
 #[tokio::test]
-async fn wrong_parameters_are_told_in_the_words_of_prometheus() {
+async fn invalid_lookup_parameters_give_prometheus_error_texts() {
     let cases = [
         ("/api/v1/series", "no match[] parameter provided"),
         (
@@ -67,10 +67,10 @@ async fn form_and_url_are_read_together() {
         .post("/api/v1/series?match[]=old", "match[]=up&end=9999999999")
         .await;
     assert_eq!(reply.data().as_array().unwrap().len(), 3);
-    // The form comes first, so its limit holds.
+    // The form takes precedence over the URL.
     let reply = api().post("/api/v1/labels?limit=1", "limit=2").await;
     assert_eq!(reply.data().as_array().unwrap().len(), 2);
-    // A body that is no form is not read.
+    // A body that is not a form is ignored.
     let headers = [("content-type", "application/json")];
     let reply = api()
         .call(Method::POST, "/api/v1/labels?limit=1", &headers, "limit=2")
@@ -79,7 +79,7 @@ async fn form_and_url_are_read_together() {
 }
 
 #[tokio::test]
-async fn values_are_read_as_they_are_or_not_at_all() {
+async fn invalid_utf8_in_a_parameter_is_rejected() {
     let reply = api().get("/api/v1/series?match[]=up{a=%22%ff%22}").await;
     reply.fails(400, "bad_data", "invalid parameter \"match[]\": invalid UTF-8 rune");
     let reply = api().get("/api/v1/series?match[]=up{a=%22%ff%EF%BF%BD%22}").await;
@@ -89,7 +89,7 @@ async fn values_are_read_as_they_are_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_form_in_parts_is_read_as_well() {
+async fn multipart_form_is_read() {
     let headers = [("content-type", "multipart/form-data; boundary=\"one two\"")];
     let part =
         |about: &str, value: &str| format!("--one two\r\nContent-Disposition: form-data; {about}\r\n\r\n{value}\r\n");
@@ -102,7 +102,7 @@ async fn a_form_in_parts_is_read_as_well() {
     .concat();
     let reply = api().call(Method::POST, "/api/v1/series", &headers, &form).await;
     assert_eq!(reply.data().as_array().unwrap().len(), 2);
-    // As in Go, the URL comes before it.
+    // As in Go, the URL takes precedence over a multipart form.
     let reply = api()
         .call(Method::POST, "/api/v1/series?match[]=up&limit=1", &headers, &form)
         .await;
@@ -113,7 +113,7 @@ async fn a_form_in_parts_is_read_as_well() {
 }
 
 #[tokio::test]
-async fn unknown_parameters_and_unknown_paths() {
+async fn unknown_parameters_are_ignored_and_unknown_routes_rejected() {
     let uri =
         "/api/v1/labels?max_samples_processed_warning_threshold=5&max_samples_processed_error_threshold=9&dedup=true";
     assert_eq!(api().get(uri).await.status, StatusCode::OK);
@@ -145,7 +145,7 @@ async fn a_form_that_is_too_large_is_refused() {
 // --- HTTP -------------------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn head_answers_like_get_without_body() {
+async fn head_responds_like_get_without_a_body() {
     let get = api().get("/api/v1/labels").await;
     let head = api().call(Method::HEAD, "/api/v1/labels", &[], "").await;
     assert_eq!((head.status, head.body.len()), (StatusCode::OK, 0));
@@ -153,7 +153,7 @@ async fn head_answers_like_get_without_body() {
 }
 
 #[tokio::test]
-async fn options_and_origins() {
+async fn cors_headers_are_sent_only_for_allowed_origins() {
     let origin = [("origin", "https://example.org")];
     let reply = api().call(Method::OPTIONS, "/api/v1/series", &origin, "").await;
     assert_eq!(reply.status, StatusCode::NO_CONTENT);
@@ -207,7 +207,7 @@ async fn options_and_origins() {
 }
 
 #[tokio::test]
-async fn gzip_only_when_asked() {
+async fn responses_are_gzipped_only_when_accepted() {
     let plain = api().get("/api/v1/labels").await;
     assert!(!plain.headers.contains_key("content-encoding"));
     let headers = [("accept-encoding", "gzip, deflate, br, zstd")];
@@ -225,7 +225,7 @@ async fn gzip_only_when_asked() {
 }
 
 #[tokio::test]
-async fn everything_is_there_below_prometheus_too() {
+async fn routes_are_also_served_below_the_prometheus_prefix() {
     assert_eq!(
         api().get("/prometheus/api/v1/label/job/values").await.data(),
         json!(["gone", "node"])
@@ -300,7 +300,7 @@ fn half_broken(settings: QuerierSettings) -> Api {
 }
 
 #[tokio::test]
-async fn a_partial_answer_says_so_or_fails_when_that_was_asked() {
+async fn partial_result_warns_or_fails_as_requested() {
     let warning = "the result may be incomplete: source bad failed: connection refused";
     for uri in [
         "/api/v1/labels",
@@ -331,7 +331,7 @@ async fn a_partial_answer_says_so_or_fails_when_that_was_asked() {
 }
 
 #[tokio::test]
-async fn errors_of_sources_have_their_codes() {
+async fn source_errors_map_to_status_codes() {
     let cases = [
         (SelectError::Limit("too many series".into()), 422, "execution"),
         (SelectError::Unavailable("starting".into()), 503, "unavailable"),
@@ -352,7 +352,7 @@ async fn errors_of_sources_have_their_codes() {
 }
 
 #[tokio::test]
-async fn a_slow_source_ends_with_the_time_for_the_request() {
+async fn lookup_times_out_while_a_source_is_slow() {
     let slow = Memory {
         delay: Duration::from_secs(30),
         ..fleet()
@@ -390,7 +390,7 @@ async fn too_many_lookups_at_once_are_refused() {
 }
 
 #[tokio::test]
-async fn the_server_bounds_what_one_call_returns() {
+async fn server_limit_caps_the_items_of_one_call() {
     let settings = || QuerierSettings {
         items_max: 2,
         ..QuerierSettings::default()

@@ -1,4 +1,4 @@
-//! Calls that search names.
+//! Tests the search API.
 
 use crate::common::{
     Memory, NOW, Tenants,
@@ -25,7 +25,7 @@ fn api() -> Api {
     api_of(fleet())
 }
 
-/// The lines of an answer.
+/// Asserts success and parses the JSON lines of a response.
 fn lines(reply: &Reply) -> Vec<Value> {
     assert_eq!(reply.status, StatusCode::OK, "{}", reply.text());
     assert_eq!(reply.headers["content-type"], "application/x-ndjson; charset=utf-8");
@@ -37,7 +37,7 @@ fn lines(reply: &Reply) -> Vec<Value> {
         .collect()
 }
 
-/// The names found, and whether there are more.
+/// Returns the names found, and whether there are more.
 async fn found(api: &Api, uri: &str) -> (Vec<String>, bool) {
     let mut lines = lines(&api.get(&format!("/api/v1/search/{uri}")).await);
     let end = lines.pop().unwrap();
@@ -48,7 +48,7 @@ async fn found(api: &Api, uri: &str) -> (Vec<String>, bool) {
 }
 
 #[tokio::test]
-async fn an_answer_is_lines_of_results_and_their_end() {
+async fn response_is_result_lines_followed_by_a_status_line() {
     let reply = api().get("/api/v1/search/metric_names?batch_size=3").await;
     let expected = concat!(
         r#"{"results":[{"name":"dotted.name"},{"name":"http_requests_total"},{"name":"old"}]}"#,
@@ -97,7 +97,7 @@ async fn metrics_labels_and_values_are_searched() {
 }
 
 #[tokio::test]
-async fn similar_names_are_found_where_that_is_asked_for() {
+async fn fuzzy_matching_applies_only_with_a_threshold() {
     let similar = "metric_names?search[]=htpreqests&fuzz_threshold";
     assert_eq!(found(&api(), "metric_names?search[]=htpreqests").await.0, [""; 0]);
     assert_eq!(found(&api(), &format!("{similar}=20")).await.0, ["http_requests_total"]);
@@ -106,7 +106,7 @@ async fn similar_names_are_found_where_that_is_asked_for() {
     assert_eq!(found(&api(), changed).await.0, ["http_requests_total"]);
 }
 
-/// Metrics `m_000` to `m_…`, one of them named `m`.
+/// Returns `count` metrics named `m_000` and so on, plus one named `m`.
 fn many(count: usize) -> Memory {
     let names = (0..count).map(|index| format!("m_{index:03}"));
     names.chain(["m".to_owned()]).fold(Memory::new(), |memory, name| {
@@ -115,7 +115,7 @@ fn many(count: usize) -> Memory {
 }
 
 #[tokio::test]
-async fn order_says_which_ones_a_limit_keeps() {
+async fn sort_order_is_applied_before_the_limit() {
     let api = api_of(many(500));
     let (first, has_more) = found(&api, "metric_names").await;
     assert_eq!((first.len(), has_more), (100, true));
@@ -139,7 +139,7 @@ async fn order_says_which_ones_a_limit_keeps() {
 }
 
 #[tokio::test]
-async fn what_makes_an_answer_incomplete_is_told_first() {
+async fn warnings_come_in_the_first_line() {
     let mut memory = many(1200);
     memory.warnings = vec!["a source is away".to_owned()];
     let mut told = lines(
@@ -159,7 +159,7 @@ async fn what_makes_an_answer_incomplete_is_told_first() {
 }
 
 #[tokio::test]
-async fn a_histogram_is_known_by_its_family() {
+async fn histogram_series_gets_the_metadata_of_its_family() {
     let memory = Memory::new()
         .floats(&[("__name__", "took_seconds_bucket"), ("le", "1")], &[(NOW, 1.0)])
         .floats(&[("__name__", "unheard_of")], &[(NOW, 1.0)])
@@ -196,7 +196,7 @@ async fn a_tenant_finds_its_own_names_only() {
 }
 
 #[tokio::test]
-async fn mistakes_and_failures_are_ordinary_errors() {
+async fn invalid_parameters_and_source_failures_get_error_statuses() {
     let long = "x".repeat(257);
     let cases = [
         (
@@ -245,7 +245,7 @@ async fn mistakes_and_failures_are_ordinary_errors() {
 }
 
 #[tokio::test]
-async fn search_is_off_unless_it_is_switched_on() {
+async fn search_is_disabled_by_default() {
     let api = Api::new(fleet());
     let text = "the search API is experimental and disabled; start with --enable-feature=search-api to enable it";
     for path in ["metric_names", "label_names", "label_values"] {

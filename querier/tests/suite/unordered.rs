@@ -1,5 +1,5 @@
-//! Answers without order from sources that know identities: the same series and samples as a merge by labels gives, with no label that
-//! nobody looks at, and failures that are told.
+//! Tests the hash join of sources with identities: it returns the same series and samples as a sorted merge, omits
+//! unused labels, and reports failures.
 
 use crate::common::{Memory, collect};
 use model::{
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use querier::{Fanout, Policy};
 use std::collections::BTreeMap;
 
-/// Samples by labels as text; what a question shows less of comes several times.
+/// Samples by label text. A label text can repeat when the query keeps only some labels.
 type Content = Vec<(String, Vec<(Timestamp, u64)>)>;
 
 async fn ask(fanout: &Fanout, request: SelectRequest) -> Result<(Content, Vec<String>), SelectError> {
@@ -36,7 +36,7 @@ fn unordered(names: Option<&[&str]>) -> SelectRequest {
     request
 }
 
-/// A source with pods by number and when they have samples; the value tells the source.
+/// Returns a source with the given pods and sample times; the sample value identifies the source.
 fn source(number: usize, pods: &BTreeMap<u8, Vec<Timestamp>>) -> Memory {
     let mut memory = Memory {
         identified: true,
@@ -73,7 +73,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_join_gives_what_a_merge_gives(sources in prop::collection::vec(pods(), 2..4), limit in 0..12_usize) {
+    fn hash_join_equals_sorted_merge(sources in prop::collection::vec(pods(), 2..4), limit in 0..12_usize) {
         let sources: Vec<Memory> = sources.iter().enumerate().map(|(number, pods)| source(number, pods)).collect();
         let merged: Vec<Memory> = sources.iter().map(|one| Memory { identified: false, ..one.clone() }).collect();
         run(async {
@@ -83,7 +83,7 @@ proptest! {
             joined.sort();
             prop_assert_eq!(&joined, &expected);
             prop_assert_eq!(warnings, Vec::<String>::new());
-            // With few labels, in the same order each time.
+            // With only some labels kept, the order is still deterministic.
             let (shown, _) = ask(&fanout(&sources), all(Some(&["job"]))).await.unwrap();
             prop_assert_eq!(&shown, &ask(&fanout(&sources), all(Some(&["job"]))).await.unwrap().0);
             let job = |(labels, samples): &(String, Vec<(Timestamp, u64)>)| {
@@ -103,13 +103,13 @@ proptest! {
     }
 }
 
-/// Seven pods, so that they come in three batches.
+/// Returns seven pods, which arrive in three batches.
 fn seven(number: usize) -> Memory {
     source(number, &(0..7).map(|pod| (pod, vec![1])).collect())
 }
 
 #[test]
-fn a_source_that_fails_is_told_of_wherever_it_stands() {
+fn failed_source_is_reported_in_any_position() {
     let refused = || SelectError::Unavailable("connection refused".into());
     for place in 0..3 {
         let sources = |change: &dyn Fn(Memory) -> Memory| {
@@ -149,7 +149,7 @@ fn a_source_that_fails_is_told_of_wherever_it_stands() {
 }
 
 #[test]
-fn earlier_sources_are_preferred_and_one_that_knows_no_identities_is_merged() {
+fn earlier_sources_win_and_missing_identities_force_a_sorted_merge() {
     let own = |number: usize| source(number, &[(1, vec![number as i64, 7])].into());
     let expected = |last: usize| {
         vec![
@@ -165,7 +165,7 @@ fn earlier_sources_are_preferred_and_one_that_knows_no_identities_is_merged() {
     let mut sources = sources;
     sources[1].identified = false;
     let (series, _) = run(ask(&fanout(&sources), unordered(Some(&[])))).unwrap();
-    // All labels are seen: they were needed.
+    // All labels are returned, because the merge needed them.
     assert_eq!(
         series,
         [(r#"{__name__="up", job="1", pod="1"}"#.to_owned(), expected(2))]
@@ -173,7 +173,7 @@ fn earlier_sources_are_preferred_and_one_that_knows_no_identities_is_merged() {
 }
 
 #[test]
-fn a_lone_answer_is_handed_through() {
+fn only_non_empty_source_is_passed_through_unsorted() {
     let lone = Memory {
         unsorted: true,
         ..seven(0)

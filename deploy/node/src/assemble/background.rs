@@ -1,4 +1,4 @@
-//! Work that goes on in the background of a process: the bucket is searched, and readiness is found out.
+//! Background tasks of a process: bucket sync and readiness tracking.
 
 use ingest::Ingester;
 use membership::Membership;
@@ -9,19 +9,19 @@ use storage::gateway::Gateway;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How soon a bucket that could not be listed is tried again, at most.
+/// The longest delay before a failed bucket listing is retried.
 const SYNC_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// How often a replay is asked whether it is over.
+/// How often readiness is polled during start-up.
 const READINESS_PAUSE: Duration = Duration::from_millis(20);
 
 /// How often a receiver checks whether it can take writes.
 const WRITES_PAUSE: Duration = Duration::from_millis(250);
 
-/// Tells whether everything is served.
+/// Returns whether the process is ready to serve.
 pub(super) type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Everything is when the replay is over, the ring is known, and every part in `parts` says so.
+/// Returns a check that passes once the WAL is replayed, the ring is usable and every channel in `parts` is true.
 pub(super) fn readiness(
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
@@ -29,24 +29,24 @@ pub(super) fn readiness(
 ) -> IsReady {
     Arc::new(move || {
         let part_is_ready = |part: &watch::Receiver<bool>| *part.borrow();
-        let placed = membership
+        let ring_is_usable = membership
             .as_ref()
             .is_none_or(|membership| membership.hindrance().is_none());
         let replayed = ingester.as_ref().is_none_or(|ingester| ingester.is_ready());
-        placed && replayed && parts.iter().all(part_is_ready)
+        ring_is_usable && replayed && parts.iter().all(part_is_ready)
     })
 }
 
-/// Turns true a moment after `is_ready` does.
+/// Returns a channel that turns true shortly after `is_ready` does.
 pub(super) fn follow_readiness(is_ready: IsReady, env: &Env, stop: CancellationToken) -> watch::Receiver<bool> {
-    let (told, ready) = watch::channel(is_ready());
+    let (sender, ready) = watch::channel(is_ready());
     let clock = env.clock.clone();
     let follow = async move {
         while !is_ready() {
             tokio::select! { () = clock.sleep(READINESS_PAUSE) => {}, () = stop.cancelled() => return }
         }
-        told.send_replace(true);
-        // Dropping the sender would tell that nothing changes any more, which is true, but too early for late subscribers.
+        sender.send_replace(true);
+        // Keep the sender alive until shutdown, or late subscribers would see a closed channel.
         stop.cancelled().await;
     };
     env.spawn.task("readiness", Box::pin(follow));
@@ -64,7 +64,7 @@ pub(super) fn follow_writes(
     let Some((membership, receiver)) = writes else {
         return started;
     };
-    let (told, ready) = watch::channel(*started.borrow());
+    let (sender, ready) = watch::channel(*started.borrow());
     let clock = env.clock.clone();
     let follow = async move {
         let mut was_unready = false;
@@ -82,7 +82,7 @@ pub(super) fn follow_writes(
             was_unready = reason.is_some();
             let is_ready = has_started && reason.is_none();
             receiver.set_closes_connections(!is_ready || !has_quorum);
-            told.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
+            sender.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
             tokio::select! {
                 () = clock.sleep(WRITES_PAUSE) => {}
                 Ok(()) = started.changed() => {}
@@ -94,7 +94,8 @@ pub(super) fn follow_writes(
     ready
 }
 
-/// Looks for new blocks now and every `interval`; the answer turns true after the first time that went well.
+/// Syncs the gateway with the bucket now and every `interval`. The returned channel turns true after the first
+/// successful sync.
 pub(super) fn follow_bucket(
     gateway: Arc<Gateway>,
     interval: Duration,
@@ -102,14 +103,14 @@ pub(super) fn follow_bucket(
     stop: CancellationToken,
 ) -> watch::Receiver<bool> {
     gateway.expect_sync_every(interval);
-    let (told, synced) = watch::channel(false);
+    let (sender, synced) = watch::channel(false);
     let clock = env.clock.clone();
     let follow = async move {
         loop {
             let pause = match gateway.sync().await {
                 Ok(report) => {
-                    told.send_replace(true);
-                    // What the manifest says is served; now for what the bucket says.
+                    sender.send_replace(true);
+                    // The manifest may be stale, so list the bucket right away.
                     if report.from_manifest { Duration::ZERO } else { interval }
                 }
                 Err(error) => {

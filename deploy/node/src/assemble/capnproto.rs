@@ -36,7 +36,7 @@ impl Assembly {
         env: &Env,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let Some((take, membership)) = self.take_write.clone().zip(self.membership.as_ref()) else {
+        let Some((take, membership)) = self.write_handler.clone().zip(self.membership.as_ref()) else {
             return Ok(());
         };
         warn_if_exposed(

@@ -68,7 +68,7 @@ fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env:
         member::check(&settings.to_ring_settings(), settings.grpc_address, env)?;
         server.otlp.options(&settings.enable_feature)?;
         super::rules::check(server, env)?;
-        tenancy::follow_shaping(tenants, files, drop)?;
+        tenancy::follow_rewrite_rules(tenants, files, drop)?;
     }
     if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
         translate::gateway(server, env)?;

@@ -1,6 +1,6 @@
 //! Wiring of the Rules and Targets APIs.
 
-use super::{Build, local::Local, query::Reading};
+use super::{Build, local::Local, query::ReadPath};
 use config::Role;
 use futures::future::BoxFuture;
 use ingest::Ingester;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 
 impl Build<'_> {
     /// The processes whose rules and targets the HTTP API shows. A member's ruler reports its own ring.
-    pub(super) fn fleet(&self, reading: &Reading) -> Arc<dyn Inventory> {
+    pub(super) fn fleet(&self, reading: &ReadPath) -> Arc<dyn Inventory> {
         let ring = (self.role == Role::Query).then(|| reading.members.clone());
         Arc::new(FleetInventory(
             ring.into_iter().chain([reading.endpoints.clone()]).collect(),
@@ -28,7 +28,7 @@ impl Build<'_> {
     pub(super) fn served_inventory(
         &self,
         local: &Local,
-        reading: &Reading,
+        reading: &ReadPath,
         ruler: Option<&Arc<Ruler>>,
     ) -> Arc<dyn Inventory> {
         match ruler {

@@ -18,20 +18,20 @@ use storage::{
     gateway::Gateway,
 };
 
-/// What a process reads from by itself.
+/// The data sources inside this process.
 pub(super) struct Local {
     pub(super) ingester: Option<Arc<Ingester>>,
     pub(super) gateway: Option<Arc<Gateway>>,
     pub(super) bucket: Option<Arc<dyn ObjectStore>>,
     pub(super) bucket_shown: String,
-    /// The admin API, once the node has its place in a ring, if the operator has enabled it.
+    /// The admin API, if enabled; set once the node's ring membership is open.
     pub(super) admin: OnceLock<Arc<dyn Administer>>,
-    /// External labels of the head.
+    /// The external labels of the head.
     pub(super) external: Labels,
 }
 
 impl Local {
-    /// The head is one of the copies that the members of a ring hold.
+    /// Returns the local sources. The head counts as one of the ring's replicas.
     pub(super) fn sources(&self) -> Vec<Source> {
         let mut sources = Vec::new();
         if let Some(ingester) = &self.ingester {
@@ -45,7 +45,7 @@ impl Local {
 }
 
 impl Build<'_> {
-    /// Opens what the role keeps or reads by itself.
+    /// Opens the bucket, the store gateway and the ingester, as far as the role needs them.
     pub(super) fn open_local(&mut self, given: Option<bucket::Bucket>) -> anyhow::Result<Local> {
         let (settings, env, registry) = (self.settings, &self.env, &mut self.registry);
         data_format::check(&*env.fs, &settings.data_dir)?;
@@ -61,7 +61,7 @@ impl Build<'_> {
         if !self.role.reads_bucket(configured) {
             return Ok(local);
         }
-        // Every receiver's default bucket is another one, whatever its path.
+        // Each receiver has its own default bucket, even if the paths are equal.
         let is_embedded = given.is_none() && !configured && self.role.ingests();
         let bucket = match given {
             Some(bucket) => bucket,
@@ -70,8 +70,8 @@ impl Build<'_> {
         };
         let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), registry);
         let gateway_settings = translate::gateway(settings, env)?;
-        // Else every block would be set aside, and answers be empty.
-        try_folder(env, &gateway_settings.cache_dir)?;
+        // With an unwritable cache directory, every block would be quarantined and queries would return nothing.
+        check_writable(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         let gateway = gateway.with_header_disk_bytes(settings.headers.store_header_disk_bytes);
         let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
@@ -137,9 +137,10 @@ impl Build<'_> {
     }
 }
 
-/// Adds what to do about a folder that belongs to another user, the usual first failure of containers with folders of their host.
-pub(super) fn whose_folder(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
-    // Not every layer passes on the error of the system itself, but all pass on its words.
+/// Adds a `chown` hint to a permission error, the usual first failure of a container with a host-mounted data
+/// directory.
+pub(super) fn with_permission_hint(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+    // Match on the message, because not every layer preserves the `io::Error`.
     let text = format!("{error:#}");
     match crate::env::user().filter(|_| text.contains("Permission denied")) {
         Some(user) => anyhow!(
@@ -150,17 +151,17 @@ pub(super) fn whose_folder(error: anyhow::Error, data_dir: &Path) -> anyhow::Err
     }
 }
 
-/// Fails where files cannot be made in a folder, which is made first.
-fn try_folder(env: &Env, folder: &Path) -> anyhow::Result<()> {
+/// Creates `folder` and fails if files cannot be created in it.
+fn check_writable(env: &Env, folder: &Path) -> anyhow::Result<()> {
     let file = folder.join("writable");
     let tried = env.fs.create_dir(folder).and_then(|()| {
-        // What a process that ended meanwhile has left.
+        // A process that crashed during this check may have left the file behind.
         let _ = env.fs.remove_file(&file);
         env.fs.create(&file)?;
         env.fs.remove_file(&file)
     });
     match tried {
-        // A full disk passes; who is up meanwhile says what is there.
+        // A full disk is temporary, and the process can serve its existing data meanwhile.
         Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
         tried => tried.with_context(|| format!("write to {}", folder.display())),
     }

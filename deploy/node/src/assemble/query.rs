@@ -28,8 +28,8 @@ use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What a process reads from.
-pub(super) struct Reading {
+/// The components of the read path.
+pub(super) struct ReadPath {
     pub(super) policy: Policy,
     pub(super) fanout: Arc<Fanout>,
     /// The labels of `--compat.selector-label`.
@@ -39,9 +39,9 @@ pub(super) struct Reading {
     pub(super) scans: Arc<Scans>,
     /// The memory for reads, over HTTP and gRPC.
     pub(super) quota: Arc<Quota>,
-    /// Processes that the settings name.
+    /// The endpoints named in the settings.
     pub(super) endpoints: Arc<EndpointSet>,
-    /// The members of a ring.
+    /// The ring members.
     pub(super) members: Arc<EndpointSet>,
     /// This process and both sets, for cluster-wide views.
     pub(super) cluster: Arc<Cluster>,
@@ -49,7 +49,7 @@ pub(super) struct Reading {
 }
 
 impl Build<'_> {
-    pub(super) fn open_reading(&mut self, local: &Local) -> anyhow::Result<Reading> {
+    pub(super) fn open_read_path(&mut self, local: &Local) -> anyhow::Result<ReadPath> {
         let policy = match self.settings.query_partial_response {
             true => Policy::Partial,
             false => Policy::Strict,
@@ -90,7 +90,7 @@ impl Build<'_> {
             .iter()
             .filter(|_| self.role == Role::Query);
         let selector = Labels::new(selector.cloned()).context("--compat.selector-label")?;
-        Ok(Reading {
+        Ok(ReadPath {
             selected: with_selector_labels(fanout.clone(), selector.clone()),
             selector,
             policy,
@@ -104,11 +104,12 @@ impl Build<'_> {
         })
     }
 
-    /// Begins to look for everything that is not here; what the process is not ready without turns true.
-    pub(super) fn follow_others(
+    /// Starts endpoint discovery, bucket sync and ring tracking. Returns the channels that must all be true for the
+    /// process to be ready.
+    pub(super) fn follow_sources(
         &self,
         local: &Local,
-        reading: &Reading,
+        reading: &ReadPath,
         membership: Option<&Arc<Membership>>,
     ) -> anyhow::Result<Vec<watch::Receiver<bool>>> {
         let (settings, env, interval) = (&self.settings.base, &self.env, self.settings.endpoint_interval);
@@ -159,13 +160,13 @@ impl Build<'_> {
                     .verify_members(membership::member::follower_verifier(follower.clone()));
             }
             let (set, fanout) = (reading.members.clone(), reading.fanout.clone());
-            let asked = readers::follow(ring, set, fanout, interval, env, self.stop.clone());
-            needed.extend((self.role == Role::Query).then_some(asked));
+            let members_known = readers::follow(ring, set, fanout, interval, env, self.stop.clone());
+            needed.extend((self.role == Role::Query).then_some(members_known));
         }
         Ok(needed)
     }
 
-    /// The ring whose members are read.
+    /// Returns the ring whose members this process queries, if any.
     fn ring(&self, membership: Option<&Arc<Membership>>) -> Option<Ring> {
         if let Some(membership) = membership {
             return Some(Ring::Own(membership.clone()));
@@ -181,8 +182,8 @@ impl Build<'_> {
         })
     }
 
-    /// What answers PromQL.
-    pub(super) fn querier(&mut self, local: &Local, reading: &Reading) -> (Arc<Querier>, Router) {
+    /// Builds the querier and its HTTP routes.
+    pub(super) fn querier(&mut self, local: &Local, reading: &ReadPath) -> (Arc<Querier>, Router) {
         let status = Status::new(
             self.settings,
             &self.env,
@@ -213,7 +214,7 @@ impl Build<'_> {
         let routes = querier::http::routes(querier.clone());
         (
             querier,
-            routes.layer(middleware::from_fn_with_state(env, query_runtime::answer)),
+            routes.layer(middleware::from_fn_with_state(env, query_runtime::handle)),
         )
     }
 }

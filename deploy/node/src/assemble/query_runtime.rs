@@ -17,13 +17,13 @@ use std::pin::pin;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
 
-/// Has a request answered there. The work ends when nobody waits for the answer any more.
-pub(super) async fn answer(State(env): State<Env>, request: Request, next: Next) -> Response {
-    let (mut sender, answer) = oneshot::channel();
+/// Handles a request on the query runtime. The work is cancelled when the caller stops waiting for the response.
+pub(super) async fn handle(State(env): State<Env>, request: Request, next: Next) -> Response {
+    let (mut sender, response) = oneshot::channel();
     let work = async move {
-        if let Some(answer) = unless(next.run(request), sender.closed()).await {
-            // Who left at this moment does not need it.
-            drop(sender.send(answer));
+        if let Some(response) = unless(next.run(request), sender.closed()).await {
+            // The send fails only if the caller has just gone away.
+            drop(sender.send(response));
         }
     };
     env.spawn.question("answer", Box::pin(work.in_current_span()));
@@ -34,17 +34,17 @@ pub(super) async fn answer(State(env): State<Env>, request: Request, next: Next)
         )
             .into_response()
     };
-    answer.await.unwrap_or_else(failed)
+    response.await.unwrap_or_else(failed)
 }
 
-/// The same for an answer whose body is made while it is sent: a frame ahead of the caller, there as well.
+/// Like [`handle`], but also produces a streamed body on the query runtime, one frame ahead of the caller.
 pub(super) async fn stream(State(env): State<Env>, request: Request, next: Next) -> Response {
-    let answer = answer(State(env.clone()), request, next).await;
-    if answer.body().is_end_stream() {
-        // An error over gRPC is headers that end the answer, and nothing may come behind them.
-        return answer;
+    let response = handle(State(env.clone()), request, next).await;
+    if response.body().is_end_stream() {
+        // A gRPC error is a headers-only response, so no body frame may follow.
+        return response;
     }
-    answer.map(|mut body| {
+    response.map(|mut body| {
         let (sender, mut frames) = mpsc::channel(1);
         let work = async move {
             while let Some(Some(frame)) = unless(body.frame(), sender.closed()).await {
@@ -60,7 +60,7 @@ pub(super) async fn stream(State(env): State<Env>, request: Request, next: Next)
     })
 }
 
-/// The output of `work`, or `None` when `end` comes first.
+/// Returns the output of `work`, or `None` if `end` completes first.
 async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
     match select(pin!(work), pin!(end)).await {
         Either::Left((output, _)) => Some(output),
@@ -85,7 +85,7 @@ mod tests {
     };
     use tower::ServiceExt as _;
 
-    async fn ask(router: Router, path: &str) -> Response {
+    async fn request_through_middleware(router: Router, path: &str) -> Response {
         let env = crate::env::real(tokio::runtime::Handle::current());
         let router = router.layer(middleware::from_fn_with_state(env, stream));
         let request = Request::get(path).body(Body::empty()).unwrap();
@@ -93,33 +93,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_comes_whole_with_its_trailers() {
+    async fn streamed_response_keeps_body_and_trailers() {
         let body = || async {
             let trailers =
                 HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]);
             Body::new(Full::new(Bytes::from_static(b"all of it")).with_trailers(async { Some(Ok(trailers)) }))
         };
-        let answer = ask(Router::new().route("/", get(body)), "/").await;
-        let collected = answer.into_body().collect().await.unwrap();
+        let response = request_through_middleware(Router::new().route("/", get(body)), "/").await;
+        let collected = response.into_body().collect().await.unwrap();
         assert_eq!(collected.trailers().unwrap()["grpc-status"], "0");
         assert_eq!(collected.to_bytes(), "all of it");
     }
 
     #[tokio::test]
-    async fn what_ends_with_its_headers_still_does() {
-        let answer = ask(Router::new().route("/", get(|| async { StatusCode::OK })), "/").await;
-        assert!(answer.body().is_end_stream());
+    async fn headers_only_response_still_ends_the_stream() {
+        let response = request_through_middleware(Router::new().route("/", get(|| async { StatusCode::OK })), "/").await;
+        assert!(response.body().is_end_stream());
     }
 
     #[tokio::test]
-    async fn who_panics_answers_all_the_same() {
+    async fn panicking_handler_returns_500() {
         let panics = || async { panic!("as it should") as &'static str };
-        let answer = ask(Router::new().route("/", get(panics)), "/").await;
-        assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        let response = request_through_middleware(Router::new().route("/", get(panics)), "/").await;
+        assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     }
 
     #[tokio::test]
-    async fn the_work_ends_with_the_waiting() {
+    async fn work_is_cancelled_when_the_caller_stops_waiting() {
         struct Ends(Arc<AtomicBool>);
         impl Drop for Ends {
             fn drop(&mut self) {
@@ -135,8 +135,8 @@ mod tests {
                 drop(ends);
             }
         };
-        let asked = ask(Router::new().route("/", get(lasts)), "/");
-        assert!(tokio::time::timeout(Duration::from_millis(20), asked).await.is_err());
+        let pending_request = request_through_middleware(Router::new().route("/", get(lasts)), "/");
+        assert!(tokio::time::timeout(Duration::from_millis(20), pending_request).await.is_err());
         for _ in 0..1000 {
             if ended.load(Ordering::Relaxed) {
                 return;

@@ -86,7 +86,7 @@ impl Build<'_> {
         Ok(Some((front, web)))
     }
 
-    /// The place in the ring of a process that takes samples.
+    /// Opens the ring membership of a process that ingests samples.
     pub(super) async fn open_membership(&mut self, local: &Local) -> anyhow::Result<Option<Arc<Membership>>> {
         let Some(ingester) = &local.ingester else {
             return Ok(None);
@@ -158,7 +158,7 @@ impl Build<'_> {
         membership::deltas::connect(receiver.totals(), parts, self.security.clone(), self.env.clone())
     }
 
-    /// What takes samples.
+    /// Builds the receiver.
     pub(super) fn receiver(&mut self, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
         let sink = membership.replicator.clone();
         let settings = translate::receiver(self.settings, &self.env);

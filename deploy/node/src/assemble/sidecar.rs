@@ -139,7 +139,7 @@ pub(crate) fn assemble_sidecar(
         membership: None,
         ruler: None,
         write_front: None,
-        take_write: None,
+        write_handler: None,
     };
     Ok((assembly, Box::pin(async move { sidecar.follow().await })))
 }

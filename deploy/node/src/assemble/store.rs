@@ -1,6 +1,6 @@
 //! Wiring of the gRPC services: StoreAPI and, on receivers, the write services.
 
-use super::{Build, background::IsReady, labels, local::Local, query::Reading, query_runtime};
+use super::{Build, background::IsReady, labels, local::Local, query::ReadPath, query_runtime};
 use anyhow::Context;
 use axum::middleware;
 use config::Role;
@@ -16,19 +16,20 @@ use std::{
     sync::{Arc, Weak},
 };
 
-/// The span that holds nothing.
-const NOTHING: TimeRange = TimeRange::new(i64::MAX, i64::MIN);
+/// The empty time range.
+const EMPTY_RANGE: TimeRange = TimeRange::new(i64::MAX, i64::MIN);
 
 impl Build<'_> {
-    /// What is answered to other queriers.
+    /// Builds the StoreAPI service that other queriers call.
     pub(super) fn store_service(
         &self,
         local: &Local,
-        reading: &Reading,
+        reading: &ReadPath,
         membership: Option<&Arc<Membership>>,
         is_ready: IsReady,
     ) -> StoreService {
-        // Endpoints are not passed on by a process that has data of its own: two that name each other would ask in circles.
+        // A process with data of its own does not proxy its endpoints: two such processes that name each other would
+        // query each other in a loop.
         let shared: Arc<dyn SelectTenants> = match self.role {
             Role::Query => reading.selected.clone(),
             _ => {
@@ -37,7 +38,7 @@ impl Build<'_> {
                 readers::served(own, membership)
             }
         };
-        let passed_on = match self.role {
+        let proxied = match self.role {
             Role::Query => vec![reading.endpoints.clone(), reading.members.clone()],
             _ => Vec::new(),
         };
@@ -46,7 +47,7 @@ impl Build<'_> {
         let describe = describe(
             self.role.component(),
             local,
-            passed_on,
+            proxied,
             (stored, reading.selector.clone()),
             is_ready,
         );
@@ -93,15 +94,15 @@ impl Build<'_> {
     }
 }
 
-/// Everything that is answered over gRPC.
+/// Returns all gRPC services.
 pub(super) fn services_of(
     service: StoreService,
-    taking: Option<(&Arc<Membership>, WriteableStore)>,
+    writes: Option<(&Arc<Membership>, WriteableStore)>,
     env: Env,
 ) -> anyhow::Result<Routes> {
     let store = proto::thanos::routes(service).layer(middleware::from_fn_with_state(env, query_runtime::stream));
-    let takes_writes = taking.is_some();
-    let services = match taking {
+    let takes_writes = writes.is_some();
+    let services = match writes {
         Some((membership, thanos)) => {
             let services = membership.services().add_service(thanos);
             let store = readers::with_roster(store, membership.clone());
@@ -112,14 +113,16 @@ pub(super) fn services_of(
     proto::thanos::add_reflection(services, takes_writes).context("describe the gRPC services")
 }
 
-/// What the process says of itself to queriers, and of the processes that it passes on; nothing until it is ready. That is looked up each
-/// time: the others ask this one as soon as they know it for a member.
+/// Returns the function behind StoreAPI's Info call. It describes this process and the endpoints it proxies, and yields
+/// `None` until the process is ready. Readiness is checked on every call, because other nodes call as soon as they see
+/// this one in the ring.
 ///
-/// With `stored`, the default tenant, label sets are those of a read of all tenants. Each also gets the `selector` labels.
+/// If `stored` holds the default tenant, the label sets are those of a read across all tenants. Each set also gets the
+/// `selector` labels.
 fn describe(
     component: &'static str,
     local: &Local,
-    passed_on: Vec<Arc<EndpointSet>>,
+    proxied: Vec<Arc<EndpointSet>>,
     (stored, selector): (Option<Tenant>, Labels),
     is_ready: IsReady,
 ) -> impl Fn() -> Option<Description> + Send + Sync + 'static {
@@ -135,8 +138,8 @@ fn describe(
             sets.extend(tenants.iter().map(|tenant| ingester.labels_among_all(tenant)));
             head = Some(ingester.labels_among_all(tenants.first().unwrap_or(default)));
         }
-        // What is in the head cannot be told without looking at every series.
-        let mut range = head.as_ref().map_or(NOTHING, |_| TimeRange::ALL);
+        // The head's time range is unknown without scanning every series.
+        let mut range = head.as_ref().map_or(EMPTY_RANGE, |_| TimeRange::ALL);
         if let Some((labels, blocks)) = gateway.as_ref().map(|gateway| gateway.holds()) {
             sets.extend(labels);
             range = TimeRange::new(range.min.min(blocks.min), range.max.max(blocks.max));
@@ -145,9 +148,9 @@ fn describe(
         if anything {
             range = TimeRange::ALL;
         }
-        for (labels, held) in passed_on.iter().map(|endpoints| endpoints.holds()) {
+        for (labels, held) in proxied.iter().map(|endpoints| endpoints.holds()) {
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
-            anything |= labels.is_empty() && held != NOTHING;
+            anything |= labels.is_empty() && held != EMPTY_RANGE;
             sets.extend(
                 labels
                     .iter()

@@ -3,7 +3,7 @@
 use super::{
     Build,
     local::Local,
-    tsdb::{DELETED_AFTER_UPLOAD, convert, keep_stopped},
+    tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
 };
 use anyhow::{Context as _, Result, ensure};
 use membership::ToRingSettings as _;
@@ -124,7 +124,7 @@ impl Build<'_> {
         fs.create_dir(&state_dir)?;
         let mut seen = BTreeSet::new();
         for (tenant, dir) in found {
-            let _lock = keep_stopped(fs, &dir, "Thanos")?;
+            let _lock = lock_data_dir(fs, &dir, "Thanos")?;
             // The default tenant can have both the directory itself and one in it.
             let extension = if seen.insert(tenant.to_string()) {
                 "txt"

@@ -29,7 +29,7 @@ pub(super) fn created_series(settings: &Settings) -> Option<bool> {
     (is_replaced || uses_starts(settings)).then_some(!is_replaced)
 }
 
-/// Whether a feature was switched on by Prometheus's name of it.
+/// Returns whether `--enable-feature` names `feature`.
 fn enabled(settings: &Settings, feature: &str) -> bool {
     settings.enable_feature.iter().any(|name| name == feature)
 }

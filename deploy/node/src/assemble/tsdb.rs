@@ -11,7 +11,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// A record of Prometheus's log has at most so many bytes when decompressed.
+/// The maximum decompressed size of a Prometheus WAL record.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// The reason to skip a block whose tombstones are newer than its copy in the bucket.
@@ -36,11 +36,11 @@ pub(crate) fn convert(
     Ok(job.run_selected(&mut select, &new_id, &mut decompress)?)
 }
 
-/// Sees to it that the samples are not still being written: a Prometheus that runs holds a lock on its folder. None begins on it either
-/// until the lock is dropped.
-pub(crate) fn keep_stopped(fs: &dyn Fs, data: &Path, program: &str) -> anyhow::Result<Option<Box<dyn Send + Sync>>> {
+/// Takes the lock that a running Prometheus holds on its data directory, and fails if it is held. While the returned
+/// guard lives, no Prometheus can start on the directory.
+pub(crate) fn lock_data_dir(fs: &dyn Fs, data: &Path, program: &str) -> anyhow::Result<Option<Box<dyn Send + Sync>>> {
     let path = data.join("lock");
-    // One that ended in peace took the file with it.
+    // A clean shutdown removes the lock file.
     if fs.size(&path).is_err() {
         return Ok(None);
     }
@@ -65,7 +65,8 @@ pub(crate) fn keep_stopped(fs: &dyn Fs, data: &Path, program: &str) -> anyhow::R
     }
 }
 
-/// The id of the block with a window of the head: the same one whenever the same is imported, and only then.
+/// Derives the ID of the block for one head window from its content, so that importing the same data again gives the
+/// same ID.
 fn block_id(labels: &BTreeMap<String, String>, window: Timestamp, series: &[(Labels, Vec<Chunk>)]) -> Ulid {
     let mut hasher = Sha256::new();
     let mut add = |bytes: &[u8]| {

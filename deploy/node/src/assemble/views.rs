@@ -1,6 +1,6 @@
 //! What this process reports about its own data to queriers: data versions, head totals and tenants.
 
-use super::{Build, local::Local, query::Reading};
+use super::{Build, local::Local, query::ReadPath};
 use crate::ops::views::Views;
 use axum::Router;
 use membership::Membership;
@@ -25,7 +25,7 @@ impl Build<'_> {
     pub(super) fn views(
         &self,
         local: &Local,
-        reading: &Reading,
+        reading: &ReadPath,
         membership: Option<&Arc<Membership>>,
         receiver: Option<&Arc<Receiver>>,
     ) -> Router {
@@ -45,7 +45,7 @@ impl Build<'_> {
         views.serve(&self.stop)
     }
 
-    pub(super) fn serve_views(&self, local: &Local, reading: &Reading) {
+    pub(super) fn serve_views(&self, local: &Local, reading: &ReadPath) {
         let cluster = &reading.cluster;
         let (ingester, gateway, fanout) = (local.ingester.clone(), local.gateway.clone(), reading.fanout.clone());
         let own = Arc::downgrade(cluster);

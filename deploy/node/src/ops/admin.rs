@@ -22,25 +22,25 @@ use std::{net::SocketAddr, sync::Arc};
 use storage::gateway::Gateway;
 use tokio::sync::watch;
 
-/// What the routes need.
+/// The state of the operator routes.
 pub struct Admin {
     /// Selects the help texts of [`routes`].
     pub role: config::role::Role,
-    /// Whether everything is served.
+    /// Whether the process is ready to serve.
     pub ready: watch::Receiver<bool>,
-    /// Whose progress and cut this is, in a process that takes samples.
+    /// The ingester, for replay progress and manual cuts; `None` if the process does not ingest.
     pub ingester: Option<Arc<Ingester>>,
-    /// Told to look again after a cut, in a process that reads the bucket.
+    /// The store gateway, which is synced after a cut; `None` if the process does not read the bucket.
     pub gateway: Option<Arc<Gateway>>,
-    /// What `/metrics` shows.
+    /// The metrics served at `/metrics`.
     pub metrics: Shown,
-    /// Without a ring there is nowhere to write; none in a process that takes no samples.
+    /// The ring membership, which readiness for writes depends on; `None` if the process does not ingest.
     pub membership: Option<Arc<Membership>>,
-    /// For the hints on the first page.
+    /// The HTTP address, for the URLs on the index page.
     pub address: SocketAddr,
-    /// The same.
+    /// The web configuration, for the scheme of those URLs.
     pub web: Arc<Web>,
-    /// Whether operations that change data are served.
+    /// Whether the admin API, which can change data, is enabled.
     pub admin_api: bool,
 }
 
@@ -58,10 +58,10 @@ pub fn routes(admin: Arc<Admin>) -> Router {
 
 /// Returns the operator routes, with help texts for `role`.
 pub(crate) fn routes_for(role: Role, admin: Arc<Admin>) -> Router {
-    let first_page = async move |State(admin): State<Arc<Admin>>| first_page(role, &admin);
+    let index_page = async move |State(admin): State<Arc<Admin>>| index_page(role, &admin);
     let not_found = async move || (StatusCode::NOT_FOUND, not_found_text(role));
     Router::new()
-        .route("/", get(first_page).fallback(not_found))
+        .route("/", get(index_page).fallback(not_found))
         .route("/-/healthy", get(|| async { "Narthex is healthy.\n" }))
         .route("/-/ready", get(ready))
         .route("/metrics", get(metrics))
@@ -70,18 +70,18 @@ pub(crate) fn routes_for(role: Role, admin: Arc<Admin>) -> Router {
         .with_state(admin)
 }
 
-fn first_page(role: Role, admin: &Admin) -> String {
+fn index_page(role: Role, admin: &Admin) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    let ask = "Query: the Prometheus HTTP API is under /api/v1/; in Grafana, add a Prometheus data source with this \
+    let query_hint = "Query: the Prometheus HTTP API is under /api/v1/; in Grafana, add a Prometheus data source with this \
          address.";
     match role {
         Role::All | Role::Receive => format!(
             "Narthex {version} accepts Prometheus remote write and serves PromQL.\n\nTo send samples, add to \
-             prometheus.yml:\n\n{}\n{ask}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
+             prometheus.yml:\n\n{}\n{query_hint}\nSee: /metrics, /-/ready, /ring, /api/v1/status/tsdb\n",
             banner::remote_write_block(admin.address, &admin.web),
         ),
         Role::Query => format!(
-            "Narthex {version} serves PromQL over other processes. Send samples to a receiver.\n\n{ask}\nSee: \
+            "Narthex {version} serves PromQL over other processes. Send samples to a receiver.\n\n{query_hint}\nSee: \
              /metrics, /-/ready\n"
         ),
         Role::Rule => {
@@ -110,7 +110,8 @@ fn not_found_text(role: Role) -> &'static str {
     }
 }
 
-/// 200 once everything is served, before that 503 with the progress of the start; 503 again while senders should write elsewhere.
+/// Responds with 200 when ready. Responds with 503 and the progress during start-up, and again whenever senders should
+/// write to another node.
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     let hindrance = admin
         .membership
@@ -150,7 +151,7 @@ async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Respons
     }
 }
 
-/// Cuts everything in memory into blocks, ships them, and lists them.
+/// Cuts the whole head into blocks, uploads them and lists them in the response.
 async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     if !admin.admin_api {
         let text = format!(
@@ -188,7 +189,7 @@ async fn cut(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     Json(json!({"status": "success", "data": {"blocks": blocks}})).into_response()
 }
 
-/// The error envelope of the Prometheus API.
+/// Returns an error response in the envelope of the Prometheus API.
 pub(super) fn error(status: StatusCode, kind: &str, text: &str) -> Response {
     (
         status,

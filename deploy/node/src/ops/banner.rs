@@ -14,17 +14,18 @@ use std::{
 };
 use tracing_subscriber::{EnvFilter, filter::LevelFilter, prelude::*};
 
-/// Libraries that tell what only their authors read; of openraft that is every failed call to a member that is away, several times a second.
-/// What matters of it is told by the cluster itself. The clients of object stores tell each attempt of a request that they repeat. A directive of the settings for one of them wins.
+/// Log directives that silence noisy libraries. openraft logs every failed call to an unreachable member, several times
+/// a second, and the cluster crate already logs what matters. Object store clients log every retry. A directive in
+/// `--log.level` overrides these.
 const QUIET: &str = "openraft=off,sled=warn,object_store=warn,spans=off";
 
-/// Prints a line for people. Who reads may have read enough (`| head`) or have no room for more: that is no reason to end, as `println!`
-/// would.
+/// Prints a line to stdout. Unlike `println!`, it does not panic on a closed pipe (`| head`) or a full disk.
 pub fn say(line: impl Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// What `--log.level` lets through. A word that is no level would be taken for a module, so that `warning` silenced everything.
+/// Parses `--log.level`. Rejects a bare word that is not a level: it would be read as a module name, so `warning` would
+/// silence everything.
 pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     let is_word = |part: &&str| part.chars().all(|c| c.is_ascii_alphabetic());
     for word in text.split(',').map(str::trim).filter(is_word) {
@@ -38,16 +39,17 @@ pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
         .with_context(|| format!("invalid log filter {text:?} (--log.level)"))
 }
 
-/// Sends log lines to standard error, as the settings say.
+/// Starts logging to standard error with the configured level and format.
 pub fn start_logging(settings: &Settings) -> anyhow::Result<()> {
     start_logging_with(settings, None)
 }
 
-/// The same, with spans going to `traces`.
+/// Like [`start_logging`], and also exports spans to `traces`.
 pub(crate) fn start_logging_with(settings: &Settings, traces: Option<&Export>) -> anyhow::Result<()> {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
-        // A line that cannot be written is lost. To say so on the same closed pipe or full disk would be a panic in whatever logs.
+        // Drop lines that cannot be written. Reporting the failure on the same closed pipe or full disk would panic in
+        // the code that logs.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let lines = match &*settings.log_format {
@@ -74,17 +76,18 @@ pub(crate) fn start_tool_logging() {
         .try_init();
 }
 
-/// The block that a Prometheus user pastes.
+/// Returns the `remote_write` section to paste into `prometheus.yml`.
 pub fn remote_write_block(address: SocketAddr, web: &Web) -> String {
-    remote_write_to(&place(address, web))
+    remote_write_to(&base_url(address, web))
 }
 
 fn remote_write_to(url: &str) -> String {
     format!("remote_write:\n  - name: narthex\n    url: {url}/api/v1/write\n")
 }
 
-/// Where others find a process that listens on `address`. One that listens on all addresses does not know which of them others can use.
-fn place(address: SocketAddr, web: &Web) -> String {
+/// Returns the base URL of a process that listens on `address`. A wildcard address becomes the placeholder `HOST`,
+/// since the reachable one is unknown.
+fn base_url(address: SocketAddr, web: &Web) -> String {
     let scheme = if web.access().tls.is_some() { "https" } else { "http" };
     match address.ip().is_unspecified() {
         true => format!("{scheme}://HOST:{}", address.port()),
@@ -94,13 +97,13 @@ fn place(address: SocketAddr, web: &Web) -> String {
 
 /// Prints the start-up banner, with URLs below the route prefix.
 pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str) {
-    let url = place(address, web) + &settings.listeners.route_prefix();
+    let url = base_url(address, web) + &settings.listeners.route_prefix();
     say(banner(role, settings, address, web, bucket, &url));
 }
 
 /// Returns the start-up banner.
 pub fn welcome(role: impl Into<Role>, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
-    banner(role.into(), settings, address, web, bucket, &place(address, web))
+    banner(role.into(), settings, address, web, bucket, &base_url(address, web))
 }
 
 fn banner(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str, url: &str) -> String {
@@ -151,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelt_level_is_refused_and_not_taken_for_a_module() {
+    fn misspelt_log_level_is_rejected_not_read_as_a_module() {
         for text in ["info", "WARN", "off", "ingest=debug,info", "ingest::cut=trace"] {
             assert!(filter(text).is_ok(), "{text}");
         }
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_block_names_a_place_that_others_can_use() {
+    fn remote_write_block_uses_a_placeholder_for_wildcard_addresses() {
         let block = |address: &str| remote_write_block(address.parse().unwrap(), &Web::open());
         assert!(block("127.0.0.1:10902").contains("http://127.0.0.1:10902/api/v1/write"));
         for all in ["0.0.0.0:10902", "[::]:10902"] {

@@ -28,7 +28,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// The metrics of this process for those that show them. Nothing until all parts have registered theirs.
+/// A shared handle to the metrics of this process. It yields no metrics until all components have registered theirs.
 #[derive(Clone, Default)]
 pub struct Shown {
     registry: Arc<OnceLock<Registry>>,
@@ -52,12 +52,12 @@ impl Shown {
         }
     }
 
-    /// All parts have registered their metrics. Only the first call counts.
+    /// Publishes `registry` once all components have registered their metrics. Later calls are ignored.
     pub fn complete(&self, registry: Registry) {
         let _ = self.registry.set(registry);
     }
 
-    /// The metrics as OpenMetrics text.
+    /// Returns the metrics as OpenMetrics text.
     pub fn text(&self) -> Result<String, fmt::Error> {
         let native = self.native_text()?;
         Ok(match (self.thanos.get(), native.strip_suffix("# EOF\n")) {
@@ -76,14 +76,14 @@ impl Shown {
     }
 }
 
-/// OpenMetrics text in the older format 0.0.4, which everybody reads: there a counter's family has the name of its samples, and some
-/// types are unknown.
+/// Converts OpenMetrics text to the Prometheus text format 0.0.4. That format names a counter family after its samples
+/// (`_total`) and lacks some types.
 pub fn classic(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut help = None;
     for line in open.lines() {
         if let Some(about) = line.strip_prefix("# HELP ") {
-            // Its name is known only by the type, which follows.
+            // The family's name depends on the TYPE line, which comes next.
             help = about.split_once(' ').map(|(_, help)| help.replace("\\\"", "\""));
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|about| about.split_once(' ')) {
             let (ending, kind) = match kind {
@@ -129,7 +129,7 @@ pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
     registry.register_collector(Box::new(ConnectionMetrics(env.memory().clone())));
 }
 
-/// Reads /proc when asked, so that nothing runs in between.
+/// A collector that reads `/proc` on each scrape, so it needs no background task.
 #[derive(Debug)]
 struct Process {
     started_at_seconds: f64,
@@ -170,13 +170,13 @@ struct Usage {
     threads: f64,
 }
 
-/// What Linux says of this process; zeros elsewhere.
+/// Returns the resource usage of this process from `/proc`; zeros on other systems.
 fn usage() -> Usage {
-    /// Clock ticks of /proc in a second; fixed at 100 on every Linux that Rust supports.
+    /// Clock ticks per second in `/proc`; 100 on every Linux that Rust supports.
     const TICKS: f64 = 100.0;
     const PAGE_BYTES: f64 = 4096.0;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The second field is the program name in parentheses and may hold spaces; fields are counted from behind it.
+    // The second field is the program name in parentheses and may contain spaces, so fields are counted after it.
     let fields: Vec<f64> = stat
         .rsplit_once(')')
         .map(|(_, rest)| {
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_readers_get_the_old_format() {
+    fn openmetrics_converts_to_the_classic_text_format() {
         let open = "# HELP a What \\\"a\\\" is.\n# TYPE a counter\n# UNIT a seconds\na_total{b=\"# c\"} 1\n# TYPE b histogram\nb_count 1\n\
                     # HELP c C.\n# TYPE c info\nc_info 1\n# TYPE d unknown\nd 1\n# EOF\n";
         let old = "# HELP a_total What \"a\" is.\n# TYPE a_total counter\na_total{b=\"# c\"} 1\n# TYPE b histogram\nb_count 1\n\
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_is_described() {
+    fn process_metrics_and_build_info_are_exported() {
         let mut registry = Registry::default();
         register(&mut registry, 12.5);
         let mut text = String::new();

@@ -3,7 +3,7 @@
 use querier::status::OtherCall;
 use receiver::api::{otlp, text};
 
-/// What every process answers.
+/// The routes that every process serves.
 const ALWAYS: &[OtherCall] = &[
     OtherCall {
         path: "/",
@@ -122,7 +122,7 @@ const VIEWS: [(&str, &str); 8] = [
     ),
 ];
 
-/// What a process with a ring answers.
+/// The routes of a ring member.
 const RING: &[OtherCall] = &[
     OtherCall {
         path: "/ring",
@@ -153,7 +153,7 @@ const RING: &[OtherCall] = &[
     },
 ];
 
-/// The write path, whatever its name.
+/// The description shared by all remote write paths.
 const WRITE: OtherCall = OtherCall {
     path: "",
     methods: &["get", "post"],
@@ -322,7 +322,7 @@ const RELOAD: OtherCall = OtherCall {
     ],
 };
 
-/// All of them, in a process that takes samples or does not.
+/// Returns the descriptions of all these routes; write, ring and rule routes only if `takes_samples`.
 pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
     let mut calls = ALWAYS.to_vec();
     calls.extend(VIEWS.map(|(path, about)| OtherCall {

@@ -13,7 +13,7 @@ use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;
 use storage::block::BlockMeta;
 
-/// Settings, start time and head of this process.
+/// The status of this process: its flags, start time and head.
 pub struct Status {
     rules: RuleSlot,
     inventory: Option<Arc<dyn Inventory>>,
@@ -23,7 +23,7 @@ pub struct Status {
     /// `None` in a process without a head.
     ingester: Option<Arc<Ingester>>,
     metrics: Shown,
-    /// What changes data; `None` where the operator has not switched it on.
+    /// The admin operations; `None` unless the admin API is enabled.
     admin: Option<Arc<dyn Administer>>,
 }
 
@@ -45,7 +45,7 @@ impl Status {
         Self { flags, ..self }
     }
 
-    /// For a process that starts now.
+    /// Creates the status, with the current time as the start time.
     pub fn new(
         settings: &Settings,
         env: &Env,
@@ -80,7 +80,7 @@ impl StatusProvider for Status {
     }
 
     fn config(&self) -> String {
-        // Flow strings of JSON are YAML, whatever a value holds.
+        // A JSON string is valid YAML, whatever the value contains.
         self.flags
             .iter()
             .map(|(name, value)| format!("{name}: {}\n", serde_json::json!(value)))
@@ -114,22 +114,22 @@ impl StatusProvider for Status {
     fn blocks(&self, tenant: &Tenant) -> Vec<String> {
         let blocks = self.ingester.iter().flat_map(|ingester| ingester.blocks(tenant));
         let shown = blocks.map(|meta| {
-            // What Thanos adds is for buckets; Prometheus does not have it here either.
+            // Omit the `thanos` section, which is only for buckets and which Prometheus does not return either.
             let plain = BlockMeta { thanos: None, ..meta };
             String::from_utf8_lossy(&plain.to_json()).into_owned()
         });
         shown.collect()
     }
 
-    /// Counting walks all series of the tenant, so it happens where computing hurts nobody.
+    /// Counting visits every series of the tenant, so it runs on a blocking thread.
     fn head_stats(&self, tenant: &Tenant, limit: usize) -> BoxFuture<'_, Result<HeadStats, SelectError>> {
         let Some(ingester) = self.ingester.clone() else {
             return Box::pin(async { Ok(HeadStats::default()) });
         };
         let tenant = tenant.clone();
         let result = Arc::new(Mutex::new(None));
-        let told = result.clone();
-        let count = move || *told.lock() = Some(shown(ingester.stats(&tenant, limit)));
+        let result_slot = result.clone();
+        let count = move || *result_slot.lock() = Some(shown(ingester.stats(&tenant, limit)));
         Box::pin(async move {
             self.env.spawn.blocking("head-stats", Box::new(count)).await;
             let counted = result.lock().take();
@@ -138,7 +138,7 @@ impl StatusProvider for Status {
     }
 }
 
-/// The ingester's numbers in the words of the API.
+/// Converts the ingester's statistics to the API's type.
 fn shown(stats: ingest::HeadStats) -> HeadStats {
     let list = |items: Vec<Cardinality>| items.into_iter().map(|item| (item.name, item.count)).collect();
     let (min_time, max_time) = stats.time.unwrap_or_default();

@@ -26,6 +26,6 @@ pub(crate) use {
     cross_site::is_cross_site, grant::Caller, routes::is_browser, tenant::strip_path_tenant, thanos::ThanosReads,
 };
 
-/// The certificate that a client showed and that was verified, as DER. An extension of its requests.
+/// The verified client certificate, in DER. Attached to the connection's requests as an extension.
 #[derive(Debug, Clone)]
 pub struct PeerCertificate(pub std::sync::Arc<[u8]>);

@@ -39,7 +39,7 @@ struct File {
     plain_text_client: bool,
 }
 
-/// How nodes speak to each other, as the file says; in the clear without one.
+/// Returns the TLS settings between nodes from the file at `path`; plain text without a file.
 pub fn security(path: Option<&PathBuf>, files: &SettingsFiles) -> anyhow::Result<Security> {
     path.map_or_else(|| Ok(Security::default()), |path| Ok(follow(path.clone(), files)?.0))
 }
@@ -71,7 +71,7 @@ pub(crate) fn open(role: Role, settings: &Settings, files: &SettingsFiles) -> an
 fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
     let (security, protections) = (Security::default(), Arc::<Mutex<Protections>>::default());
     let current = protections.clone();
-    let (told, world, file) = (security.clone(), files.env.clone(), path.clone());
+    let (target, reload_env, file) = (security.clone(), files.env.clone(), path.clone());
     let read = move |env: &Env| {
         let text = reload::read(env, &file)?;
         let parsed: File = config::parse(&text).with_context(|| file.display().to_string())?;
@@ -80,10 +80,10 @@ fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, boo
         read_all(env, text, &file, named.collect())
     };
     let apply = move |text: &str| {
-        let (keys, new) = keys(without_digest(text), &path, &world).with_context(|| path.display().to_string())?;
+        let (keys, new) = keys(without_digest(text), &path, &reload_env).with_context(|| path.display().to_string())?;
         new.ensure_keeps(*current.lock())?;
         *current.lock() = new;
-        told.set(keys);
+        target.set(keys);
         Ok(())
     };
     files.follow("TLS between nodes", read, apply)?;
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_grpc_tls_config_errors_name_the_problem() {
         let env = crate::env::real(tokio::runtime::Runtime::new().unwrap().handle().clone());
         for (text, phrase) in [
             ("tls_server: {}", "tls_server"),

@@ -1,11 +1,14 @@
-//! Repairs sloppy request targets before the HTTP library sees them, as far as Prometheus accepts them.
+//! Repairs non-conforming request targets that Prometheus accepts, before the HTTP library sees them.
 //!
-//! `curl -g 'http://…/api/v1/series?match[]=up{job="x"}'` is how people ask, and Prometheus answers. The HTTP library refuses quotes and
-//! angle brackets before anybody sees them, so they are escaped on the way to it. And clients that were given `http://…:10902/` ask for
-//! `//api/v1/query`: Prometheus sends them to the right path, which not all follow, so here they are there already. Dashboards name
-//! thousands of pods in one address; the library takes 65,534 bytes, so what comes behind goes around it.
+//! - Users run `curl -g 'http://…/api/v1/series?match[]=up{job="x"}'`. The library rejects quotes and angle brackets,
+//!   so they are percent-encoded first.
+//! - Clients configured with `http://…:10902/` request `//api/v1/query`. Prometheus redirects them, but not all follow
+//!   redirects, so the path is normalised instead.
+//! - Dashboards name thousands of pods in one URL. The library accepts 65,534 bytes, so the tail of a longer URL
+//!   bypasses it.
 //!
-//! And a connection on which nothing is said at all ends: the library looks at the clock only when it knows which HTTP is spoken.
+//! This module also closes connections that send nothing, because the library starts its timeout only once it knows the
+//! HTTP version.
 
 mod framing;
 
@@ -25,7 +28,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-/// The same address without empty parts of its path; `None` if it has none.
+/// Returns `uri` with repeated slashes in its path collapsed; `None` if there are none.
 pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
     if !path.contains("//") {
@@ -45,24 +48,24 @@ pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-/// So many bytes of a first line are left to the library; the rest of a longer address is not.
+/// The number of request line bytes passed to the HTTP library; the tail of a longer URL bypasses it.
 const LINE_BYTES: usize = 60_000;
 
-/// A longer rest is discarded, and [`check_length`] rejects the request.
-const REST_BYTES_MAX: usize = 1 << 20;
+/// A longer tail is discarded, and [`check_length`] rejects the request.
+const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// Rests that may wait for their requests, and their total size. Both exceed what the library reads ahead of a client
-/// that pipelines.
-const RESTS_MAX: usize = 16;
-const RESTS_BYTES_MAX: usize = 2 * REST_BYTES_MAX;
+/// The maximum number and total size of tails waiting for their requests. Both exceed what the library reads ahead from
+/// a pipelining client.
+const TAILS_MAX: usize = 16;
+const TAILS_BYTES_MAX: usize = 2 * TAIL_BYTES_MAX;
 
-/// After so many bytes it is known which HTTP is spoken: they are the first ones of HTTP/2.
+/// The length of the HTTP/2 preface; after this many bytes the HTTP version is known.
 const PREFACE_BYTES: usize = 24;
 
-/// Stands where an address was cut, with a number behind it: no text has this character.
+/// Marks where a URL was cut, followed by the number of its tail. Real text never contains a NUL.
 const CUT: &str = "%00cut";
 
-/// Replaces a rest that exceeds [`REST_BYTES_MAX`]. It ends up in the query even if the cut is in the path.
+/// Replaces a tail that exceeds [`TAIL_BYTES_MAX`]. It ends up in the query even if the cut is in the path.
 const TOO_LONG: &str = "?%00long";
 
 /// Fails for a request whose URL exceeded the limit.
@@ -73,112 +76,112 @@ pub(crate) fn check_length(uri: &Uri) -> std::result::Result<(), String> {
     {
         true => Err(format!(
             "request line exceeds the limit of {} bytes",
-            LINE_BYTES + REST_BYTES_MAX
+            LINE_BYTES + TAIL_BYTES_MAX
         )),
         false => Ok(()),
     }
 }
 
-/// What was cut off long addresses of a connection.
+/// The tails cut from the long URLs of one connection.
 #[derive(Clone, Default)]
-pub(crate) struct Rests(Arc<Mutex<VecDeque<Rest>>>);
+pub(crate) struct Tails(Arc<Mutex<VecDeque<Tail>>>);
 
-struct Rest {
-    /// What stands in the address in its place.
+struct Tail {
+    /// The number that replaces this tail in the URL.
     number: u64,
     bytes: Vec<u8>,
 }
 
-impl Rests {
-    /// The whole query of an address that was cut.
+impl Tails {
+    /// Returns the complete query string of a URL that was cut, and consumes its tail.
     pub(crate) fn query_of(&self, uri: &Uri) -> Option<String> {
         let query = uri.query().filter(|query| query.len() > LINE_BYTES / 2)?;
         let (begin, number) = query.rsplit_once(CUT)?;
         let number: u64 = number.parse().ok()?;
-        let mut rests = self.0.lock();
-        let place = rests.iter().position(|rest| rest.number == number)?;
-        // Requests are handled in their order, so those before it belong to none.
-        let rest = rests.drain(..=place).next_back()?;
-        Some([begin, std::str::from_utf8(&rest.bytes).ok()?].concat())
+        let mut tails = self.0.lock();
+        let index = tails.iter().position(|tail| tail.number == number)?;
+        // Requests are handled in order, so earlier tails are orphans.
+        let tail = tails.drain(..=index).next_back()?;
+        Some([begin, std::str::from_utf8(&tail.bytes).ok()?].concat())
     }
 
-    fn add(&self, rest: Rest) {
-        let mut rests = self.0.lock();
-        rests.push_back(rest);
-        while rests.len() > RESTS_MAX || rests.iter().map(|rest| rest.bytes.len()).sum::<usize>() > RESTS_BYTES_MAX {
-            rests.pop_front();
+    fn add(&self, tail: Tail) {
+        let mut tails = self.0.lock();
+        tails.push_back(tail);
+        while tails.len() > TAILS_MAX || tails.iter().map(|tail| tail.bytes.len()).sum::<usize>() > TAILS_BYTES_MAX {
+            tails.pop_front();
         }
     }
 }
 
-/// A connection that escapes what stands bare in the first line of a request.
+/// A stream wrapper that percent-encodes forbidden characters in request lines and cuts long URLs.
 pub(crate) struct Escaping<S> {
     stream: S,
     framing: Framing,
-    /// What was escaped and did not fit where it was read to.
-    left: Vec<u8>,
-    /// Bytes of the first line that were handed on.
+    /// Rewritten bytes that did not fit into the caller's buffer.
+    pending: Vec<u8>,
+    /// The number of bytes of the current request line passed on so far.
     passed: usize,
-    /// What was taken out of it, as long as its address goes on.
-    rest: Vec<u8>,
-    /// Whether its address has ended.
+    /// The bytes cut from the current URL so far.
+    tail: Vec<u8>,
+    /// Whether the URL of the current request line has ended.
     has_ended: bool,
-    rests: Rests,
-    /// Addresses that were cut.
+    tails: Tails,
+    /// The number of URLs cut so far.
     cuts: u64,
-    /// Bytes that have yet to come until it is known what is spoken.
-    unheard: usize,
-    /// When the connection ends if nothing was said.
-    patience: Option<Pin<Box<Sleep>>>,
+    /// The number of bytes still needed to tell the HTTP version.
+    preface_missing: usize,
+    /// The deadline for the client's first bytes.
+    silence_timeout: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Escaping<S> {
-    /// Ends after `patience` when the other side says nothing.
-    pub(crate) fn new(stream: S, patience: Duration) -> Self {
+    /// Wraps `stream`, which ends after `silence_timeout` if the client sends nothing.
+    pub(crate) fn new(stream: S, silence_timeout: Duration) -> Self {
         Self {
-            unheard: PREFACE_BYTES,
-            patience: Some(Box::pin(sleep(patience))),
+            preface_missing: PREFACE_BYTES,
+            silence_timeout: Some(Box::pin(sleep(silence_timeout))),
             stream,
             framing: Framing::default(),
-            left: Vec::new(),
+            pending: Vec::new(),
             passed: 0,
-            rest: Vec::new(),
+            tail: Vec::new(),
             has_ended: false,
-            rests: Rests::default(),
+            tails: Tails::default(),
             cuts: 0,
         }
     }
 
-    /// Where the rests of long addresses will be.
-    pub(crate) fn rests(&self) -> Rests {
-        self.rests.clone()
+    /// Returns a handle to the tails of this connection's long URLs.
+    pub(crate) fn tails(&self) -> Tails {
+        self.tails.clone()
     }
 
-    /// Looks at the bytes that were read behind `from`.
-    fn look(&mut self, buffer: &mut ReadBuf<'_>, from: usize) {
+    /// Rewrites the request lines among the newly read bytes, which start at `from`.
+    fn rewrite_new_bytes(&mut self, buffer: &mut ReadBuf<'_>, from: usize) {
         let fresh = &buffer.filled()[from..];
-        // `fresh[..copied]` is in `self.left`, rewritten. Nothing is copied unless a request line changes.
+        // `fresh[..copied]` is in `self.pending`, rewritten. Nothing is copied unless a request line changes.
         let (mut position, mut copied) = (0, 0);
         while position < fresh.len() {
             let (start, is_request_line) = (position, self.framing.in_request_line());
             position += self.framing.advance(&fresh[start..]);
             if is_request_line && let Some(line) = self.rewrite(&fresh[start..position]) {
-                self.left.extend_from_slice(&fresh[copied..start]);
-                self.left.extend(line);
+                self.pending.extend_from_slice(&fresh[copied..start]);
+                self.pending.extend(line);
                 copied = position;
             }
         }
         if copied > 0 {
-            self.left.extend_from_slice(&fresh[copied..]);
+            self.pending.extend_from_slice(&fresh[copied..]);
             buffer.set_filled(from);
-            self.give(buffer);
+            self.drain_pending(buffer);
         }
     }
 
     /// Escapes and shortens the next part of a request line; `None` if it needs neither.
     fn rewrite(&mut self, part: &[u8]) -> Option<Vec<u8>> {
         let is_last = part.ends_with(b"\n");
-        let is_long = self.passed + part.len() > LINE_BYTES || !self.rest.is_empty();
+        let is_long = self.passed + part.len() > LINE_BYTES || !self.tail.is_empty();
         let rewritten = if is_long || part.iter().any(|&byte| is_bare(byte)) {
             let mut escaped = Vec::with_capacity(part.len() + 64);
             part.iter().for_each(|&byte| escape(byte, &mut escaped));
@@ -193,9 +196,10 @@ impl<S> Escaping<S> {
         rewritten
     }
 
-    /// Takes out of a part of the first line, maybe its last one, what its address has too much.
+    /// Moves the part of the URL beyond `LINE_BYTES` into the tail, and returns the remaining bytes. `line` is a piece
+    /// of a request line, the final one if `is_last`.
     fn shorten(&mut self, line: Vec<u8>, is_last: bool) -> Vec<u8> {
-        if self.passed + line.len() <= LINE_BYTES && self.rest.is_empty() {
+        if self.passed + line.len() <= LINE_BYTES && self.tail.is_empty() {
             self.passed += line.len();
             return line;
         }
@@ -204,31 +208,31 @@ impl<S> Escaping<S> {
             if self.passed < LINE_BYTES || self.has_ended {
                 self.passed += 1;
                 passes.push(byte);
-            } else if byte == b' ' && self.rest.len() > REST_BYTES_MAX {
-                (self.has_ended, self.rest) = (true, Vec::new());
+            } else if byte == b' ' && self.tail.len() > TAIL_BYTES_MAX {
+                (self.has_ended, self.tail) = (true, Vec::new());
                 passes.extend(format!("{TOO_LONG} ").bytes());
             } else if byte == b' ' {
                 self.has_ended = true;
                 self.cuts += 1;
-                let (number, bytes) = (self.cuts, std::mem::take(&mut self.rest));
-                self.rests.add(Rest { number, bytes });
+                let (number, bytes) = (self.cuts, std::mem::take(&mut self.tail));
+                self.tails.add(Tail { number, bytes });
                 passes.extend(format!("{CUT}{} ", self.cuts).bytes());
-            } else if self.rest.len() <= REST_BYTES_MAX {
-                self.rest.push(byte);
+            } else if self.tail.len() <= TAIL_BYTES_MAX {
+                self.tail.push(byte);
             }
         }
-        // What stands behind the last space is no address.
+        // No space followed, so these bytes were not part of a URL.
         if is_last && !self.has_ended {
             self.has_ended = true;
-            passes.append(&mut self.rest);
+            passes.append(&mut self.tail);
         }
         passes
     }
 
-    fn give(&mut self, buffer: &mut ReadBuf<'_>) {
-        let count = self.left.len().min(buffer.remaining());
-        buffer.put_slice(&self.left[..count]);
-        self.left.drain(..count);
+    fn drain_pending(&mut self, buffer: &mut ReadBuf<'_>) {
+        let count = self.pending.len().min(buffer.remaining());
+        buffer.put_slice(&self.pending[..count]);
+        self.pending.drain(..count);
     }
 }
 
@@ -247,25 +251,25 @@ fn escape(byte: u8, escaped: &mut Vec<u8>) {
 impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         loop {
-            if !self.left.is_empty() {
-                self.give(buffer);
+            if !self.pending.is_empty() {
+                self.drain_pending(buffer);
                 return Poll::Ready(Ok(()));
             }
             let from = buffer.filled().len();
             if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
-                let patience = self.patience.as_mut();
-                return match patience.is_some_and(|patience| patience.as_mut().poll(context).is_ready()) {
+                let silence_timeout = self.silence_timeout.as_mut();
+                return match silence_timeout.is_some_and(|silence_timeout| silence_timeout.as_mut().poll(context).is_ready()) {
                     true => Poll::Ready(Err(ErrorKind::TimedOut.into())),
                     false => Poll::Pending,
                 };
             }
-            self.unheard = self.unheard.saturating_sub(buffer.filled().len() - from);
-            if self.unheard == 0 {
-                self.patience = None;
+            self.preface_missing = self.preface_missing.saturating_sub(buffer.filled().len() - from);
+            if self.preface_missing == 0 {
+                self.silence_timeout = None;
             }
             let is_end = buffer.filled().len() == from;
-            self.look(buffer, from);
-            // All of it may have been taken out, which is not the end.
+            self.rewrite_new_bytes(buffer, from);
+            // If all new bytes went into the tail, read again: returning none would signal end of stream.
             if is_end || buffer.filled().len() > from {
                 return Poll::Ready(Ok(()));
             }
@@ -275,7 +279,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        self.patience = None;
+        self.silence_timeout = None;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -284,7 +288,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
-        self.patience = None;
+        self.silence_timeout = None;
         Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
     }
 
@@ -306,7 +310,8 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-    /// What arrives of `sent`, which is written in pieces of so many bytes and read in others that are no smaller.
+    /// Returns what the server reads when `sent` is written in pieces of `pieces[0]` bytes and read in pieces of
+    /// `pieces[1]`, which must not be smaller.
     async fn arrived(sent: &[&str], pieces: [usize; 2]) -> String {
         let (mut client, server) = duplex(4096);
         let mut server = Escaping::new(server, Duration::from_secs(10));
@@ -317,7 +322,7 @@ mod tests {
             loop {
                 let count = server.read(&mut read).await.unwrap();
                 all.extend_from_slice(&read[..count]);
-                if server.left.is_empty() {
+                if server.pending.is_empty() {
                     break;
                 }
             }
@@ -326,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_parts_of_a_path_are_left_out() {
+    fn repeated_slashes_in_a_path_are_collapsed() {
         for (given, expected) in [
             ("//api/v1/query?query=a//b", Some("/api/v1/query?query=a//b")),
             ("/api///v1//", Some("/api/v1/")),
@@ -339,23 +344,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_line_is_escaped_and_nothing_else() {
-        let rest = "host: \"x\"\r\ncontent-length: 20\r\n\r\nbody=\"<>\"\nGET /\"<>\"\n";
-        let asked = format!("POST /q?query=up{{a=\"ü\"}}>0&b=<1 HTTP/1.1\r\n{rest}");
-        let escaped = format!("POST /q?query=up{{a=%22%C3%BC%22}}%3E0&b=%3C1 HTTP/1.1\r\n{rest}");
+    async fn only_the_request_line_is_escaped() {
+        let tail = "host: \"x\"\r\ncontent-length: 20\r\n\r\nbody=\"<>\"\nGET /\"<>\"\n";
+        let raw = format!("POST /q?query=up{{a=\"ü\"}}>0&b=<1 HTTP/1.1\r\n{tail}");
+        let escaped = format!("POST /q?query=up{{a=%22%C3%BC%22}}%3E0&b=%3C1 HTTP/1.1\r\n{tail}");
         for pieces in [[1000, 1000], [1, 2], [7, 1000], [5, 6]] {
-            assert_eq!(arrived(&[&asked], pieces).await, escaped);
+            assert_eq!(arrived(&[&raw], pieces).await, escaped);
         }
     }
 
     #[tokio::test]
-    async fn what_is_too_much_of_an_address_goes_another_way() {
-        // Addresses that end shortly before or behind the limit, and what follows them there, in pieces of all sorts.
+    async fn tail_of_a_long_url_is_cut_and_restored() {
+        // Try URL lengths around the limit, with various read sizes.
         for len in (LINE_BYTES - 30..LINE_BYTES + 5).chain([300_000]) {
             let is_cut = len + 6 >= LINE_BYTES;
             let (mut client, server) = duplex(4096 - len % 5);
             let mut server = Escaping::new(server, Duration::from_secs(10));
-            let rests = server.rests();
+            let tails = server.tails();
             let long = "a".repeat(len - 10);
             let behind = " HTTP/1.1\r\nhost: x\r\n\r\n";
             let request = format!("GET /q?x={long}\"&y=1{behind}");
@@ -368,16 +373,16 @@ mod tests {
             read.unwrap();
             let address = arrived.strip_prefix("GET ").and_then(|line| line.strip_suffix(behind));
             let uri: Uri = address.unwrap().parse().unwrap();
-            let whole = rests.query_of(&uri);
+            let whole = tails.query_of(&uri);
             assert_eq!(whole.is_some(), is_cut, "{len}");
             let query = whole.as_deref().or(uri.query()).unwrap();
             assert!(query == format!("x={long}%22&y=1"), "{len}");
-            assert_eq!(rests.query_of(&uri), None, "it is given once");
+            assert_eq!(tails.query_of(&uri), None, "it is given once");
         }
     }
 
     #[tokio::test]
-    async fn later_requests_are_escaped_where_they_surely_begin() {
+    async fn later_requests_are_escaped_only_at_known_boundaries() {
         let bare = "GET /q?query=\"a\" HTTP/1.1\r\nhost: x\r\n\r\n";
         let escaped = "GET /q?query=%22a%22 HTTP/1.1\r\nhost: x\r\n\r\n";
         let plain = "GET / HTTP/1.1\r\nContent-Length: 0\r\n\r\n";
@@ -386,7 +391,7 @@ mod tests {
             arrived(&[bare, plain, bare], at_once).await,
             [escaped, plain, escaped].concat()
         );
-        // What looks like a request may be the body of the one before.
+        // Bytes that look like a request may be the body of the previous one.
         for before in [
             "GET / HTTP/1.1\r\nContent-Length: 99\r\n\r\n",
             "GET / HTTP/1.1\r\nContent-Length: 0\r\nContent-Length: 9\r\n\r\n",
@@ -433,7 +438,7 @@ mod tests {
         let mut arrived = String::new();
         server.read_to_string(&mut arrived).await.unwrap();
         let targets = arrived.split(' ').filter(|word| word.starts_with("/q"));
-        let queries = targets.map(|target| server.rests.query_of(&target.parse().unwrap()).unwrap());
+        let queries = targets.map(|target| server.tails.query_of(&target.parse().unwrap()).unwrap());
         assert!(queries.eq((0..4).map(query)));
     }
 }

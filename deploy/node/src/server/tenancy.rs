@@ -16,7 +16,7 @@ use receiver::{Receiver, shape::Shaping};
 use std::sync::Arc;
 use tower::util::MapRequest;
 
-/// TLS and users as the settings say, followed while the process runs.
+/// Loads the web configuration (TLS and credentials) and reloads it on change.
 pub fn open_web(settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
     match &settings.web_config_file {
         Some(path) => Web::follow(path.clone(), files),
@@ -24,7 +24,7 @@ pub fn open_web(settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Re
     }
 }
 
-/// Whether nobody has to look at requests before those whom they are for.
+/// Returns whether no authentication or tenant resolution is configured, so that requests may bypass the guard.
 pub fn is_open(settings: &TenancySettings) -> bool {
     settings.web_config_file.is_none()
         && settings.headers.is_empty()
@@ -84,14 +84,14 @@ pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_fr
     Router::new().fallback_service(MapRequest::new(router, mark))
 }
 
-/// Tells the receiver what becomes of series, now and when the file with the rules changes.
+/// Gives the receiver its relabel rules and tenant label, now and whenever the rules file changes.
 pub fn shape(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
     let receiver = Arc::clone(receiver);
-    follow_shaping(settings, files, move |shaping| receiver.shape_by(shaping))
+    follow_rewrite_rules(settings, files, move |shaping| receiver.shape_by(shaping))
 }
 
 /// Passes the relabel rules and the tenant label to `install`, now and after each reload.
-pub(crate) fn follow_shaping(
+pub(crate) fn follow_rewrite_rules(
     settings: &TenancySettings,
     files: &SettingsFiles,
     install: impl Fn(Shaping) + Send + Sync + 'static,

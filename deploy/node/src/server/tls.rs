@@ -106,7 +106,7 @@ pub(crate) fn without_digest(text: &str) -> &str {
 }
 
 impl ServerTls {
-    /// The files it names.
+    /// Returns the files that the section names.
     pub fn files(&self) -> Vec<&Path> {
         given([&self.cert_file, &self.key_file, &self.client_ca_file])
     }
@@ -202,7 +202,7 @@ impl ClientTls {
         }
     }
 
-    /// The files it names.
+    /// Returns the files that the section names.
     pub fn files(&self) -> Vec<&Path> {
         given([&self.ca_file, &self.cert_file, &self.key_file])
     }

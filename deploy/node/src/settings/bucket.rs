@@ -10,12 +10,13 @@ use storage::bucket::Selector;
 pub(crate) use super::values::time_bound;
 pub use objstore::{Bucket, open_document, open_own};
 
-/// Opens the bucket of the settings for a process that puts blocks there; a folder is created when it is missing.
+/// Opens the configured bucket for a process that uploads blocks. A missing directory is created.
 pub fn open(settings: &Settings, env: &Env) -> anyhow::Result<Bucket> {
     open_as(settings, Some(&settings.data_dir), env)
 }
 
-/// The same for one that only reads: a folder that is missing was misspelt, or is not mounted.
+/// Opens the configured bucket for a process that only reads. A missing directory is an error: it is misspelt or not
+/// mounted.
 pub fn open_to_read(settings: &Settings, env: &Env) -> anyhow::Result<Bucket> {
     open_as(settings, None, env)
 }
@@ -29,7 +30,7 @@ fn open_as(settings: &Settings, own: Option<&Path>, env: &Env) -> anyhow::Result
     objstore::open_described(&text, own, env)
 }
 
-/// Which blocks of the bucket are served, as relabel rules say it.
+/// Returns the block selector built from the `--selector.relabel-config` rules.
 pub fn selector(settings: &StoreSettings, env: &Env) -> anyhow::Result<Selector> {
     let text = match (
         &settings.selector_relabel_config,
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn documents_of_thanos_users_open() {
+    async fn thanos_objstore_configs_open() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         for (text, shown) in [
             (
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_wrong_is_said() {
+    async fn invalid_objstore_config_errors_name_the_problem() {
         for (text, part) in [
             ("type: TAPE", "\"TAPE\" is not supported"),
             ("type: FILESYSTEM", "directory"),

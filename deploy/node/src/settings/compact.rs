@@ -2,7 +2,7 @@
 
 use super::{
     ServerSettings,
-    values::{duration, some_time},
+    values::{duration, positive_duration},
 };
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
@@ -25,7 +25,7 @@ pub struct CompactSettings {
     pub compact_enable: Option<bool>,
 
     /// Pause between two passes of the compactor
-    #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = some_time)]
+    #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
     pub wait_interval: Duration,
 
     /// Leave a new block alone for this long, so that its other copies can arrive

@@ -55,7 +55,7 @@ fn load_tls(tls: &EndpointTls, env: &Env) -> anyhow::Result<ClientKeys> {
     })
 }
 
-/// How the settings want endpoints to be spoken to.
+/// Returns the timeout, TLS and tenant settings for connections to endpoints.
 pub fn endpoint_settings(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<EndpointSettings> {
     let read = |path: &PathBuf| config::read(fs, path).map(String::into_bytes);
     let certificate = settings.endpoint_tls_cert.as_ref().map(read).transpose()?;

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_settings_file_errors_name_the_problem() {
         for (text, phrase) in [
             (
                 "query: {timeout: 1m}\nquery.timeout: 2m\n",

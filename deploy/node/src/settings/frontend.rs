@@ -2,7 +2,7 @@
 
 use super::{
     ServerSettings,
-    values::{duration, positive, some_time},
+    values::{duration, positive, positive_duration},
 };
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -137,7 +137,7 @@ pub struct FrontendFlags {
     pub foreign_freshness: Duration,
 
     /// Log queries that take longer, and list them at /api/v1/status/queries
-    #[arg(long = "query.log-queries-longer-than", env = "NARTHEX_QUERY_LOG_QUERIES_LONGER_THAN", value_name = "DURATION", default_value = "10s", value_parser = some_time, help_heading = "Querying")]
+    #[arg(long = "query.log-queries-longer-than", env = "NARTHEX_QUERY_LOG_QUERIES_LONGER_THAN", value_name = "DURATION", default_value = "10s", value_parser = positive_duration, help_heading = "Querying")]
     pub slow_query: Duration,
 }
 

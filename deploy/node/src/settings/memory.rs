@@ -37,7 +37,7 @@ pub(crate) fn system_limit(fs: &dyn Fs) -> Option<MemoryLimit> {
     let machine = text(Path::new("/proc/meminfo")).and_then(|text| total(&text));
     let address_space = text(Path::new("/proc/self/limits")).and_then(|text| address_space(&text));
     let groups = text(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    // "max" stands for no limit.
+    // "max" means no limit; it fails to parse and is skipped.
     let of_groups = limit_files(&groups).filter_map(|path| text(&path)?.trim().parse().ok());
     of_groups
         .map(limit("cgroup"))
@@ -50,7 +50,7 @@ pub(crate) fn system_limit(fs: &dyn Fs) -> Option<MemoryLimit> {
         .min()
 }
 
-/// The memory of the machine from `/proc/meminfo`, see proc_meminfo(5).
+/// Returns the machine's memory in bytes from `/proc/meminfo`; see proc_meminfo(5).
 fn total(text: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(limit(&[MACHINE, service, own]), Some((2_048_000, "machine")));
         assert_eq!(limit(&[MACHINE, service, own, slice]), Some((1_000_000, "cgroup")));
         assert_eq!(limit(&[MACHINE, service, own, slice, high]), Some((900_000, "cgroup")));
-        // Version 1, seen from inside of a container.
+        // cgroup v1, as seen from inside a container.
         let container = (
             "/proc/self/cgroup",
             "8:pids:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n",

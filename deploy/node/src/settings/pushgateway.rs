@@ -1,6 +1,6 @@
 //! The `--pushgateway.*` flags.
 
-use super::values::{duration, some_time};
+use super::values::{duration, positive_duration};
 use std::{path::Path, time::Duration};
 
 /// Groups of the Pushgateway API.
@@ -9,7 +9,7 @@ use std::{path::Path, time::Duration};
 #[non_exhaustive]
 pub struct PushgatewaySettings {
     /// How often the samples of pushed groups are written again; keep it below the query lookback of 5m
-    #[arg(long = "pushgateway.interval", env = "NARTHEX_PUSHGATEWAY_INTERVAL", value_name = "DURATION", value_parser = some_time, default_value = "15s")]
+    #[arg(long = "pushgateway.interval", env = "NARTHEX_PUSHGATEWAY_INTERVAL", value_name = "DURATION", value_parser = positive_duration, default_value = "15s")]
     pub pushgateway_interval: Duration,
 
     /// Delete a group this long after its last push; 0s = never

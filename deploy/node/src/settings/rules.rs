@@ -1,6 +1,6 @@
 //! The flags of the ruler, with the names that Thanos uses.
 
-use super::values::{duration, positive, some_time};
+use super::values::{duration, positive, positive_duration};
 use clap::Args;
 use config::Secret;
 use std::{path::PathBuf, time::Duration};
@@ -45,7 +45,7 @@ pub struct RuleSettings {
     pub rule_enable_api: bool,
 
     /// Evaluation interval of groups that state none
-    #[arg(long = "eval-interval", env = "NARTHEX_EVAL_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = some_time)]
+    #[arg(long = "eval-interval", env = "NARTHEX_EVAL_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
     pub eval_interval: Duration,
 
     /// Query offset of groups that state none; set it to the delay with which samples arrive
@@ -100,7 +100,7 @@ pub struct RuleSettings {
     pub alertmanagers_config_file: Option<PathBuf>,
 
     /// Timeout of a request to an Alertmanager
-    #[arg(long = "alertmanagers.send-timeout", env = "NARTHEX_ALERTMANAGERS_SEND_TIMEOUT", value_name = "DURATION", default_value = "10s", value_parser = some_time)]
+    #[arg(long = "alertmanagers.send-timeout", env = "NARTHEX_ALERTMANAGERS_SEND_TIMEOUT", value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
     pub alertmanagers_send_timeout: Duration,
 
     /// URL of the query page that alerts link to, and $externalURL in templates; default: this process's address

@@ -1,6 +1,6 @@
 //! The flags of the sidecar, with the names that Thanos uses.
 
-use super::values::some_time;
+use super::values::positive_duration;
 use clap::Args;
 use config::Secret;
 use std::{path::PathBuf, time::Duration};
@@ -70,7 +70,7 @@ pub struct SidecarSettings {
     pub tsdb_path: PathBuf,
 
     /// How often to look for new blocks
-    #[arg(long = "shipper.interval", env = "NARTHEX_SHIPPER_INTERVAL", value_name = "DURATION", default_value = "30s", value_parser = some_time)]
+    #[arg(long = "shipper.interval", env = "NARTHEX_SHIPPER_INTERVAL", value_name = "DURATION", default_value = "30s", value_parser = positive_duration)]
     pub shipper_interval: Duration,
 
     /// Also upload blocks that Prometheus has compacted, if the bucket lacks one of their sources; false leaves gaps

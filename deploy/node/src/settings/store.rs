@@ -1,4 +1,4 @@
-//! What can be set about the store gateway.
+//! Settings of the store gateway.
 
 use super::values::{duration, time_bound};
 use clap::Args;
@@ -6,7 +6,7 @@ use config::parse_bytes;
 use std::{path::PathBuf, time::Duration};
 use storage::gateway::TimeBound;
 
-/// Which blocks of the bucket are served, and what that may cost.
+/// The store gateway's block selection, caches and limits.
 #[derive(Debug, Clone, Args)]
 pub struct StoreSettings {
     /// Serve only blocks with samples at or after this time: RFC 3339, or a span before now such as -30d

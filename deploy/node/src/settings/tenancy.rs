@@ -1,4 +1,4 @@
-//! Settings about who sends: TLS and credentials, how a request names its tenant, what tenants may use, relabelling.
+//! Settings for TLS and credentials, tenant identification, tenant limits and relabelling.
 
 use super::values::one_of;
 use anyhow::Context;
@@ -96,7 +96,7 @@ impl TenancySettings {
         Tenant::new(&self.default).context("--tenant.default")
     }
 
-    /// Names and values as the status pages show them.
+    /// Returns the flag names and values for the status pages.
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         [

@@ -1,4 +1,4 @@
-//! How values of settings are written.
+//! Parsers for the values of settings.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use config::parse_bytes;
@@ -17,14 +17,14 @@ pub(super) fn one_of(names: &'static [&'static str]) -> impl TypedValueParser<Va
     })
 }
 
-/// Checks a regular expression for origins.
+/// Validates a regular expression for CORS origins.
 pub(super) fn origin(text: &str) -> Result<String, String> {
     model::matcher::anchored(text)
         .map(|_| text.to_owned())
         .map_err(|error| error.to_string())
 }
 
-/// Parses `HOST:PORT` of a listener. The host may be a name of this machine, and none stands for all addresses, as in Go's programs.
+/// Parses a listener's `HOST:PORT`. The host may be a name; an empty host means all addresses, as in Go.
 pub fn listening(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -59,13 +59,14 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A text that [`label`] reads as exactly this label. No argument, variable or file can start with its NUL.
+/// Encodes a label so that [`label`] parses it back exactly. The text starts with a NUL, which no argument, variable or
+/// file can.
 pub(crate) fn verbatim_label(name: &str, value: &str) -> String {
     let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     format!("\0{}={}", encode(name), encode(value))
 }
 
-/// Parses a point in time, or a span before or after now.
+/// Parses an RFC 3339 time, or a duration before or after now.
 pub(crate) fn time_bound(text: &str) -> Result<TimeBound, String> {
     let (sign, span) = match text.strip_prefix('-') {
         Some(span) => (-1, span),
@@ -80,7 +81,7 @@ pub(crate) fn time_bound(text: &str) -> Result<TimeBound, String> {
     })
 }
 
-/// Parses a size of which 0 would refuse everything.
+/// Parses a size limit, rejecting 0.
 pub(super) fn positive(text: &str) -> Result<usize, String> {
     match usize::try_from(parse_bytes(text)?) {
         Ok(0) => Err("must be greater than 0; omit the setting to use the default".to_owned()),
@@ -89,8 +90,8 @@ pub(super) fn positive(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Parses a duration of which none would refuse everything.
-pub(super) fn some_time(text: &str) -> Result<Duration, String> {
+/// Parses a duration, rejecting 0.
+pub(super) fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("must be longer than 0s; omit the setting to use the default".to_owned()),
         duration => Ok(duration),
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listeners_have_addresses_names_or_only_a_port() {
+    fn listen_address_may_be_an_ip_a_name_or_only_a_port() {
         for (text, expected) in [
             ("10.0.0.1:80", "10.0.0.1:80"),
             ("[::1]:80", "[::1]:80"),
@@ -134,18 +135,18 @@ mod tests {
     }
 
     #[test]
-    fn what_would_refuse_everything_is_refused() {
-        assert_eq!((positive("7"), some_time("7s")), (Ok(7), Ok(Duration::from_secs(7))));
+    fn zero_sizes_and_durations_are_rejected() {
+        assert_eq!((positive("7"), positive_duration("7s")), (Ok(7), Ok(Duration::from_secs(7))));
         for text in ["0", "-1", "x"] {
             assert!(
-                positive(text).is_err() && some_time(text).is_err(),
+                positive(text).is_err() && positive_duration(text).is_err(),
                 "{text:?} was accepted"
             );
         }
     }
 
     #[test]
-    fn durations_are_read_as_prometheus_writes_them() {
+    fn prometheus_durations_are_parsed() {
         for (text, ms) in [
             ("5m", 300_000),
             ("1h30m", 5_400_000),
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_absolute_or_relative() {
+    fn time_bounds_are_absolute_or_relative() {
         assert_eq!(time_bound("-2h"), Ok(TimeBound::FromNow(-7_200_000)));
         assert_eq!(time_bound("1d"), Ok(TimeBound::FromNow(86_400_000)));
         assert_eq!(time_bound("1970-01-01T00:00:01Z"), Ok(TimeBound::At(1000)));

@@ -44,7 +44,7 @@ impl BackupLocation {
     }
 }
 
-/// Flags of the tool.
+/// Flags of `backup`.
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
     #[command(flatten)]

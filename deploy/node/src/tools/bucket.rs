@@ -1,5 +1,4 @@
-//! `narthex tools bucket ls|inspect|verify|mark` and `narthex tools block inspect|verify`: what lies in a bucket, whether it is whole,
-//! and what is to become of it.
+//! `narthex tools bucket ls|inspect|verify|mark` and `narthex tools block inspect|verify`: list, check and mark blocks.
 
 use crate::{env, ops::banner::say, settings::bucket};
 use anyhow::{Context, ensure};
@@ -26,7 +25,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Descriptions read at the same time.
+/// The number of `meta.json` files read concurrently.
 const READS_IN_FLIGHT: usize = 16;
 
 /// `narthex tools bucket …`
@@ -51,7 +50,7 @@ pub enum BlockTool {
     Verify(LocalBlock),
 }
 
-/// Which bucket, and how to print.
+/// The bucket and output flags shared by the bucket tools.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
@@ -61,7 +60,7 @@ pub struct Options {
     output: Output,
 }
 
-/// Which bucket.
+/// The flags that select a bucket.
 #[derive(Debug, Args)]
 pub(super) struct Location {
     /// Bucket in Thanos's objstore YAML
@@ -125,7 +124,7 @@ pub struct Mark {
     remove: bool,
 }
 
-/// Kinds of marks.
+/// The kinds of block marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Marker {
     /// To be deleted, and after a delay not to be read
@@ -145,7 +144,7 @@ pub struct LocalBlock {
     dir: PathBuf,
 }
 
-/// Forms of output.
+/// The output formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Output {
     /// Columns for people
@@ -154,15 +153,15 @@ pub(super) enum Output {
     Json,
 }
 
-/// A block as the tools see it.
-struct Found {
+/// A listed block with its metadata.
+struct ListedBlock {
     listing: BlockListing,
-    /// The description, or what is wrong with it.
+    /// The block's `meta.json`, or the reason why it could not be read.
     meta: Result<BlockMeta, String>,
 }
 
 impl BucketTool {
-    /// Exit code 1 when `verify` finds something.
+    /// Runs the tool. The exit code is 1 if `verify` finds a problem.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let env = env::real(tokio::runtime::Handle::current());
         match self {
@@ -185,10 +184,10 @@ impl Mark {
     async fn run(self, env: &Env) -> anyhow::Result<()> {
         let store = self.options.bucket.open(env)?;
         for id in &self.id {
-            // A mark without its block would wait for one that may come.
+            // Require the block to exist, or the marker would apply to a block uploaded later.
             read_meta(&*store, *id).await.with_context(|| format!("block {id}"))?;
             match self.remove {
-                true => self.take_away(&*store, *id).await?,
+                true => self.remove_marker(&*store, *id).await?,
                 false => self.write(&*store, *id, env.clock.now() / 1000).await?,
             }
         }
@@ -236,7 +235,7 @@ impl Mark {
         Ok(())
     }
 
-    async fn take_away(&self, store: &dyn ObjectStore, id: Ulid) -> anyhow::Result<()> {
+    async fn remove_marker(&self, store: &dyn ObjectStore, id: Ulid) -> anyhow::Result<()> {
         let file = match self.marker {
             Marker::Deletion => DELETION_MARK_FILE,
             Marker::NoCompact => NO_COMPACT_MARK_FILE,
@@ -251,7 +250,7 @@ impl Mark {
 }
 
 impl BlockTool {
-    /// Exit code 1 when the block is damaged.
+    /// Runs the tool. The exit code is 1 if the block is damaged.
     pub fn run(self) -> anyhow::Result<ExitCode> {
         let fs = storage::disk::Disk;
         match self {
@@ -318,7 +317,7 @@ impl Drop for TempDir {
     }
 }
 
-async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectStore>, Vec<Found>)> {
+async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectStore>, Vec<ListedBlock>)> {
     let store = options.bucket.open(env)?;
     let listed = list_blocks(&*store).await?;
     let reads = listed.into_values().map(|listing| async {
@@ -329,9 +328,9 @@ async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectSto
             }),
             false => Err(format!("{META_FILE} is missing: the upload is not complete")),
         };
-        Found { listing, meta }
+        ListedBlock { listing, meta }
     });
-    let mut blocks: Vec<Found> = futures::stream::iter(reads)
+    let mut blocks: Vec<ListedBlock> = futures::stream::iter(reads)
         .buffer_unordered(READS_IN_FLIGHT)
         .collect()
         .await;
@@ -364,8 +363,8 @@ pub(super) fn shown(at: i64) -> String {
     jiff::Timestamp::from_millisecond(at).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
-/// One line of `ls`.
-fn row(block: &Found) -> Value {
+/// Returns the `ls` row of a block.
+fn row(block: &ListedBlock) -> Value {
     let (ulid, bytes, marks) = (
         block.listing.ulid.to_string(),
         bytes_of(&block.listing),
@@ -381,9 +380,9 @@ fn row(block: &Found) -> Value {
     }
 }
 
-/// Blocks summed up by stream.
-fn streams(blocks: &[Found]) -> Vec<Value> {
-    let mut streams: BTreeMap<(String, i64), Vec<&Found>> = BTreeMap::new();
+/// Returns one summary row per stream (external labels and resolution).
+fn streams(blocks: &[ListedBlock]) -> Vec<Value> {
+    let mut streams: BTreeMap<(String, i64), Vec<&ListedBlock>> = BTreeMap::new();
     for block in blocks {
         let key = match &block.meta {
             Ok(meta) => (labels_of(meta), meta.resolution()),
@@ -391,7 +390,7 @@ fn streams(blocks: &[Found]) -> Vec<Value> {
         };
         streams.entry(key).or_default().push(block);
     }
-    let sum = |((labels, resolution), blocks): ((String, i64), Vec<&Found>)| {
+    let sum = |((labels, resolution), blocks): ((String, i64), Vec<&ListedBlock>)| {
         let metas: Vec<&BlockMeta> = blocks.iter().filter_map(|block| block.meta.as_ref().ok()).collect();
         json!({
             "labels": labels, "resolution": resolution, "blocks": blocks.len(),
@@ -404,7 +403,7 @@ fn streams(blocks: &[Found]) -> Vec<Value> {
     streams.into_iter().map(sum).collect()
 }
 
-/// Columns as wide as their widest cell; the keys of the first rows name them.
+/// Prints `rows` as JSON or as an aligned table, whose columns are the rows' keys in order of appearance.
 pub(super) fn print(output: Output, rows: &[Value]) {
     if output == Output::Json {
         return say(Value::Array(rows.to_vec()));
@@ -496,7 +495,7 @@ impl Verify {
     }
 
     /// The inner error is a problem that remains.
-    async fn check(&self, block: &Found, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
+    async fn check(&self, block: &ListedBlock, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
         let ulid = block.listing.ulid;
         let mut problems = match &block.meta {
             Ok(meta) => file_problems(&block.listing, meta),

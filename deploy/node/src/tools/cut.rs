@@ -1,4 +1,4 @@
-//! `narthex tools cut`: asks a running process to cut and ship its head now.
+//! `narthex tools cut`: makes a running process cut its head into blocks and upload them now.
 
 use super::server::{Credentials, server, shown};
 use crate::ops::banner::say;
@@ -6,10 +6,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use std::{process::ExitCode, time::Duration};
 
-/// A cut writes and uploads everything that is in memory.
+/// Generous, because a cut writes and uploads the whole head.
 const CUT_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Flags of the tool.
+/// Flags of `cut`.
 #[derive(Debug, Args)]
 pub struct Cut {
     /// HTTP address of the process: HOST:PORT or a URL, optionally with user:password@. It must run with
@@ -22,7 +22,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Prints one line for each block.
+    /// Requests the cut and prints one line per block.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let url = format!("{}/api/v1/admin/cut", self.server);
         let answer = self

@@ -1,4 +1,4 @@
-//! `narthex healthcheck`: for container images that hold no shell and no curl.
+//! `narthex healthcheck`: a readiness probe for container images without a shell or curl.
 
 use super::server::Credentials;
 use crate::{ops::banner::say, settings::listening};
@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-/// Flags of the command.
+/// Flags of `healthcheck`.
 #[derive(Debug, Args)]
 pub struct Healthcheck {
     /// URL to check; default: /-/ready on the port of --http.address
@@ -30,7 +30,7 @@ pub struct Healthcheck {
 }
 
 impl Healthcheck {
-    /// Success when the answer is 2xx.
+    /// Runs the probe, which succeeds on a 2xx response.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let wait = Duration::try_from_secs_f64(self.timeout).context("--timeout")?;
         let client = self.credentials.probe_client(wait)?;
@@ -38,20 +38,20 @@ impl Healthcheck {
             Some(url) => client.get(url).send().await,
             None if self.credentials.uses_tls() => {
                 client
-                    .get(format!("https://{}", ready_place(self.http_address)))
+                    .get(format!("https://{}", ready_url(self.http_address)))
                     .send()
                     .await
             }
             None => {
-                let place = ready_place(self.http_address);
-                let plain = client.get(format!("http://{place}")).send().await;
+                let target = ready_url(self.http_address);
+                let plain = client.get(format!("http://{target}")).send().await;
                 // A TLS listener responds with 426, or in earlier versions with something other than HTTP.
                 let needs_tls = match &plain {
                     Ok(response) => response.status() == reqwest::StatusCode::UPGRADE_REQUIRED,
                     Err(error) => !error.is_connect() && !error.is_timeout(),
                 };
                 if needs_tls {
-                    client.get(format!("https://{place}")).send().await
+                    client.get(format!("https://{target}")).send().await
                 } else {
                     plain
                 }
@@ -71,8 +71,8 @@ impl Healthcheck {
     }
 }
 
-/// Where a process on this machine says whether it is ready, without the scheme.
-fn ready_place(mut listening: SocketAddr) -> String {
+/// Returns the readiness URL, without the scheme, of a local process that listens on `listening`.
+fn ready_url(mut listening: SocketAddr) -> String {
     if listening.ip().is_unspecified() {
         listening.set_ip(Ipv4Addr::LOCALHOST.into());
     }

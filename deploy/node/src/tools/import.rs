@@ -1,7 +1,7 @@
-//! `narthex tools import`: what a Prometheus has in its data folder goes into the bucket, the last hours included.
+//! `narthex tools import`: uploads a Prometheus data directory to the bucket, including the recent samples in its WAL.
 
 use crate::{
-    assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, keep_stopped},
+    assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
     env,
     ops::banner::say,
     settings::{Settings, bucket},
@@ -18,7 +18,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Folder in the data folder for blocks on their way.
+/// The subdirectory of the data directory where blocks are staged for upload.
 const WORK_DIR: &str = "import";
 
 /// Bring along the data of a Prometheus: its blocks and its write-ahead log. It must not run meanwhile; its folder is only read
@@ -55,7 +55,8 @@ pub(crate) fn uses(flag: &str) -> bool {
 }
 
 impl Import {
-    /// Writes the blocks, uploads them, tells what became of each. Code 1 when something could not be read.
+    /// Writes and uploads the blocks, and prints the outcome of each. The exit code is 1 if some data could not be
+    /// read.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let env = env::real(tokio::runtime::Handle::current());
         let tenant = match &self.tenant {
@@ -74,10 +75,10 @@ impl Import {
                 tracing::warn!("--label {name} has no effect on `import`; use {flag}");
             }
         }
-        let _lock = keep_stopped(&*env.fs, &self.prometheus_data, "Prometheus")?;
+        let _lock = lock_data_dir(&*env.fs, &self.prometheus_data, "Prometheus")?;
         let bucket = bucket::open(&self.settings, &env)?;
         let folder = self.settings.data_dir.join(WORK_DIR);
-        // What an import left that did not end: blocks get the same ids again, so nothing comes twice.
+        // Remove the leftovers of an interrupted import. Block IDs are deterministic, so nothing is imported twice.
         if env.fs.list(&folder).is_ok() {
             env.fs
                 .remove_dir(&folder)
@@ -144,7 +145,7 @@ impl Import {
         env.fs
             .remove_dir(&folder)
             .with_context(|| format!("remove {}", folder.display()))?;
-        Ok(tell(&tenant, &imported, &summary, &bucket.shown))
+        Ok(print_report(&tenant, &imported, &summary, &bucket.shown))
     }
 }
 
@@ -235,7 +236,7 @@ impl Present {
         let Some(found) = same.or(cleaned) else {
             return Ok(true);
         };
-        // An earlier import has applied them.
+        // An earlier import has already applied the tombstones.
         if has_tombstones && found.id == id && found.samples < meta.stats.num_samples {
             return Ok(true);
         }
@@ -252,7 +253,8 @@ impl Present {
     }
 }
 
-/// Looks at what the bucket has after an upload, and says so; gives a reason when it is not what should be brought along.
+/// Checks the bucket's copy of a block after its upload, and prints a line for it. Returns a problem if that copy
+/// differs from the imported block.
 fn check(
     meta: &BlockMeta,
     labels: &BTreeMap<String, String>,
@@ -272,7 +274,7 @@ fn check(
         "block {ulid} is already in the bucket with other labels: {found_labels:?} instead of {labels:?}; delete \
          it there first"
     );
-    // Files of another version may differ and say the same.
+    // Compare sample counts, because another version may write the same data as different bytes.
     let (there, here) = (found.stats.num_samples, stats.num_samples);
     if there != here {
         return Ok(Some(format!(
@@ -284,7 +286,7 @@ fn check(
     Ok(None)
 }
 
-fn tell(tenant: &Tenant, imported: &Imported, summary: &Summary, bucket: &str) -> ExitCode {
+fn print_report(tenant: &Tenant, imported: &Imported, summary: &Summary, bucket: &str) -> ExitCode {
     for line in summary.lines() {
         say(format_args!("tenant {tenant}: {line}"));
     }

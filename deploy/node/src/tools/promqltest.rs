@@ -1,4 +1,4 @@
-//! `narthex tools promqltest`: PromQL test scripts against the engine of this binary.
+//! `narthex tools promqltest`: runs PromQL test scripts against this binary's engine.
 
 use crate::ops::banner::say;
 use anyhow::Context;
@@ -8,7 +8,7 @@ use std::{
     process::ExitCode,
 };
 
-/// Flags of the tool.
+/// Flags of `promqltest`.
 #[derive(Debug, Args)]
 pub struct Promqltest {
     /// Scripts, or directories whose `.test` files are run in name order
@@ -56,7 +56,7 @@ impl Promqltest {
     }
 }
 
-/// The files that `paths` name, those of a folder sorted by name.
+/// Expands `paths` to script files; those of a directory are sorted by name.
 fn scripts(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for path in paths {

@@ -28,7 +28,7 @@ use ulid::Ulid;
 
 const RING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Flags of the tool.
+/// Flags of `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     #[command(flatten)]

@@ -166,7 +166,8 @@ impl Rewrite {
     }
 }
 
-/// Expands `$(NAME)` if Thanos's reading was chosen. A selector such as `{job!="$(KEEP)"}` would otherwise match every series.
+/// Expands `$(NAME)` under Thanos's semantics, and rejects it if no semantics were chosen. A selector such as
+/// `{job!="$(KEEP)"}` would otherwise match every series.
 fn read_as(semantics: Option<Reading>, text: String) -> anyhow::Result<String> {
     match semantics {
         Some(Reading::Query) => Ok(text),
@@ -238,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_need_a_chosen_reading() {
+    fn variables_require_explicit_semantics() {
         let text = || r#"{job!="$(KEEP)"}"#.to_owned();
         assert!(
             read_as(None, text())

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-/// A change waits for the members to agree.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
+/// The request timeout; a change has to wait for consensus.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often `drain --wait` reads the ring.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,11 +94,11 @@ enum Verb {
 }
 
 impl Ring {
-    /// Prints the ring as it is afterwards.
+    /// Runs the command and prints the resulting ring.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let base = format!("{}/api/v1/cluster/ring", self.server);
-        let client = self.credentials.client(&self.server, ANSWER_TIME_MAX)?;
-        let (change, wish) = match &self.verb {
+        let client = self.credentials.client(&self.server, REQUEST_TIMEOUT)?;
+        let (change, body) = match &self.verb {
             Verb::Show { json } => {
                 let shown = call(client.get(&base), &base).await?;
                 if *json {
@@ -118,7 +118,7 @@ impl Ring {
             Verb::ReplicationFactor { copies } => ("replication-factor", json!({"replication_factor": copies})),
         };
         let url = format!("{base}/{change}");
-        let mut shown = call(client.post(&url).json(&wish), &url).await?["data"].take();
+        let mut shown = call(client.post(&url).json(&body), &url).await?["data"].take();
         if let Verb::Drain {
             member,
             wait: true,
@@ -194,12 +194,12 @@ async fn wait_until_gone(
     }
 }
 
-/// Works on the files of a member that does not run.
+/// Makes a stopped member the only voter by editing its ring state on disk.
 async fn recover(data_dir: &Path) -> anyhow::Result<ExitCode> {
     let env = crate::env::real(tokio::runtime::Handle::current());
     crate::data_format::check(&*env.fs, data_dir)?;
     let dir = data_dir.join("ring");
-    // What is not there must not be made: it would be a member of nothing.
+    // Fail if there is no ring state: opening it would create an empty one.
     env.fs
         .list(&dir)
         .with_context(|| format!("{} contains no ring state", data_dir.display()))?;

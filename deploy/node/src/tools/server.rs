@@ -1,4 +1,4 @@
-//! The process that a tool talks to: its address as people write it, and a client for it.
+//! The address of the process that a tool calls, and an HTTP client for it.
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -10,7 +10,7 @@ use reqwest::{
 use serde_json::Value;
 use std::{path::PathBuf, time::Duration};
 
-/// Parses where a process serves HTTP: `HOST:PORT`, or a URL, which may have a user and a password before its host.
+/// Parses the HTTP address of a process: `HOST:PORT`, or a URL with optional user and password.
 pub(super) fn server(text: &str) -> Result<String, String> {
     let url = match text.contains("://") {
         true => text.to_owned(),
@@ -24,12 +24,12 @@ pub(super) fn server(text: &str) -> Result<String, String> {
     }
 }
 
-/// A URL as messages may show it: without the password.
+/// Returns `url` without its user and password, for messages.
 pub(super) fn shown(url: &str) -> String {
     let Ok(mut parsed) = Url::parse(url) else {
         return url.to_owned();
     };
-    // Neither fails for a URL that has a host.
+    // Neither call fails for a URL that has a host.
     let _ = (parsed.set_username(""), parsed.set_password(None));
     parsed.into()
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_people_write_them() {
+    fn server_address_may_be_host_and_port_or_a_url() {
         assert_eq!(server("127.0.0.1:10902"), Ok("http://127.0.0.1:10902".to_owned()));
         assert_eq!(server("localhost:10902/"), Ok("http://localhost:10902".to_owned()));
         let secret = server("https://ann:pass@example.org:1/x").unwrap();

@@ -1,5 +1,6 @@
-//! TLS between nodes, with real processes: a ring that trusts one authority works as one in the clear, lets nobody else in, tells those it
-//! refuses what to do, and takes new certificates without a restart. So does a querier that proves itself to its endpoints.
+//! Tests TLS between real processes. A ring with one CA works like a plain-text ring, rejects other peers with a
+//! helpful message, and reloads certificates without a restart. Also tests a querier's client certificate for its
+//! endpoints.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -21,7 +22,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// A process that ends with the test.
+/// A process that is killed when dropped.
 struct Node {
     child: Child,
     http: SocketAddr,
@@ -41,7 +42,7 @@ fn free_address() -> SocketAddr {
 }
 
 impl Node {
-    /// Starts a receiver named `name`; one that was there before keeps its addresses.
+    /// Starts a receiver named `name`, reusing the addresses of `before` if given.
     fn start(dir: &Path, name: &str, before: Option<Node>, flags: &[&str]) -> Self {
         Self::start_as("receive", dir, name, before, flags)
     }
@@ -71,14 +72,14 @@ impl Node {
             .map(|(_, text)| text)
     }
 
-    /// What it answers, and whether that is no error.
+    /// Sends a GET and returns whether it succeeded, and the response body.
     async fn answer(&self, path: &str) -> Option<(bool, String)> {
         let answer = client().get(format!("http://{}{path}", self.http)).send().await.ok()?;
         let is_good = answer.status().is_success();
         Some((is_good, answer.text().await.ok()?))
     }
 
-    /// Members that are active and reached.
+    /// Returns the number of active, reachable ring members.
     async fn reached(&self) -> usize {
         let ring = self.get("/api/v1/cluster/ring").await.unwrap_or_default();
         let ring: Value = serde_json::from_str(&ring).unwrap_or_default();
@@ -115,7 +116,7 @@ impl Node {
         .await;
     }
 
-    /// Samples that were sent to other nodes.
+    /// Returns the number of samples replicated to other nodes.
     async fn sent(&self) -> f64 {
         let metrics = self.get("/metrics").await.unwrap_or_default();
         let lines = metrics
@@ -150,7 +151,7 @@ fn openssl(dir: &Path, arguments: &str) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Makes an authority and, signed by it, a certificate of a node, as files that begin with `name`.
+/// Creates a CA and a node certificate signed by it, in files that start with `name`.
 fn authority(dir: &Path, name: &str) -> bool {
     let new = "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     std::fs::write(dir.join("names"), "subjectAltName=DNS:localhost,IP:127.0.0.1").unwrap();
@@ -162,7 +163,7 @@ fn authority(dir: &Path, name: &str) -> bool {
     openssl(dir, &own) && openssl(dir, &request) && openssl(dir, &sign)
 }
 
-/// A configuration with these certificates; the flag that names it.
+/// Writes a gRPC TLS configuration with these certificates and returns the flag that selects it.
 fn config(dir: &Path, file: &str, own: &str, trusts: &str) -> String {
     let text = format!(
         "tls_server_config: {{cert_file: {own}.pem, key_file: {own}.key, client_ca_file: {trusts}-ca.pem, client_auth_type: RequireAndVerifyClientCert}}\n"
@@ -172,7 +173,7 @@ fn config(dir: &Path, file: &str, own: &str, trusts: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
+async fn ring_over_tls_works_and_rejects_untrusted_peers() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if !["ours", "theirs"].iter().all(|name| authority(dir, name)) {
@@ -189,7 +190,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     }
     assert_eq!(first.write("a").await, 204);
     eventually("the second got its copy", || async { first.sent().await > 0.0 }).await;
-    // The second asks the first for its half of the answer, and fails where it cannot.
+    // The second node also queries the first, and fails if it cannot reach it.
     let question = "/api/v1/query?query=a&partial_response=false";
     eventually("the answer is whole", || async {
         second
@@ -204,7 +205,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     let stranger = config(dir, "stranger.yml", "theirs", "theirs");
     let stranger = Node::start(dir, "stranger", None, &[&stranger, &join]);
     stranger.until_log_says("its certificate is not trusted").await;
-    // It trusts us, we do not trust it.
+    // This node trusts the ring's CA, but the ring does not trust its certificate.
     let follower = config(dir, "follower.yml", "theirs", "ours");
     let follower = Node::start(dir, "follower", None, &[&follower, &join]);
     first.until_log_says("invalid peer certificate: UnknownIssuer").await;
@@ -212,7 +213,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
     assert_eq!(first.reached().await, 2);
     drop(first);
     drop(second);
-    // The other way round: a ring in the clear.
+    // The reverse case: a TLS node tries to join a plain-text ring.
     let clear = Node::start(dir, "clear", None, &[]);
     eventually("the other ring is founded", || async { clear.reached().await == 1 }).await;
     let join = format!("--cluster.join={}", clear.grpc);
@@ -222,7 +223,7 @@ async fn a_ring_speaks_tls_and_lets_nobody_else_in() {
 }
 
 #[tokio::test]
-async fn a_querier_proves_itself_to_its_endpoints() {
+async fn querier_presents_a_client_certificate_to_its_endpoints() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if !["ours", "theirs"].iter().all(|name| authority(dir, name)) {
@@ -252,7 +253,7 @@ async fn a_querier_proves_itself_to_its_endpoints() {
         answer.contains("\"a\"") && !answer.contains("warnings")
     })
     .await;
-    // Without a certificate, with one of others, and before an endpoint that others signed: each says what is wrong.
+    // No client certificate, one from another CA, and an untrusted endpoint: each error names its cause.
     for (name, own, trusts) in [
         ("nameless", None, "ours"),
         ("stranger", Some("theirs"), "ours"),
@@ -273,7 +274,7 @@ async fn a_querier_proves_itself_to_its_endpoints() {
 }
 
 #[tokio::test]
-async fn new_certificates_need_no_restart() {
+async fn certificates_are_reloaded_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if !["old", "new"].iter().all(|name| authority(dir, name)) {
@@ -285,7 +286,7 @@ async fn new_certificates_need_no_restart() {
     let join = format!("--cluster.join={}", first.grpc);
     let second = Node::start(dir, "second", None, &[&secure, &join]);
     eventually("both are there", || async { first.reached().await == 2 }).await;
-    // Both read the file; a file that names nothing usable changes nothing.
+    // Both nodes read this file. An invalid version leaves the settings unchanged.
     std::fs::write(dir.join("grpc.yml"), "tls_server_config: {cert_file: nowhere.pem}\n").unwrap();
     first
         .until_log_says("reload failed; keeping the previous settings")
@@ -294,7 +295,8 @@ async fn new_certificates_need_no_restart() {
     for node in [&first, &second] {
         node.until_log_says(": reloaded").await;
     }
-    // Connections that were there stay. One that is new can only come about with the new authority on both sides, in both directions.
+    // Existing connections survive, so restart a node: new connections need the new CA on both sides, in both
+    // directions.
     let second = Node::start(dir, "second", Some(second), &[&secure, &join]);
     eventually("the first is reached", || async { second.reached().await == 2 }).await;
     let sent = first.sent().await;

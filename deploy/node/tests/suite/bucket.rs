@@ -1,4 +1,4 @@
-//! Buckets: one suite of checks for every kind, what happens when a store misbehaves, and what reading costs.
+//! Tests of buckets: conformance of every kind, behaviour under faults, and the cost of reads.
 
 mod certificates;
 mod conformance;

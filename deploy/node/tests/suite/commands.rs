@@ -1,4 +1,4 @@
-//! The commands that the README names, run as a user runs them: on the real binary, against a real process on loopback.
+//! Tests the commands in the README with the real binary, against a real process on loopback.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -16,14 +16,14 @@ use std::{
 
 const NARTHEX: &str = env!("CARGO_BIN_EXE_narthex");
 
-/// A serving process that ends with the test.
+/// A server process that is killed when dropped.
 struct Server {
     child: Child,
     http: SocketAddr,
 }
 
 impl Server {
-    /// Runs a command that listens at `http`, and waits until it is ready.
+    /// Runs a command that listens on `http`, and waits until it is ready.
     fn started_by(command: &mut Command, http: SocketAddr) -> Self {
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let server = Server { child, http };
@@ -58,7 +58,7 @@ fn start(data: &Path, flags: &[&str]) -> Server {
     Server::started_by(&mut command, http)
 }
 
-/// A request without a body; `None` when nobody listens.
+/// Sends a request without a body; `None` if the connection fails.
 fn request(address: SocketAddr, method: &str, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
@@ -81,7 +81,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_health_check_says_whether_the_process_is_ready() {
+fn healthcheck_reports_whether_the_process_is_ready() {
     let data = tempfile::tempdir().unwrap();
     let server = start(data.path(), &[]);
     let url = format!("http://{}/-/ready", server.http);
@@ -94,7 +94,7 @@ fn a_health_check_says_whether_the_process_is_ready() {
 }
 
 #[test]
-fn a_cut_is_refused_unless_switched_on() {
+fn cut_is_rejected_unless_the_admin_api_is_enabled() {
     let data = tempfile::tempdir().unwrap();
     let server = start(&data.path().join("off"), &[]);
     let output = run(&["tools", "cut", "--server", &format!("http://{}", server.http)]);
@@ -112,7 +112,7 @@ fn a_cut_is_refused_unless_switched_on() {
 }
 
 #[test]
-fn scripts_are_counted_and_failures_are_named() {
+fn promqltest_counts_results_and_lists_failures() {
     let dir = tempfile::tempdir().unwrap();
     let script = dir.path().join("mixed.test");
     let good = "load 1m\n  requests_total{job=\"a\"} 0+60x10\n\neval instant at 10m rate(requests_total[5m])\n  {job=\"a\"} 1\n";
@@ -160,7 +160,7 @@ fn a_settings_file_is_checked_and_used() {
 }
 
 #[test]
-fn the_first_page_and_the_version_help_a_newcomer() {
+fn version_index_page_and_metrics_have_the_expected_content() {
     let output = run(&["--version"]);
     let expected = concat!("narthex ", env!("CARGO_PKG_VERSION"), " (commit ");
     assert!(text(&output.stdout).starts_with(expected), "{}", text(&output.stdout));
@@ -178,9 +178,9 @@ fn the_first_page_and_the_version_help_a_newcomer() {
     );
 }
 
-/// Who started it may not read any more: a closed terminal, `| head`, a log on a full disk.
+/// Output can become unwritable: a closed terminal, `| head`, or a log on a full disk.
 #[test]
-fn it_serves_and_stops_when_nobody_reads_its_log() {
+fn server_runs_and_stops_cleanly_with_closed_stdout_and_stderr() {
     let data = tempfile::tempdir().unwrap();
     let (http, grpc) = (free_address(), free_address());
     let child = Command::new(NARTHEX)
@@ -214,7 +214,7 @@ fn it_serves_and_stops_when_nobody_reads_its_log() {
 }
 
 #[test]
-fn who_cannot_start_is_told_what_to_do() {
+fn startup_errors_say_how_to_fix_the_problem() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
     let data = tempfile::tempdir().unwrap();
@@ -231,7 +231,7 @@ fn who_cannot_start_is_told_what_to_do() {
         let told = text(&output.stderr);
         assert!(told.contains(advice), "{flags:?}: {told}");
     }
-    // A store that cannot keep indexes would answer with nothing.
+    // A store gateway that cannot cache index headers would return empty results, so it must not start.
     let file = tempfile::NamedTempFile::new().unwrap();
     let file = file.path().to_str().unwrap();
     let bucket = format!("type: FILESYSTEM\nconfig: {{directory: {data:?}}}");
@@ -244,7 +244,7 @@ fn who_cannot_start_is_told_what_to_do() {
 }
 
 #[test]
-fn tools_find_the_process_and_its_bucket_by_themselves() {
+fn tools_find_the_process_and_bucket_from_the_environment() {
     let data = tempfile::tempdir().unwrap();
     let server = start(data.path(), &[]);
     let run = |arguments: &[&str]| {
@@ -267,9 +267,9 @@ fn tools_find_the_process_and_its_bucket_by_themselves() {
     );
 }
 
-/// The service file for systemd: well-formed, and its command starts with settings from the environment as the file says.
+/// Checks that the systemd unit is well-formed, and that its command starts with settings from the environment.
 #[test]
-fn the_systemd_service_starts_it() {
+fn systemd_unit_is_valid_and_its_command_starts() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let unit = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../systemd/narthex.service")).unwrap();

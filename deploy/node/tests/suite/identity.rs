@@ -1,4 +1,5 @@
-//! Who a member of a ring is hangs on its data folder. One that lost the folder, and one whose folder was copied, are told what happened.
+//! Tests that a ring member's identity is tied to its data directory, and that a node whose directory was lost or
+//! copied reports it.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -14,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A receiver that ends with the test.
+/// A receiver process that is killed when dropped.
 struct Node {
     child: Child,
     http: SocketAddr,
@@ -25,7 +26,7 @@ impl Node {
         get(self.http, "/-/ready").starts_with("HTTP/1.1 200")
     }
 
-    /// Sends a sample of now; gives the status of the answer.
+    /// Writes one sample at the current time and returns the response status.
     fn write(&self) -> u16 {
         let url = Url::parse(&format!("http://{}/api/v1/write", self.http)).unwrap();
         Probe::new(&url).push_one("up", now_ms(), 1.0).unwrap().status
@@ -68,8 +69,8 @@ fn launch(dir: &Path, name: &str, grpc: SocketAddr, join: &[SocketAddr]) -> Node
 fn get(address: SocketAddr, path: &str) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(address) {
-        let asked = write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        let _ = asked.and_then(|()| stream.read_to_string(&mut answer));
+        let sent = write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let _ = sent.and_then(|()| stream.read_to_string(&mut answer));
     }
     answer
 }
@@ -89,20 +90,20 @@ fn until_log_says(dir: &Path, name: &str, phrase: &str) {
     });
 }
 
-/// How often the ring, as a node sees it, says something of its members.
-fn said(node: &Node, sign: &str) -> usize {
-    get(node.http, "/api/v1/cluster/ring").matches(sign).count()
+/// Counts the occurrences of `text` in the node's ring JSON.
+fn count_in_ring(node: &Node, text: &str) -> usize {
+    get(node.http, "/api/v1/cluster/ring").matches(text).count()
 }
 
 #[test]
-fn a_founder_that_lost_its_disk_is_told_that_its_ring_lives_on() {
+fn bootstrap_node_that_lost_its_disk_detects_the_surviving_ring() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (founder_grpc, other_grpc) = (free_address(), free_address());
     let founder = start(dir, "founder", founder_grpc, None);
     let other = start(dir, "other", other_grpc, Some(founder_grpc));
     let _third = start(dir, "third", free_address(), Some(founder_grpc));
-    eventually("all decide on the ring", || said(&other, "\"voter\":true") == 3);
+    eventually("all decide on the ring", || count_in_ring(&other, "\"voter\":true") == 3);
     drop(founder);
     std::fs::remove_dir_all(dir.join("founder")).unwrap();
     let founder = launch(dir, "founder", founder_grpc, &[]);
@@ -120,7 +121,7 @@ fn a_founder_that_lost_its_disk_is_told_that_its_ring_lives_on() {
 }
 
 #[test]
-fn with_one_list_for_all_a_founder_that_lost_its_disk_comes_back_into_its_ring() {
+fn bootstrap_node_that_lost_its_disk_rejoins_given_the_full_join_list() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let list = [free_address(), free_address(), free_address()];
@@ -130,7 +131,7 @@ fn with_one_list_for_all_a_founder_that_lost_its_disk_comes_back_into_its_ring()
     until_log_says(dir, "first", "will bootstrap the ring once");
     let others = [start(1), start(2)];
     eventually("all decide on one ring", || {
-        others.iter().all(|node| said(node, "\"voter\":true") == 3) && first.is_ready()
+        others.iter().all(|node| count_in_ring(node, "\"voter\":true") == 3) && first.is_ready()
     });
 
     drop(first);
@@ -144,7 +145,7 @@ fn with_one_list_for_all_a_founder_that_lost_its_disk_comes_back_into_its_ring()
         .arg(format!("http://{}", others[0].http))
         .output();
     assert!(removed.unwrap().status.success());
-    eventually("it is back", || said(&others[1], "\"ACTIVE\"") == 3 && first.is_ready());
+    eventually("it is back", || count_in_ring(&others[1], "\"ACTIVE\"") == 3 && first.is_ready());
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn a_copy_of_a_data_directory_does_not_displace_the_running_original() {
     let (first_grpc, second_grpc) = (free_address(), free_address());
     let first = start(dir, "first", first_grpc, None);
     let second = start(dir, "second", second_grpc, Some(first_grpc));
-    eventually("both are there", || said(&first, "\"ACTIVE\"") == 2);
+    eventually("both are there", || count_in_ring(&first, "\"ACTIVE\"") == 2);
     drop(second);
     let copied = Command::new("cp")
         .arg("-r")
@@ -165,5 +166,5 @@ fn a_copy_of_a_data_directory_does_not_displace_the_running_original() {
     let copy = launch(dir, "copy", free_address(), &[]);
     until_log_says(dir, "copy", "runs as this ring member");
     assert_eq!((second.is_ready(), copy.is_ready()), (true, false));
-    assert_eq!(said(&first, &second_grpc.to_string()), 1);
+    assert_eq!(count_in_ring(&first, &second_grpc.to_string()), 1);
 }

@@ -1,4 +1,5 @@
-//! `narthex tools import`, run as a user runs it: what real Prometheus servers left behind is answered by a server afterwards.
+//! Tests `narthex tools import` with the real binary: data written by real Prometheus servers can be queried
+//! afterwards.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -17,7 +18,7 @@ use storage::disk::Disk;
 
 const NARTHEX: &str = env!("CARGO_BIN_EXE_narthex");
 
-/// A serving process that ends with the test.
+/// A server process that is killed when dropped.
 struct Server(Child, String);
 
 impl Drop for Server {
@@ -81,7 +82,7 @@ fn import(from: &Path, data: &Path) -> Output {
         .unwrap()
 }
 
-/// Samples that the command says it brought along, over all blocks.
+/// Returns the total number of samples that the command reports as imported.
 fn told(output: &Output) -> u64 {
     let text = String::from_utf8_lossy(&output.stdout);
     let samples = text.lines().filter_map(|line| line.strip_suffix(" samples"));
@@ -91,7 +92,7 @@ fn told(output: &Output) -> u64 {
 }
 
 #[test]
-fn what_a_prometheus_left_is_answered_afterwards() {
+fn imported_prometheus_data_is_queryable() {
     for version in ["2.42", "3.5"] {
         let dir = tempfile::tempdir().unwrap();
         let first = import(&fixture(version), dir.path());
@@ -101,7 +102,7 @@ fn what_a_prometheus_left_is_answered_afterwards() {
             String::from_utf8_lossy(&first.stderr)
         );
         assert!(told(&first) > 1000, "{version}: {} samples", told(&first));
-        // Blocks get the same ids, so a second try brings nothing twice.
+        // Block IDs are deterministic, so a second import adds no duplicates.
         let again = import(&fixture(version), dir.path());
         assert_eq!(
             (again.status.success(), told(&again)),
@@ -134,7 +135,7 @@ fn what_a_prometheus_left_is_answered_afterwards() {
     }
 }
 
-/// Ids of the blocks that the command says it brought along.
+/// Returns the IDs of the blocks that the command reports as imported.
 fn blocks(output: &Output) -> BTreeSet<String> {
     let text = String::from_utf8_lossy(&output.stdout);
     let lines = text.lines().filter(|line| line.ends_with(" samples"));
@@ -144,7 +145,7 @@ fn blocks(output: &Output) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_came_from_one_prometheus_stays_when_another_follows() {
+fn imports_from_two_prometheus_servers_do_not_collide() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, again] = ["2.42", "3.5", "2.42"].map(|version| import(&fixture(version), dir.path()));
     assert!(blocks(&first).len() > 1 && blocks(&first).is_disjoint(&blocks(&second)));
@@ -158,7 +159,7 @@ fn what_came_from_one_prometheus_stays_when_another_follows() {
 }
 
 #[test]
-fn the_data_of_a_prometheus_that_runs_is_left_alone() {
+fn import_rejects_the_directory_of_a_running_prometheus() {
     let dir = tempfile::tempdir().unwrap();
     Disk.create_dir(&dir.path().join("wal")).unwrap();
     let running = Disk.lock(&dir.path().join("lock")).unwrap();
@@ -173,7 +174,7 @@ fn the_data_of_a_prometheus_that_runs_is_left_alone() {
 }
 
 #[test]
-fn a_folder_without_data_is_told() {
+fn import_of_a_missing_directory_fails_and_names_it() {
     let dir = tempfile::tempdir().unwrap();
     let missing = import(&dir.path().join("nowhere"), &dir.path().join("data"));
     assert!(!missing.status.success());

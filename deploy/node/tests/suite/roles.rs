@@ -1,4 +1,4 @@
-//! Roles as processes: what one process answers over its own data, a querier answers over that process.
+//! Tests roles as separate processes: a querier in front of a process returns the same results as that process.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// A serving process that ends with the test.
+/// A server process that is killed when dropped.
 struct Server {
     child: Child,
     http: SocketAddr,
@@ -36,7 +36,7 @@ fn start(role: &[&str], data: &Path, flags: &[&str]) -> Server {
     start_until("200", role, data, flags)
 }
 
-/// Starts a process and waits until it says of its readiness what is expected.
+/// Starts a process and waits until `/-/ready` returns the status `readiness`.
 fn start_until(readiness: &str, role: &[&str], data: &Path, flags: &[&str]) -> Server {
     let (http, grpc) = (free_address(), free_address());
     let child = Command::new(env!("CARGO_BIN_EXE_narthex"))
@@ -75,10 +75,10 @@ fn request(address: SocketAddr, method: &str, path: &str, headers: &[&str], body
     Some(String::from_utf8_lossy(&answer).into_owned())
 }
 
-fn ask(server: &Server, path: &str) -> Value {
+fn get_json(server: &Server, path: &str) -> Value {
     let answer = request(server.http, "GET", path, &[], b"").unwrap();
     let body = answer.split_once("\r\n\r\n").unwrap().1;
-    // Answers without a length come in chunks; JSON begins at the first brace and ends at the last.
+    // The body may be chunked, so take the JSON from the first brace to the last.
     let (from, to) = (body.find('{').unwrap(), body.rfind('}').unwrap());
     serde_json::from_str(&body[from..=to]).unwrap_or_else(|error| panic!("{path}: {error}: {answer}"))
 }
@@ -97,7 +97,7 @@ fn field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Sends 50 series of one hour, a sample each 15 s; remote write 1.0 with snappy's literal form.
+/// Writes 50 series of one hour at 15 s intervals, as remote write 1.0 in literal-only snappy.
 fn write(server: &Server, now_ms: i64) {
     let mut message = Vec::new();
     for index in 0..50 {
@@ -129,8 +129,8 @@ fn write(server: &Server, now_ms: i64) {
     assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
 }
 
-/// Questions of all kinds over the hour that was written.
-fn questions(now_ms: i64) -> Vec<String> {
+/// Returns API requests of all kinds over the hour that was written.
+fn api_paths(now_ms: i64) -> Vec<String> {
     let (now, start) = (now_ms / 1000, now_ms / 1000 - 3600);
     let range = |query: &str| format!("/api/v1/query_range?query={query}&start={start}&end={now}&step=60");
     vec![
@@ -146,9 +146,9 @@ fn questions(now_ms: i64) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_equal_answers(expected: &Server, got: &Server, now_ms: i64) {
-    for question in questions(now_ms) {
-        let (expected, got) = (ask(expected, &question), ask(got, &question));
+fn assert_equal_results(expected: &Server, got: &Server, now_ms: i64) {
+    for question in api_paths(now_ms) {
+        let (expected, got) = (get_json(expected, &question), get_json(got, &question));
         assert_eq!(got["status"], "success", "{question}: {got}");
         assert_eq!(got["data"], expected["data"], "{question}");
         assert_eq!(got["warnings"], Value::Null, "{question}");
@@ -160,23 +160,23 @@ fn assert_equal_answers(expected: &Server, got: &Server, now_ms: i64) {
 }
 
 fn now_ms() -> i64 {
-    // A whole second, so that instants and samples meet.
+    // Round to a second, so that evaluation times coincide with samples.
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64 * 1000
 }
 
 #[test]
-fn a_member_that_has_not_found_its_ring_says_that_answers_lack_something() {
+fn member_without_a_ring_warns_that_results_are_incomplete() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = free_address().to_string();
     let lost = start_until("503", &["receive"], dir.path(), &["--cluster.join", &nobody]);
-    let answer = ask(&lost, "/api/v1/query?query=up");
+    let answer = get_json(&lost, "/api/v1/query?query=up");
     assert!(answer["warnings"].to_string().contains("not joined a ring"), "{answer}");
-    let strict = ask(&lost, "/api/v1/query?query=up&partial_response=false");
+    let strict = get_json(&lost, "/api/v1/query?query=up&partial_response=false");
     assert_eq!(strict["status"], "error", "{strict}");
 }
 
 #[test]
-fn a_querier_over_a_process_answers_like_the_process() {
+fn querier_returns_the_same_results_as_the_process_behind_it() {
     let dir = tempfile::tempdir().unwrap();
     let all = start(
         &[],
@@ -186,15 +186,15 @@ fn a_querier_over_a_process_answers_like_the_process() {
     let now = now_ms();
     write(&all, now);
 
-    // From the head, through one querier and through two.
+    // Read from the head, through one querier and through two.
     let endpoint = all.grpc.to_string();
     let querier = start(&["query"], &dir.path().join("query"), &["--endpoint", &endpoint]);
-    assert_equal_answers(&all, &querier, now);
+    assert_equal_results(&all, &querier, now);
     let below = querier.grpc.to_string();
     let stacked = start(&["query"], &dir.path().join("stacked"), &["--endpoint", &below]);
-    assert_equal_answers(&all, &stacked, now);
+    assert_equal_results(&all, &stacked, now);
 
-    // From the bucket, through a store. A page in the browser of an operator may not have it cut.
+    // Read from the bucket, through a store gateway. First check that a cross-site request cannot trigger the cut.
     for path in ["/api/v1/admin/cut", "/api/v1/cluster/ring/leave"] {
         let page = ["Sec-Fetch-Site: cross-site"];
         let answer = request(all.http, "POST", path, &page, b"").unwrap();
@@ -204,7 +204,7 @@ fn a_querier_over_a_process_answers_like_the_process() {
     assert!(cut.contains("\"ulid\""), "{cut}");
     let bucket = dir.path().join("all/bucket");
     let config = format!("{{type: FILESYSTEM, config: {{directory: '{}'}}}}", bucket.display());
-    // With a filter of its own, the other process cannot replace it.
+    // With its own block filter, this store gateway cannot be replaced by the other process.
     let flags = ["--objstore.config", &config, "--store.min-time=2000-01-01T00:00:00Z"];
     let store = start(&["store"], &dir.path().join("store"), &flags);
     let api = request(store.http, "GET", "/api/v1/query?query=1", &[], b"").unwrap();
@@ -218,39 +218,39 @@ fn a_querier_over_a_process_answers_like_the_process() {
         "200ms",
     ];
     let historian = start(&["query"], &dir.path().join("historian"), &flags);
-    assert_equal_answers(&all, &historian, now);
+    assert_equal_results(&all, &historian, now);
 
-    // Both at once: what head and bucket have in common comes once.
+    // Read from both; samples in both head and bucket appear once.
     std::fs::write(&list, format!("['{}', '{}']", store.grpc, all.grpc)).unwrap();
     std::thread::sleep(Duration::from_millis(900));
-    assert_equal_answers(&all, &historian, now);
+    assert_equal_results(&all, &historian, now);
 
-    // An endpoint that dies is told of, and a strict question fails.
+    // A dead endpoint gives a warning, and fails a query that forbids partial responses.
     drop(store);
     let question = format!("/api/v1/query?query=count(requests_total)&time={}", now / 1000);
-    let answer = ask(&historian, &question);
+    let answer = get_json(&historian, &question);
     assert_eq!(answer["data"]["result"][0]["value"][1], "50", "{answer}");
     assert!(answer["warnings"].to_string().contains("failed"), "{answer}");
-    let strict = ask(&historian, &format!("{question}&partial_response=false"));
+    let strict = get_json(&historian, &format!("{question}&partial_response=false"));
     assert_eq!(strict["status"], "error", "{strict}");
 }
 
 #[test]
-fn a_deletion_reaches_the_copies_of_all_members() {
+fn deletion_is_applied_on_all_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let admin = "--web.enable-admin-api";
     let founder = [admin, "--cluster.replication-factor", "2"];
     let first = start(&["receive"], &dir.path().join("first"), &founder);
-    let place = first.grpc.to_string();
+    let seed = first.grpc.to_string();
     let second = start(
         &["receive"],
         &dir.path().join("second"),
-        &[admin, "--cluster.join", &place],
+        &[admin, "--cluster.join", &seed],
     );
     let now = now_ms();
     let until = Instant::now() + Duration::from_secs(20);
-    // Series that came before the second member are at the first one alone.
-    while ask(&second, "/api/v1/status/tsdb")["data"]["headStats"]["numSeries"] != 50 {
+    // Series written before the second member joined are only on the first.
+    while get_json(&second, "/api/v1/status/tsdb")["data"]["headStats"]["numSeries"] != 50 {
         assert!(Instant::now() < until, "the second member has no copies");
         write(&first, now);
         std::thread::sleep(Duration::from_millis(100));
@@ -260,7 +260,7 @@ fn a_deletion_reaches_the_copies_of_all_members() {
     let answer = request(second.http, "POST", order, &[], b"").unwrap();
     assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
     for member in [&first, &second] {
-        let left = ask(
+        let left = get_json(
             member,
             &format!("/api/v1/query?query=count(requests_total)&time={}", now / 1000),
         );

@@ -1,4 +1,5 @@
-//! Who may write what, against a real process: every way of naming a tenant, credentials, TLS, limits and rules that change while it runs.
+//! Tests write access against a real process: every way to name a tenant, credentials, TLS, and reloading of limits and
+//! relabel rules.
 #![expect(
     clippy::disallowed_methods,
     reason = "a test that starts processes and waits for them"
@@ -20,7 +21,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// A serving process that ends with the test.
+/// A server process that is killed when dropped.
 struct Server {
     child: Child,
     address: SocketAddr,
@@ -108,7 +109,7 @@ impl Server {
         self.post("/api/v1/write", name)
     }
 
-    /// Label sets of a tenant's series of this name, as the API shows them.
+    /// Returns the JSON label sets of a tenant's series with this metric name.
     async fn series(&self, tenant: &str, name: &str, credentials: impl Fn(RequestBuilder) -> RequestBuilder) -> String {
         let url = self.url(&format!("/api/v1/series?match[]={name}"));
         let request = credentials(self.client.get(url).header("x-scope-orgid", tenant));
@@ -131,13 +132,13 @@ fn file(dir: &Path, name: &str, text: &str) -> String {
     path.display().to_string()
 }
 
-/// `HASH` becomes the bcrypt hash of `secret`, of the least cost.
+/// Replaces `HASH` in `text` with a minimum-cost bcrypt hash of `secret`.
 fn web_config(text: &str) -> String {
     text.replace("HASH", &bcrypt::hash("secret", 4).unwrap())
 }
 
 #[tokio::test]
-async fn every_carrier_names_the_tenant_and_none_may_contradict() {
+async fn all_ways_to_name_the_tenant_work_and_must_agree() {
     let dir = tempfile::tempdir().unwrap();
     let text = web_config("basic_auth_users: {one: HASH, two: HASH}\nbearer_tokens: [{tenant: one, token: sesame}]\n");
     let web = file(dir.path(), "web.yml", &text);
@@ -151,7 +152,7 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
     let server = start(dir.path(), &flags, "http", client().build().unwrap()).await;
     let one = |request: RequestBuilder| request.basic_auth("one", Some("secret"));
 
-    // Nobody comes in without credentials, whatever else is said; probes do.
+    // Everything but probes needs credentials, even with a tenant header.
     assert_eq!(status(server.write("a")).await, 401);
     assert_eq!(status(server.write("a").header("x-scope-orgid", "one")).await, 401);
     assert_eq!(status(server.write("a").basic_auth("one", Some("wrong"))).await, 401);
@@ -163,7 +164,7 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
     assert_eq!(status(server.client.get(server.url("/metrics"))).await, 401);
     assert_eq!(status(server.client.get(server.url("/-/healthy"))).await, 200);
 
-    // Each carrier alone, and all at once.
+    // Name the tenant in each way separately, then in all at once.
     assert_eq!(status(one(server.write("by_user"))).await, 204);
     assert_eq!(status(server.write("by_token").bearer_auth("sesame")).await, 204);
     let all = one(server.post("/t/one/api/v1/write", "by_all"));
@@ -187,7 +188,7 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
         assert_eq!(response.text().await.unwrap().contains("by_user"), expected == 200);
     }
 
-    // One that differs, whichever it is.
+    // Any conflicting tenant name is rejected.
     for header in ["THANOS-TENANT", "X-Scope-OrgID", "X-Team"] {
         assert_eq!(
             status(one(server.write("stolen")).header(header, "two")).await,
@@ -202,7 +203,7 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
         .header("X-Team", "one")
         .header("X-Team", "two");
     assert_eq!(status(twice).await, 400);
-    // Reading as somebody else is refused as well, and so is a series that names somebody else.
+    // Reading as another tenant is rejected too, as is a series labelled with another tenant.
     let read = one(server
         .client
         .get(server.url("/api/v1/labels"))
@@ -219,7 +220,7 @@ async fn every_carrier_names_the_tenant_and_none_may_contradict() {
 }
 
 #[tokio::test]
-async fn hostile_ids_reach_nothing() {
+async fn malformed_tenant_ids_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [
         "--tenant.header=X-Team",
@@ -255,7 +256,7 @@ async fn hostile_ids_reach_nothing() {
         );
     }
     for id in ["a\0b", "tеam", "team\u{200b}", "ＴＥＡＭ"] {
-        // Bytes that no header may hold are refused by our client already; users and labels can hold them.
+        // Our client refuses to put these bytes in a header, but user names and labels can carry them.
         assert_eq!(
             status(server.write("a").basic_auth(id, Some("x"))).await,
             400,
@@ -276,12 +277,12 @@ async fn hostile_ids_reach_nothing() {
     ] {
         assert_eq!(status(server.post(path, "a")).await, 400, "{path}");
     }
-    // Names that look alike are different tenants, and case counts.
+    // Similar names are different tenants, and case matters.
     assert_eq!(status(server.write("mine").header("X-Team", "team")).await, 204);
     for other in ["Team", "TEAM", "team.", "team-"] {
         assert_eq!(server.series(other, "mine", |request| request).await, "", "{other}");
     }
-    // No file or folder carries the name of a tenant from outside.
+    // No file or directory is named after a rejected tenant ID.
     let names = walk(dir.path());
     assert!(
         names.iter().all(|name| !name.contains("etc") && !name.contains("xxx")),
@@ -300,7 +301,7 @@ fn walk(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Until `holds` or too long.
+/// Polls until `holds` is true, and panics after 20 s.
 async fn eventually<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) {
     let begun = Instant::now();
     while !holds().await {
@@ -310,7 +311,7 @@ async fn eventually<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F)
 }
 
 #[tokio::test]
-async fn limits_and_rules_change_while_it_runs() {
+async fn limits_and_relabel_rules_reload_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let limits = file(dir.path(), "limits.yml", "tenants: {small: {active_series_max: 2}}\n");
     let rules = file(
@@ -322,7 +323,7 @@ async fn limits_and_rules_change_while_it_runs() {
     let server = start(dir.path(), &flags, "http", client().build().unwrap()).await;
     let small = |name: &'static str| server.write(name).header("X-Scope-OrgID", "small");
 
-    // Only new series are refused at the limit; others may have as many as they like.
+    // At the limit only new series are rejected, and other tenants are unaffected.
     for (name, expected) in [("a", 204), ("b", 204), ("c", 400), ("a", 204), ("d", 400), ("b", 204)] {
         assert_eq!(status(small(name)).await, expected, "{name}");
     }
@@ -349,7 +350,7 @@ async fn limits_and_rules_change_while_it_runs() {
     .unwrap();
     eventually("the limit is raised", || async { status(small("c")).await == 204 }).await;
     assert_eq!(status(small("a_name_that_is_long")).await, 400);
-    // What cannot be used changes nothing.
+    // An invalid limits file leaves the previous limits in force.
     std::fs::write(&limits, "tenants: {small: {active_series_max: many}}\n").unwrap();
     std::fs::write(&rules, "[]").unwrap();
     eventually("the rule is gone", || async {
@@ -367,11 +368,11 @@ async fn limits_and_rules_change_while_it_runs() {
             && shown.contains("narthex_config_last_reload_successful{file=\"relabelling\"} 1")
     })
     .await;
-    // All of the process together.
+    // Test the process-wide limit.
     std::fs::write(&limits, "process: {active_series_max: 1}\n").unwrap();
     let tries = AtomicUsize::new(0);
     eventually("the process is full", || {
-        // A new series each time: those that are known go on.
+        // Use a new series each time, because existing series are still accepted.
         let name = format!("new{}", tries.fetch_add(1, Ordering::Relaxed));
         let request = server.write(&name);
         async move { status(request).await == 400 }
@@ -380,7 +381,7 @@ async fn limits_and_rules_change_while_it_runs() {
     assert_eq!(status(small("a")).await, 204);
 }
 
-/// Makes a key and a certificate for `subject`, signed by the authority in the folder, which is made first.
+/// Creates a key and a certificate for `subject`, signed by the CA in `dir`, which is created if missing.
 fn certificate(dir: &Path, name: &str, subject: &str) -> bool {
     let run = |arguments: &[&str]| {
         let done = Command::new("openssl")
@@ -428,7 +429,7 @@ fn certificate(dir: &Path, name: &str, subject: &str) -> bool {
 }
 
 #[tokio::test]
-async fn certificates_name_the_tenant() {
+async fn client_certificate_determines_the_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let made = [
         ("server", "/CN=localhost"),
@@ -460,7 +461,7 @@ async fn certificates_name_the_tenant() {
     };
     let flags = ["--web.config.file", &web, "--tenant.certificate-field=commonName"];
     let mut server = start(dir.path(), &flags, "https", with(None)).await;
-    // Without a certificate nothing is taken, whatever a header says.
+    // Without a certificate, a write is rejected even with a tenant header.
     assert_eq!(status(server.write("a").header("X-Scope-OrgID", "one")).await, 400);
     server.client = with(Some("one"));
     assert_eq!(status(server.write("a")).await, 204);
@@ -468,13 +469,13 @@ async fn certificates_name_the_tenant() {
     assert!(server.series("one", "a", |request| request).await.contains("\"a\""));
     server.client = with(Some("hostile"));
     assert_eq!(status(server.write("a")).await, 400);
-    // A health check finds out by itself that it must speak TLS.
+    // The health check detects that it must use TLS.
     let mut check = Command::new(env!("CARGO_BIN_EXE_narthex"));
     let checked = check
         .args(["healthcheck", "--http.address", &server.address.to_string()])
         .output();
     assert!(checked.unwrap().status.success());
-    // Plain HTTP is not spoken on this port.
+    // This port rejects plain HTTP.
     server.scheme = "http";
     assert_eq!(status(server.write("a")).await, 503, "a sender must retry");
 }

@@ -50,13 +50,13 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct State {
-    lanes: BTreeMap<Tenant, Arc<Lane>>,
+    tenant_queues: BTreeMap<Tenant, Arc<TenantQueue>>,
     bytes: u64,
     next: u64,
 }
 
-/// The requests of one tenant.
-struct Lane {
+/// The queued requests of one tenant.
+struct TenantQueue {
     tenant: Tenant,
     /// Held while a file is written, so that files become durable in order.
     appending: tokio::sync::Mutex<()>,
@@ -159,48 +159,48 @@ impl Queue {
             charge: shared.env.memory().charge(Consumer::Rules),
             shared,
         });
-        (requests.into_iter()).for_each(|(tenant, request)| queue.push(&queue.lane(&tenant), request));
+        (requests.into_iter()).for_each(|(tenant, request)| queue.push(&queue.tenant_queue(&tenant), request));
         Ok(queue)
     }
 
-    /// Only tenants with rules get a lane, so lanes stay.
-    fn lane(self: &Arc<Self>, tenant: &Tenant) -> Arc<Lane> {
+    /// Returns the tenant's queue, starting it if needed. Only tenants with rules get one, so they are never removed.
+    fn tenant_queue(self: &Arc<Self>, tenant: &Tenant) -> Arc<TenantQueue> {
         let start = || {
-            let lane = Arc::new(Lane {
+            let tenant_queue = Arc::new(TenantQueue {
                 tenant: tenant.clone(),
                 appending: Default::default(),
                 progress: Default::default(),
                 filled: Notify::new(),
             });
-            let deliver = self.clone().deliver(lane.clone());
+            let deliver = self.clone().deliver(tenant_queue.clone());
             client::spawn(&self.shared.env, "rule-remote-write", self.shared.stop.clone(), deliver);
-            lane
+            tenant_queue
         };
         self.state
             .lock()
-            .lanes
+            .tenant_queues
             .entry(tenant.clone())
             .or_insert_with(start)
             .clone()
     }
 
-    fn push(&self, lane: &Lane, request: Request) {
+    fn push(&self, tenant_queue: &TenantQueue, request: Request) {
         self.state.lock().bytes += request.bytes;
         self.shared.bytes.inc_by(request.bytes as i64);
         self.charge.grow(ENTRY_BYTES);
-        lane.progress.send_modify(|progress| {
+        tenant_queue.progress.send_modify(|progress| {
             progress.requests.push_back(request);
             progress.bytes += request.bytes;
         });
-        lane.filled.notify_one();
+        tenant_queue.filled.notify_one();
     }
 
     /// Returns once the request is durable. A full queue gives [`io::ErrorKind::QuotaExceeded`].
     pub(super) async fn append(self: &Arc<Self>, tenant: &Tenant, body: Vec<u8>) -> io::Result<()> {
-        let (lane, bytes) = (self.lane(tenant), (body.len() as u64).max(FILE_BYTES_MIN));
-        let _appending = lane.appending.lock().await;
+        let (tenant_queue, bytes) = (self.tenant_queue(tenant), (body.len() as u64).max(FILE_BYTES_MIN));
+        let _appending = tenant_queue.appending.lock().await;
         let (own, count) = {
-            let progress = lane.progress.borrow();
+            let progress = tenant_queue.progress.borrow();
             (progress.bytes, progress.requests.len())
         };
         let request = {
@@ -218,27 +218,27 @@ impl Queue {
         };
         let budget = self.charge.budget();
         (budget.check(budget.read_demand(count * ENTRY_BYTES), ENTRY_BYTES)).map_err(io::Error::other)?;
-        self.with_file(&lane, request, move |fs, path| storage::file::replace(fs, path, &body))
+        self.with_file(&tenant_queue, request, move |fs, path| storage::file::replace(fs, path, &body))
             .await?;
-        self.push(&lane, request);
+        self.push(&tenant_queue, request);
         Ok(())
     }
 
     async fn with_file<T: Send + 'static>(
         &self,
-        lane: &Lane,
+        tenant_queue: &TenantQueue,
         request: Request,
         work: impl FnOnce(&dyn Fs, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (fs, path) = (self.shared.env.fs.clone(), self.dir.join(request.name(&lane.tenant)));
+        let (fs, path) = (self.shared.env.fs.clone(), self.dir.join(request.name(&tenant_queue.tenant)));
         let done = offload(&*self.shared.env.spawn, "rule-queue", move || work(&*fs, &path)).await;
         done.unwrap_or_else(|| Err(io::Error::other("the operation panicked")))
     }
 
     /// Waits until the requests that the tenant has queued so far are sent, or one of them fails.
     pub(super) async fn delivered(&self, tenant: &Tenant) -> Result<(), Failure> {
-        let lane = self.state.lock().lanes.get(tenant).cloned();
-        let Some(mut progress) = lane.map(|lane| lane.progress.subscribe()) else {
+        let tenant_queue = self.state.lock().tenant_queues.get(tenant).cloned();
+        let Some(mut progress) = tenant_queue.map(|tenant_queue| tenant_queue.progress.subscribe()) else {
             return Ok(());
         };
         let last = progress.borrow().requests.back().map(|request| request.sequence);
@@ -264,15 +264,15 @@ impl Queue {
         }
     }
 
-    async fn deliver(self: Arc<Self>, lane: Arc<Lane>) {
-        let (tenant, destination, mut failures) = (&lane.tenant, &self.destination.name, 0);
+    async fn deliver(self: Arc<Self>, tenant_queue: Arc<TenantQueue>) {
+        let (tenant, destination, mut failures) = (&tenant_queue.tenant, &self.destination.name, 0);
         loop {
-            let first = lane.progress.borrow().requests.front().copied();
+            let first = tenant_queue.progress.borrow().requests.front().copied();
             let Some(request) = first else {
-                lane.filled.notified().await;
+                tenant_queue.filled.notified().await;
                 continue;
             };
-            match self.send(&lane, request).await {
+            match self.send(&tenant_queue, request).await {
                 Ok(()) => {}
                 Err(Failure::Permanent(error)) => {
                     self.shared.rejected.inc();
@@ -283,7 +283,7 @@ impl Queue {
                     if failures == 0 {
                         tracing::warn!(destination, %tenant, ?error, "cannot send rule output; retrying");
                     }
-                    lane.progress.send_modify(|progress| progress.error = Some(error));
+                    tenant_queue.progress.send_modify(|progress| progress.error = Some(error));
                     self.shared
                         .env
                         .clock
@@ -294,27 +294,27 @@ impl Queue {
                 }
             }
             failures = 0;
-            lane.progress.send_modify(|progress| {
+            tenant_queue.progress.send_modify(|progress| {
                 progress.requests.pop_front();
                 (progress.bytes, progress.error) = (progress.bytes - request.bytes, None);
             });
             // A file that stays is sent again after a restart, which is harmless.
-            let _ = self.with_file(&lane, request, |fs, path| fs.remove_file(path)).await;
+            let _ = self.with_file(&tenant_queue, request, |fs, path| fs.remove_file(path)).await;
             self.state.lock().bytes -= request.bytes;
             self.shared.bytes.dec_by(request.bytes as i64);
             self.charge.shrink(ENTRY_BYTES);
         }
     }
 
-    async fn send(&self, lane: &Lane, request: Request) -> Result<(), Failure> {
-        let _slot = self.slots.enter(&lane.tenant).await;
-        let body = self.with_file(lane, request, |fs, path| fs.read(path)).await;
+    async fn send(&self, tenant_queue: &TenantQueue, request: Request) -> Result<(), Failure> {
+        let _slot = self.slots.enter(&tenant_queue.tenant).await;
+        let body = self.with_file(tenant_queue, request, |fs, path| fs.read(path)).await;
         let body = body.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Failure::Permanent(format!("{} was removed", request.name(&lane.tenant))),
-            _ => Failure::Temporary(format!("read {}: {error}", request.name(&lane.tenant))),
+            io::ErrorKind::NotFound => Failure::Permanent(format!("{} was removed", request.name(&tenant_queue.tenant))),
+            _ => Failure::Temporary(format!("read {}: {error}", request.name(&tenant_queue.tenant))),
         })?;
         let default = &self.shared.tenancy.default_tenant;
-        self.destination.send(body, request.is_v2, &lane.tenant, default).await
+        self.destination.send(body, request.is_v2, &tenant_queue.tenant, default).await
     }
 }
 

@@ -1,16 +1,16 @@
-//! Names, files and a name server on loopback.
+//! Tests of discovery from DNS names and files, including a name server on loopback.
 
 use super::*;
 use model::env::memory::MemoryFs;
 use parking_lot::Mutex;
 
 #[derive(Default)]
-struct Book {
+struct FakeDns {
     hosts: Mutex<BTreeMap<String, Vec<String>>>,
     services: Mutex<BTreeMap<String, Vec<(String, u16)>>>,
 }
 
-impl Resolve for Book {
+impl Resolve for FakeDns {
     fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
         let found = self.hosts.lock().get(&host).cloned();
         Box::pin(async move { found.context("no such host") })
@@ -23,7 +23,7 @@ impl Resolve for Book {
 }
 
 #[test]
-fn words_are_taken_apart() {
+fn endpoint_specs_are_parsed_and_validated() {
     assert_eq!(Spec::parse("a:1"), Ok(Spec::Plain("a:1".into())));
     assert_eq!(Spec::parse("[::1]:1"), Ok(Spec::Plain("[::1]:1".into())));
     assert_eq!(Spec::parse("dns+a.b:99"), Ok(Spec::Addresses("a.b".into(), 99)));
@@ -48,7 +48,7 @@ fn words_are_taken_apart() {
 }
 
 #[tokio::test]
-async fn names_keep_their_last_answer_and_files_are_read_again() {
+async fn failed_lookups_keep_the_last_result_and_files_are_reread() {
     let fs = Arc::new(MemoryFs::new());
     let path = PathBuf::from("/endpoints.yml");
     let write = |text: &str| {
@@ -56,8 +56,8 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
         fs.create(&path).unwrap().append(text.as_bytes()).unwrap();
     };
     write("- c:3\n- targets: ['d:4', 'dnssrv+_s']\n");
-    let book = Arc::new(Book::default());
-    book.hosts
+    let dns_records = Arc::new(FakeDns::default());
+    dns_records.hosts
         .lock()
         .insert("h".into(), vec!["10.0.0.1".into(), "::2".into()]);
     let spec = |text| Spec::parse(text).unwrap();
@@ -65,7 +65,7 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
         fixed: vec![spec("a:1"), spec("dns+h:2")],
         files: vec![path.clone()],
         fs: fs.clone(),
-        dns: book.clone(),
+        dns: dns_records.clone(),
         names: BTreeMap::new(),
         listed: BTreeMap::new(),
         failures: BTreeMap::new(),
@@ -80,8 +80,8 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
         "10.0.0.1:2 [::2]:2 _s:0 a:1 c:3 d:4"
     );
     assert_eq!(discovery.gaps, [r#"endpoint name "_s" cannot be resolved"#]);
-    book.hosts.lock().clear();
-    book.services.lock().insert("_s".into(), vec![("e".into(), 5)]);
+    dns_records.hosts.lock().clear();
+    dns_records.services.lock().insert("_s".into(), vec![("e".into(), 5)]);
     assert_eq!(shown(discovery.addresses().await), "10.0.0.1:2 [::2]:2 a:1 c:3 d:4 e:5");
     assert!(discovery.gaps.is_empty(), "one failed lookup is tolerated");
     write("nonsense: [");
@@ -96,7 +96,7 @@ async fn names_keep_their_last_answer_and_files_are_read_again() {
     assert_eq!(discovery.gaps, [r#"endpoint name "h" cannot be resolved"#]);
 }
 
-/// The records of one small zone: A, AAAA and SRV.
+/// Returns the A, AAAA or SRV records of a small test zone.
 fn records(name: &str, kind: u16) -> Vec<Vec<u8>> {
     let target = |port: u16, host: &str| {
         let mut data = [0u16, 1, port]
@@ -121,25 +121,25 @@ fn encoded(name: &str) -> Vec<u8> {
     parts.chain([0]).collect()
 }
 
-/// The answer to a question of one name.
-fn answer(question: &[u8]) -> Vec<u8> {
+/// Builds the DNS response to a query for one name.
+fn dns_response(query: &[u8]) -> Vec<u8> {
     let (mut at, mut name) = (12, Vec::new());
-    while question[at] > 0 {
-        let end = at + 1 + question[at] as usize;
-        name.push(String::from_utf8(question[at + 1..end].to_vec()).unwrap());
+    while query[at] > 0 {
+        let end = at + 1 + query[at] as usize;
+        name.push(String::from_utf8(query[at + 1..end].to_vec()).unwrap());
         at = end;
     }
-    let kind = u16::from_be_bytes([question[at + 1], question[at + 2]]);
+    let kind = u16::from_be_bytes([query[at + 1], query[at + 2]]);
     let found = records(&name.join(".").to_lowercase(), kind);
-    // An answer with authority; the question is repeated, each record names it by its place.
-    let mut text = question[..2].to_vec();
+    // An authoritative response: it repeats the question, and each record points to the name in it.
+    let mut text = query[..2].to_vec();
     let code = match &*name[0].to_lowercase() {
         "gone" => 3,   // NXDOMAIN
         "broken" => 2, // SERVFAIL
         _ => 0,
     };
     text.extend([0x84, code, 0, 1, 0, found.len() as u8, 0, 0, 0, 0]);
-    text.extend(&question[12..at + 5]);
+    text.extend(&query[12..at + 5]);
     for data in found {
         text.extend([0xc0, 12]);
         text.extend(kind.to_be_bytes());
@@ -152,13 +152,13 @@ fn answer(question: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 #[expect(clippy::disallowed_methods, reason = "a test's name server")]
-async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
+async fn name_server_resolves_a_aaaa_and_srv_records() {
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let server = socket.local_addr().unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 1500];
-        while let Ok((length, asker)) = socket.recv_from(&mut buffer).await {
-            socket.send_to(&answer(&buffer[..length]), asker).await.unwrap();
+        while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
+            socket.send_to(&dns_response(&buffer[..length]), client).await.unwrap();
         }
     });
     let spec = |text| Spec::parse(text).unwrap();
@@ -171,7 +171,7 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
         ],
         files: Vec::new(),
         fs: Arc::new(MemoryFs::new()),
-        dns: Arc::new(SystemDns::asking(server)),
+        dns: Arc::new(SystemDns::with_server(server)),
         names: BTreeMap::new(),
         listed: BTreeMap::new(),
         failures: BTreeMap::new(),
@@ -188,7 +188,7 @@ async fn a_name_server_gives_addresses_of_both_kinds_and_services() {
         format!("{six}:2"),
         "a.example:10901".to_owned(),
         "b.example:10902".to_owned(),
-        // It is missed under its name.
+        // An unresolved endpoint stays listed under its name.
         "gone.example:3".to_owned(),
     ];
     assert_eq!(discovery.addresses().await, BTreeSet::from(expected));
@@ -269,7 +269,7 @@ async fn the_tls_of_an_endpoint_is_completed_as_in_thanos() {
             endpoints: vec!["flag:1".to_owned()],
             files: vec!["/e".into()],
         };
-        let mut discovery = Discovery::new(&targets, Arc::new(fs), Arc::new(Book::default())).unwrap();
+        let mut discovery = Discovery::new(&targets, Arc::new(fs), Arc::new(FakeDns::default())).unwrap();
         discovery.flag_tls.ca_file = Some("flag".to_owned());
         discovery.addresses().await;
         let found = ["flag:1", "inherits:1", "plain:1", "alone:1", "merged:1"]

@@ -47,7 +47,7 @@ impl Shared {
                 }
             };
             let clock = &self.env.clock;
-            self.health.write().silent(&error, clock.now(), clock.monotonic());
+            self.health.write().info_failed(&error, clock.now(), clock.monotonic());
             error
         };
         match select(pin!(call), pin!(hangs)).await {
@@ -70,7 +70,7 @@ impl Shared {
         if let Some(catalog) = &mut catalog {
             let of_bucket = catalog.bucket.iter_mut().flat_map(|bucket| &mut bucket.warnings);
             for warning in catalog.warnings.iter_mut().chain(of_bucket) {
-                *warning = self.told(warning);
+                *warning = self.with_origin(warning);
             }
         }
         Ok((catalog, Some(Box::new(session))))

@@ -46,7 +46,7 @@ impl Endpoint {
             && let Either::Left((Ok(info), _)) =
                 select(pin!(shared.client.info()), shared.env.clock.sleep(REFRESH_TIMEOUT)).await
         {
-            let _ = shared.told_of_itself(Ok(info));
+            let _ = shared.record_info(Ok(info));
         }
     }
 }

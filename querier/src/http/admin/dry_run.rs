@@ -27,7 +27,7 @@ pub(super) struct Affected {
     pub(super) samples: u64,
     /// Downsampled windows of times that have no raw data any more.
     pub(super) windows: u64,
-    /// From the first to the last sample.
+    /// The time range from the first to the last sample.
     pub(super) range: Option<TimeRange>,
     pub(super) warnings: Vec<String>,
 }

@@ -1,7 +1,7 @@
 //! The rows of the cluster-wide views and of cache validation.
 
 use super::{
-    Answered, Call, Kind, Sent,
+    ResponseKind, Call, Kind, BodyKind,
     Verb::{Get, Post, Put},
     parameters::{
         DEDUP, LOOKBACK, PARTIAL, QUERY, REPLICA_LABELS, RESOLUTION, STEP, TIMEOUT, parameter, repeated, required,
@@ -28,9 +28,9 @@ pub(super) const TENANT_QUERIES: Call = Call {
     verbs: &[Get],
     tag: "status",
     about: "The tenant's running and recent slow queries, on this node and on those that it reads from.",
-    body: Sent::Form,
+    body: BodyKind::Form,
     parameters: &[],
-    answer: Answered::Data(Shape::Object(&[always("active", QUERIES), always("slow", QUERIES)])),
+    answer: ResponseKind::Data(Shape::Object(&[always("active", QUERIES), always("slow", QUERIES)])),
 };
 
 pub(super) const ALL_QUERIES: Call = Call {
@@ -44,14 +44,14 @@ pub(super) const CANCEL_QUERY: Call = Call {
     verbs: &[Post, Put],
     tag: "admin",
     about: "Cancels a running query of the tenant, on whichever node it runs.",
-    body: Sent::Form,
+    body: BodyKind::Form,
     parameters: &[required(parameter(
         "id",
         Kind::Text,
         "The id of the query.",
         "5f0c2d9a41b7e386",
     ))],
-    answer: Answered::Data(Shape::Object(&[always("canceled", Shape::Flag)])),
+    answer: ResponseKind::Data(Shape::Object(&[always("canceled", Shape::Flag)])),
 };
 
 pub(super) const STORES: Call = Call {
@@ -59,9 +59,9 @@ pub(super) const STORES: Call = Call {
     verbs: &[Get],
     tag: "status",
     about: "The endpoints and the other ring members, by component, with their labels and last error.",
-    body: Sent::Form,
+    body: BodyKind::Form,
     parameters: &[],
-    answer: Answered::Data(Shape::Map(&Shape::List(&Shape::Object(&[
+    answer: ResponseKind::Data(Shape::Map(&Shape::List(&Shape::Object(&[
         always("name", Shape::Text),
         always("lastCheck", Shape::Text),
         always("lastError", Shape::OrNull(&Shape::Text)),
@@ -76,7 +76,7 @@ pub(super) const QUERY_VERSIONS: Call = Call {
     verbs: &[Get, Post],
     tag: "query",
     about: "For ranges of steps of a range query, versions that change whenever the result may. For caches.",
-    body: Sent::Form,
+    body: BodyKind::Form,
     parameters: &[
         QUERY,
         STEP,
@@ -93,7 +93,7 @@ pub(super) const QUERY_VERSIONS: Call = Call {
         REPLICA_LABELS,
         RESOLUTION,
     ],
-    answer: Answered::Data(Shape::Object(&[
+    answer: ResponseKind::Data(Shape::Object(&[
         always(
             "state",
             Shape::Words(&["exact", "foreign", "unavailable", "unsplittable"]),

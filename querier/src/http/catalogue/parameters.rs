@@ -1,4 +1,4 @@
-//! Parameters that several calls have, and how a row of the table tells of its own.
+//! Parameters shared by several calls, and constructors for parameters.
 
 use super::{Kind, Parameter};
 
@@ -27,7 +27,7 @@ pub(super) const fn repeated(parameter: Parameter) -> Parameter {
     }
 }
 
-/// For what only an earlier answer can give.
+/// For parameters whose value can only come from an earlier response.
 pub(super) const NO_EXAMPLE: &str = "";
 
 pub(super) const QUERY: Parameter = required(parameter(

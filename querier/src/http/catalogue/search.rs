@@ -1,7 +1,7 @@
-//! Rows of the calls that search names. They are experimental in Prometheus, so all of it may change with it.
+//! The catalogue entries of the search API. It is experimental in Prometheus, and may change with it.
 
 use super::{
-    Answered, Call, Kind, Parameter, Sent,
+    ResponseKind, Call, Kind, Parameter, BodyKind,
     Verb::{Get, Post},
     parameters::{DEDUP, END, MATCH, PARTIAL, REPLICA_LABELS, START, parameter, repeated, required},
 };
@@ -67,7 +67,7 @@ pub(super) const METRIC_NAMES: Call = Call {
     tag: "search",
     about: "Searches metric names. Experimental, as in Prometheus; needs --enable-feature=search-api. Each line of \
          the response is JSON: batches of results, then the status and whether there are more.",
-    body: Sent::Form,
+    body: BodyKind::Form,
     parameters: &[
         SEARCH,
         FUZZ_THRESHOLD,
@@ -91,7 +91,7 @@ pub(super) const METRIC_NAMES: Call = Call {
         DEDUP,
         REPLICA_LABELS,
     ],
-    answer: Answered::Raw("application/x-ndjson"),
+    answer: ResponseKind::Raw("application/x-ndjson"),
 };
 
 pub(super) const LABEL_NAMES: Call = Call {

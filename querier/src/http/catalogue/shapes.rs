@@ -1,4 +1,4 @@
-//! The shapes of answers, as far as clients rely on them.
+//! The JSON schemas of responses, as far as clients rely on them.
 
 /// The shape of a JSON value.
 #[derive(Debug, Clone, Copy)]
@@ -7,20 +7,20 @@ pub(in crate::http) enum Shape {
     Integer,
     Number,
     Flag,
-    /// Anything.
+    /// Any value.
     Any,
     List(&'static Shape),
-    /// An object with names that are not known before, and values of one shape.
+    /// An object with arbitrary keys and values of one shape.
     Map(&'static Shape),
     /// An object with these members and no others.
     Object(&'static [Member]),
-    /// A list whose elements have their own shapes.
+    /// A fixed-length list with a shape for each element.
     Tuple(&'static [Shape]),
-    /// One of several.
+    /// One of several shapes.
     Either(&'static [Shape]),
     /// The shape, or null.
     OrNull(&'static Shape),
-    /// One of a few words.
+    /// One of the listed strings.
     Words(&'static [&'static str]),
 }
 
@@ -29,7 +29,7 @@ pub(in crate::http) enum Shape {
 pub(in crate::http) struct Member {
     pub(in crate::http) name: &'static str,
     pub(in crate::http) shape: Shape,
-    /// Whether it is always there.
+    /// Whether the member is always present.
     pub(in crate::http) always: bool,
 }
 
@@ -53,10 +53,10 @@ pub(super) const TEXTS: Shape = Shape::List(&Shape::Text);
 
 pub(super) const LABELS: Shape = Shape::Map(&Shape::Text);
 
-/// The labels of series.
+/// A list of label sets.
 pub(super) const SERIES: Shape = Shape::List(&LABELS);
 
-/// An error.
+/// An error response.
 pub(in crate::http) const ERROR: Shape = Shape::Object(&[
     always("status", Shape::Words(&["error"])),
     always(
@@ -73,7 +73,7 @@ pub(in crate::http) const ERROR: Shape = Shape::Object(&[
     always("error", Shape::Text),
 ]);
 
-/// A bucket of a native histogram: which ends belong to it, lower end, upper end, count.
+/// A native histogram bucket: boundary rule, lower bound, upper bound and count.
 const BUCKET: Shape = Shape::Tuple(&[Shape::Integer, Shape::Text, Shape::Text, Shape::Text]);
 
 const HISTOGRAM: Shape = Shape::Object(&[
@@ -82,7 +82,7 @@ const HISTOGRAM: Shape = Shape::Object(&[
     sometimes("buckets", Shape::List(&BUCKET)),
 ]);
 
-/// Seconds and a number as text.
+/// A timestamp in seconds, and a value as a string.
 const POINT: Shape = Shape::Tuple(&[Shape::Number, Shape::Text]);
 
 const HISTOGRAM_POINT: Shape = Shape::Tuple(&[Shape::Number, HISTOGRAM]);
@@ -198,11 +198,11 @@ const VECTOR: [Member; 4] = result(&["vector"], &Shape::List(&VECTOR_SAMPLE));
 const MATRIX: [Member; 4] = result(&["matrix"], &Shape::List(&MATRIX_SERIES));
 const SCALAR: [Member; 4] = result(&["scalar", "string"], &POINT);
 
-/// The value of an instant query.
+/// The result of an instant query.
 pub(super) const VALUE: Shape =
     Shape::Either(&[Shape::Object(&VECTOR), Shape::Object(&MATRIX), Shape::Object(&SCALAR)]);
 
-/// The value of a range query.
+/// The result of a range query.
 pub(super) const RANGE: Shape = Shape::Object(&MATRIX);
 
 const EXEMPLAR: Shape = Shape::Object(&[

@@ -1,32 +1,32 @@
-//! In which form a scraper wants to have its answer: what `Accept` says, read as Prometheus reads it.
+//! Negotiates the exposition format from the `Accept` header, as Prometheus does.
 
 use proto::exposition;
 use std::borrow::Cow;
 
-/// How the answer is written.
+/// The exposition format and name escaping of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Format {
     pub(super) form: Form,
     pub(super) escaping: Escaping,
 }
 
-/// What becomes of names with characters outside the old alphabet; names within it stay as they are.
+/// How names with characters outside the legacy character set are escaped. Legacy names are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Escaping {
-    /// They are written in quotes.
+    /// No escaping: such names are quoted.
     None,
-    /// Underscores stand for such characters.
+    /// Each invalid character becomes an underscore.
     Underscores,
-    /// The same, two for each, and `_dot_` for a dot.
+    /// A dot becomes `_dot_`; other invalid characters and `_` become two underscores.
     Dots,
-    /// Numbers stand for them, so that the name can be told from the result.
+    /// Each invalid character becomes its code point, so that the escaping is reversible.
     Values,
 }
 
 impl Escaping {
     const ALL: [Self; 4] = [Self::None, Self::Underscores, Self::Dots, Self::Values];
 
-    /// Its name in content types.
+    /// Returns the scheme's name in content types.
     fn name(self) -> &'static str {
         match self {
             Self::None => "allow-utf-8",
@@ -41,7 +41,7 @@ impl Escaping {
         named.unwrap_or(Self::Underscores)
     }
 
-    /// Appends a character of a name that has others than it may; `fits` if this is none of those.
+    /// Appends one character of a name that needs escaping; `fits` says whether the character is valid.
     fn push(self, letter: char, fits: bool, out: &mut String) {
         match self {
             Self::Underscores => out.push(if fits { letter } else { '_' }),
@@ -56,19 +56,19 @@ impl Escaping {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// Text 0.0.4, which everybody reads.
+    /// Text 0.0.4, which every scraper reads.
     Text,
-    /// Text 1.0.0: the same, with names in quotes where they need them.
+    /// Text 1.0.0, which also allows quoted names.
     Text1,
-    /// Protobuf, the only form with native histograms.
+    /// Protobuf, the only format with native histograms.
     Protobuf,
 }
 
 impl Format {
-    /// The first form that a scraper wants most and that we write; text for one that names none.
+    /// Returns the supported format with the highest weight in `accept`; text 0.0.4 if there is none.
     pub(super) fn wanted(accept: &str) -> Self {
         let mut wanted: Vec<(f64, Self)> = accept.split(',').filter_map(Self::of_range).collect();
-        // Stable, so among equals the order of the header counts.
+        // The sort is stable, so ties keep the order of the header.
         wanted.sort_by(|a, b| b.0.total_cmp(&a.0));
         wanted.first().map_or(
             Self {
@@ -79,7 +79,7 @@ impl Format {
         )
     }
 
-    /// One media range with its weight, if it names a form that we write.
+    /// Parses one media range into its weight and format; `None` if it is unsupported.
     fn of_range(range: &str) -> Option<(f64, Self)> {
         let mut parts = range.split(';').map(str::trim);
         let media_type = parts.next()?;
@@ -109,7 +109,7 @@ impl Format {
         (weight > 0.0).then_some((weight, Self { form, escaping }))
     }
 
-    /// The content type of the answer.
+    /// Returns the content type of the response.
     pub(super) fn content_type(self) -> String {
         let form = match self.form {
             Form::Text => "text/plain; version=0.0.4; charset=utf-8",
@@ -119,7 +119,7 @@ impl Format {
         format!("{form}; escaping={}", self.escaping.name())
     }
 
-    /// The name as it is written; metrics may have colons.
+    /// Escapes a name. Metric names may contain colons.
     pub(super) fn name(self, name: &str, is_metric: bool) -> Cow<'_, str> {
         let fits = |(index, c): (usize, char)| {
             c == '_' || c.is_ascii_alphabetic() || (index > 0 && c.is_ascii_digit()) || (is_metric && c == ':')
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scrapers_get_what_they_want_most() {
+    fn format_with_the_highest_accept_weight_is_chosen() {
         let protobuf = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
         let check = |accept: &str, form, escaping| {
             assert_eq!(Format::wanted(accept), Format { form, escaping }, "{accept}");
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn names_outside_the_old_alphabet_are_written_as_the_scraper_wants() {
+    fn non_legacy_names_use_the_requested_escaping() {
         let underscores = [
             ("up", true, "up"),
             ("a:b", true, "a:b"),
@@ -184,7 +184,7 @@ mod tests {
             ("9.é", true, "___"),
             ("x.y", true, "x_y"),
         ];
-        // As Prometheus writes them.
+        // The expected values are those that Prometheus writes.
         let dots = [
             ("plain_name", true, "plain_name"),
             ("9x:y", true, "__x:y"),

@@ -1,4 +1,4 @@
-//! Writing newest samples, as text and as protobuf.
+//! Encodes federated samples as text and as protobuf.
 
 use super::{Newest, format::Format};
 use model::label::{Labels, METRIC_NAME, is_legacy_metric_name, is_legacy_name};
@@ -9,7 +9,8 @@ use promql::{
 use proto::exposition::{Kind, LabelPair, Metric, MetricFamily, Untyped};
 use std::borrow::Cow;
 
-/// All labels but the name, as they are written. A series without `instance` says so, or the scraper would add its own.
+/// Returns all labels except the metric name, escaped. A missing `instance` is written as empty, or the scraper would
+/// add its own.
 fn labels_of(labels: &Labels, format: Format) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     let missing = labels.get("instance").is_none().then_some(("instance", ""));
     let others = labels.iter().filter(|(name, _)| *name != METRIC_NAME);
@@ -18,7 +19,7 @@ fn labels_of(labels: &Labels, format: Format) -> impl Iterator<Item = (Cow<'_, s
         .map(move |(name, value)| (format.name(name, false), value))
 }
 
-/// Text of samples that are ordered by name. It has no native histograms; how many are left out is told at its end.
+/// Encodes samples, ordered by name, as text. Native histograms are omitted and counted in a final comment.
 pub(super) fn text(newest: &[Newest], format: Format) -> Vec<u8> {
     let mut out = Vec::new();
     let (mut family, mut left_out) = (Cow::from(""), 0);
@@ -63,7 +64,7 @@ pub(super) fn text(newest: &[Newest], format: Format) -> Vec<u8> {
     out
 }
 
-/// A name as it is, or in quotes as values always are.
+/// Appends a name or label value, quoted and escaped if `is_quoted`.
 fn write_name(out: &mut Vec<u8>, name: &str, is_quoted: bool) {
     if !is_quoted {
         return out.extend_from_slice(name.as_bytes());
@@ -80,8 +81,8 @@ fn write_name(out: &mut Vec<u8>, name: &str, is_quoted: bool) {
     out.push(b'"');
 }
 
-/// Families of samples that are ordered by name, each behind its length. A family ends where the kind of its samples changes, as in
-/// Prometheus; its parser takes a second family of the same name.
+/// Encodes samples, ordered by name, as length-delimited metric families. As in Prometheus, a new family starts where
+/// the sample type changes; its parser accepts a repeated family name.
 pub(super) fn protobuf(newest: &[Newest], format: Format) -> Vec<u8> {
     let kind = |newest: &Newest| match &newest.value {
         Point::Float(_) => Kind::Untyped,

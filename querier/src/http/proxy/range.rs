@@ -13,7 +13,7 @@ use crate::{
     http::{
         answer::ApiError,
         merged::{self, is_no_store},
-        params::Asked,
+        params::ApiRequest,
         query::range_of,
         time::NANOSECONDS,
     },
@@ -56,7 +56,7 @@ const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 /// Memory for each byte of a response while it is cut: the cells, and the positions of a series's points.
 const CUT_BYTES_PER_BYTE: usize = 2;
 
-pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked: Asked) -> Result<Response, ApiError> {
+pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked: ApiRequest) -> Result<Response, ApiError> {
     let headers = |is_shared| {
         let mut headers = proxy.forwarded(&asked.headers, is_shared);
         // Only JSON can be merged, and the form is encoded anew.
@@ -110,7 +110,7 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
 
 struct Remote<'a> {
     proxy: &'a Proxy,
-    asked: &'a Asked,
+    asked: &'a ApiRequest,
     method: Method,
     headers: HeaderMap,
     /// Whether the downstream has accepted a part of this request.
@@ -271,7 +271,7 @@ struct Envelope<D> {
     warnings: Vec<String>,
     #[serde(default)]
     infos: Vec<String>,
-    /// VictoriaMetrics.
+    /// VictoriaMetrics's flag for a partial response.
     #[serde(default, rename = "isPartial")]
     is_partial: bool,
 }
@@ -280,7 +280,7 @@ struct Envelope<D> {
 struct Matrix<'a> {
     #[serde(rename = "resultType")]
     kind: &'a str,
-    /// Each series is parsed when its turn comes, which bounds the memory.
+    /// Each series is parsed only when it is needed, which bounds the memory.
     #[serde(borrow)]
     result: Vec<&'a RawValue>,
 }

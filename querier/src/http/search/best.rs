@@ -1,44 +1,44 @@
-//! Keeps the best of very many names in the room of a few.
+//! Selects the top results among many names in bounded memory.
 
 use std::cmp::Ordering;
 
-/// A name that fits.
+/// A matching name with its score.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Found {
     pub(super) name: String,
-    /// From 0 to 1.
+    /// The score, from 0 to 1.
     pub(super) score: f64,
 }
 
-/// What comes first.
+/// The sort order of results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Order {
-    /// Whether by score, or else by name.
+    /// Whether to sort by score rather than by name.
     pub(super) by_score: bool,
     pub(super) descending: bool,
 }
 
 impl Order {
     fn compare(self, a: &Found, b: &Found) -> Ordering {
-        let turned = |ordering: Ordering| if self.descending { ordering.reverse() } else { ordering };
+        let directed = |ordering: Ordering| if self.descending { ordering.reverse() } else { ordering };
         match self.by_score {
-            true => turned(a.score.total_cmp(&b.score)).then_with(|| a.name.cmp(&b.name)),
-            false => turned(a.name.cmp(&b.name)),
+            true => directed(a.score.total_cmp(&b.score)).then_with(|| a.name.cmp(&b.name)),
+            false => directed(a.name.cmp(&b.name)),
         }
     }
 }
 
-/// The first of all names that it is given.
+/// Keeps the first `wanted` names in sort order.
 pub(super) struct Best {
     order: Order,
     wanted: usize,
-    /// At most twice as many as are wanted, so that choosing among them costs little for each.
+    /// At most twice `wanted` candidates, so that selection takes amortised constant time per name.
     kept: Vec<Found>,
     some_left_out: bool,
 }
 
 impl Best {
-    /// Keeps `wanted` names, at least one.
+    /// Creates a selector that keeps `wanted` names, at least one.
     pub(super) fn new(order: Order, wanted: usize) -> Self {
         Self {
             order,
@@ -65,7 +65,7 @@ impl Best {
         }
     }
 
-    /// The names in order, and whether there were others.
+    /// Returns the kept names in order, and whether any were dropped.
     pub(super) fn finish(mut self) -> (Vec<Found>, bool) {
         self.choose();
         self.kept.sort_unstable_by(|a, b| self.order.compare(a, b));
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_are_those_that_sorting_everything_puts_first() {
+    fn top_results_equal_the_prefix_of_a_full_sort() {
         let all: Vec<Found> = (0..1000)
             .map(|index: u32| Found {
                 name: format!("{:03}", index * 377 % 1000),

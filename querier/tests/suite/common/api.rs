@@ -1,4 +1,4 @@
-//! The API without sockets: requests go straight into the router.
+//! Calls the API without sockets, by passing requests straight to the router.
 
 use super::{Memory, NOW, Tenants, env};
 use axum::{
@@ -20,10 +20,10 @@ use serde_json::Value;
 use std::sync::Arc;
 use tower::ServiceExt;
 
-/// What the process says about itself in the tests.
+/// A fixed `StatusProvider` for the tests.
 #[derive(Default)]
 pub struct Status {
-    /// Who administers, when that is switched on.
+    /// The admin handler, if the admin API is enabled.
     pub admin: Option<Arc<dyn Administer>>,
 }
 
@@ -81,12 +81,12 @@ impl StatusProvider for Status {
     }
 }
 
-/// A router over a source, and what a test wants of it.
+/// A test client for the API over one source.
 pub struct Api {
     pub router: Router,
 }
 
-/// An answer.
+/// A buffered HTTP response.
 #[derive(Debug)]
 pub struct Reply {
     pub status: StatusCode,
@@ -161,7 +161,7 @@ impl Reply {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
-    /// The data of a success.
+    /// Asserts success and returns the `data` member.
     pub fn data(&self) -> Value {
         assert_eq!(self.status, StatusCode::OK, "{}", self.text());
         assert_eq!(self.headers["content-type"], "application/json");
@@ -170,12 +170,12 @@ impl Reply {
         json["data"].take()
     }
 
-    /// The exact text of a success.
+    /// Asserts success with exactly this body.
     pub fn is(&self, expected: &str) {
         assert_eq!((self.status, self.text()), (StatusCode::OK, expected));
     }
 
-    /// The whole of an error: status code, type, text.
+    /// Asserts an error with exactly this status code, type and text.
     pub fn fails(&self, status: u16, kind: &str, text: &str) {
         let quoted = serde_json::to_string(text).unwrap();
         let quoted = quoted
@@ -187,7 +187,7 @@ impl Reply {
     }
 }
 
-/// Percent-encoding of everything that is not a letter or digit.
+/// Encodes `text` as a form value.
 pub fn encoded(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }

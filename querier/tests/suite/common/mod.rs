@@ -1,4 +1,4 @@
-//! A world in memory for the tests: samples of tenants, sources that fail or are slow, and an environment without files.
+//! In-memory test fixtures: tenants' samples, failing and slow sources, and an environment without files.
 #![allow(dead_code, unreachable_pub, reason = "each test program uses its own part of it")]
 
 pub mod api;
@@ -33,32 +33,32 @@ use std::{
 /// The wall clock of the tests: 2024-03-01T00:00:00Z.
 pub const NOW: Timestamp = 1_709_251_200_000;
 
-/// Samples of one tenant, and how the source behaves.
+/// An in-memory source for one tenant, with configurable faults.
 #[derive(Clone, Default)]
 pub struct Memory {
     pub series: BTreeMap<Labels, SampleBuffer>,
     pub exemplars: Vec<ExemplarSeries>,
     pub metadata: Vec<Metadata>,
-    /// Every call fails with it.
+    /// An error that every call returns.
     pub error: Option<SelectError>,
-    /// The answer breaks off with it after the first batch.
+    /// An error that ends a series stream after its first batch.
     pub late_error: Option<SelectError>,
-    /// The answer never ends.
+    /// Whether a series stream hangs instead of ending.
     pub late_silence: bool,
-    /// Every call takes so long.
+    /// The delay of every call.
     pub delay: Duration,
     pub warnings: Vec<String>,
-    /// Series in a batch.
+    /// The number of series per batch.
     pub batch: usize,
-    /// Gives series in reverse.
+    /// Whether series are returned in reverse order.
     pub unsorted: bool,
-    /// Knows identities.
+    /// Whether the source supports `select_identified`.
     pub identified: bool,
-    /// Reading the samples of a series panics.
+    /// Whether reading the samples of a series panics.
     pub broken_code: bool,
-    /// So does the first answer's alone, with this error instead of a panic.
+    /// An error returned when samples are read, in the first response only.
     pub damage: Option<SelectError>,
-    /// Calls of `select` so far.
+    /// The number of `select` calls so far.
     pub calls: Arc<AtomicUsize>,
 }
 
@@ -119,7 +119,7 @@ impl Memory {
         }
     }
 
-    /// This source for the default tenant.
+    /// Returns this source as the data of the default tenant.
     pub fn shared(self) -> Arc<dyn SelectTenants> {
         Arc::new(Tenants::default().with(Tenant::default(), self))
     }
@@ -161,7 +161,7 @@ impl Memory {
     }
 }
 
-/// A small fleet: two nodes that are up, a counter with an exemplar, something long gone, names beyond the old alphabet.
+/// Returns a small data set: two `up` series, a counter with an exemplar, a day-old series and UTF-8 names.
 pub fn fleet() -> Memory {
     let at = NOW - 30_000;
     Memory::new()
@@ -193,7 +193,7 @@ pub fn fleet() -> Memory {
         )
 }
 
-/// Ten minutes of two nodes, and values that JSON has no numbers for.
+/// Returns ten minutes of two `up` series, and special values such as NaN and infinity.
 pub fn ten_minutes() -> Memory {
     let samples: Vec<_> = (0..40)
         .map(|index| (NOW - 600_000 + index * 15_000, index as f64))
@@ -206,7 +206,7 @@ pub fn ten_minutes() -> Memory {
         .floats(&[("__name__", "odd"), ("kind", "small")], &[(NOW, 1e-7)])
 }
 
-/// Samples that lie in a buffer already.
+/// Samples that are already decoded.
 pub struct Held(pub SampleBuffer);
 
 impl Samples for Held {
@@ -232,7 +232,7 @@ impl Samples for Held {
     }
 }
 
-/// Samples that nobody can read: an error, or else a panic.
+/// Samples whose reads fail with the given error, or panic if there is none.
 struct Unreadable(Option<SelectError>);
 
 impl Samples for Unreadable {
@@ -267,7 +267,7 @@ impl SeriesSet for Batches {
     }
 }
 
-/// Series with identities, the labels that were hinted at shown.
+/// A series set with identities, which keeps only the hinted labels.
 struct Identified {
     set: Batches,
     key: u64,
@@ -419,7 +419,7 @@ impl Select for Memory {
     }
 }
 
-/// A source for each tenant.
+/// One source per tenant.
 #[derive(Default)]
 pub struct Tenants {
     tenants: BTreeMap<Tenant, Arc<Memory>>,
@@ -445,7 +445,7 @@ impl SelectTenants for Tenants {
     }
 }
 
-/// All of an answer: labels, samples, warnings.
+/// Reads all series of a set with their samples.
 pub async fn collect(set: &mut dyn SeriesSet) -> Result<Vec<(Labels, SampleBuffer)>, SelectError> {
     let mut all = Vec::new();
     while let Some(batch) = set.next().await {
@@ -460,7 +460,7 @@ pub async fn collect(set: &mut dyn SeriesSet) -> Result<Vec<(Labels, SampleBuffe
     Ok(all)
 }
 
-/// An answer that is at hand.
+/// Returns a series set over data in memory.
 pub fn ready(series: Vec<(Labels, SampleBuffer)>) -> Box<dyn SeriesSet> {
     let series = series.into_iter().map(|(labels, samples)| Series {
         labels,
@@ -469,7 +469,7 @@ pub fn ready(series: Vec<(Labels, SampleBuffer)>) -> Box<dyn SeriesSet> {
     Box::new(ReadySet::new(series.collect(), Vec::new()))
 }
 
-/// An environment whose wall clock stands at [`NOW`]; durations are real, files do not exist.
+/// Returns an environment with the wall clock fixed at [`NOW`], real timers and no file system.
 pub fn env() -> Env {
     Env {
         clock: TestClock::new(NOW),

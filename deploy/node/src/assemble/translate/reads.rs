@@ -58,7 +58,7 @@ pub(in crate::assemble) fn read_quota(settings: &Settings, env: &Env) -> Arc<Quo
     Quota::new(env.memory(), Consumer::Reads, wanted)
 }
 
-/// Samples that all queries may hold together.
+/// Returns the maximum number of samples that all queries together may hold.
 pub(in crate::assemble) fn samples_together_max(settings: &Settings, env: &Env) -> usize {
     match settings.query_max_samples_together {
         0 => (env.memory().share(Consumer::Reads) / SAMPLE_BYTES).max(samples_wanted(settings)),

@@ -8,7 +8,7 @@ use model::{env::Env, external::COPY_LABEL, memory::Consumer};
 use receiver::ReceiverSettings;
 use std::{sync::Arc, time::Duration};
 
-/// What a power loss may take under `--wal.sync interval`.
+/// The fsync interval under `--wal.sync interval`, and so the most that a power loss can lose.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {

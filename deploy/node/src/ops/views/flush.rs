@@ -14,7 +14,7 @@ use std::{
 use storage::bucket::UndoBlocks;
 use ulid::Ulid;
 
-/// A cut writes and uploads everything that is in memory.
+/// Generous, because a cut writes and uploads the whole head.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const STAGING_TIMEOUT: Duration = Duration::from_secs(4 * 60);
@@ -52,7 +52,7 @@ pub(crate) struct Flushed {
     pub(crate) undo: BTreeMap<Ulid, UndoBlocks>,
     /// Why the bucket may lack acknowledged samples.
     pub(crate) problems: Vec<String>,
-    /// Failures that copies make up for, and processes outside the ring.
+    /// Failures that other replicas make up for, and failures of processes outside the ring.
     pub(crate) warnings: Vec<String>,
     /// The content of `--limits.file`.
     pub(crate) limits_file: Option<String>,

@@ -1,7 +1,7 @@
 //! The web configuration file in Prometheus's format, extended by `bearer_tokens`, `client_certificates` and roles.
 //!
-//! Files that it names lie beside it unless their path is absolute. All of them are looked at again and again, so that certificates can be
-//! exchanged while the process runs.
+//! Relative paths are resolved against the file's directory. The file and those it names are polled for changes, so
+//! that certificates can be rotated without a restart.
 
 use super::{
     credentials::{self, Certificate, Token, User},
@@ -68,7 +68,7 @@ pub struct Web {
 }
 
 impl Web {
-    /// Without a file: plain HTTP for everybody.
+    /// Returns the configuration used without a file: plain HTTP and no authentication.
     pub fn open() -> Arc<Self> {
         Arc::default()
     }
@@ -86,10 +86,10 @@ impl Web {
         self.denied.get_or_create_owned(&[("reason", reason.label())])
     }
 
-    /// Follows a file and those that it names.
+    /// Loads the file at `path`, and reloads it whenever it or a file it names changes.
     pub fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<Arc<Self>> {
         let web = Self::open();
-        let (told, world) = (Arc::clone(&web), files.env.clone());
+        let (target, reload_env) = (Arc::clone(&web), files.env.clone());
         let file = path.clone();
         let read = move |env: &Env| {
             let text = reload::read(env, &file)?;
@@ -100,18 +100,18 @@ impl Web {
             read_all(env, text, &file, named)
         };
         let apply = move |text: &str| {
-            let access = access(without_digest(text), &path, &world).with_context(|| path.display().to_string())?;
-            let previous = told.access();
+            let access = access(without_digest(text), &path, &reload_env).with_context(|| path.display().to_string())?;
+            let previous = target.access();
             access.protections.ensure_keeps(previous.protections)?;
             access.users.ensure_keeps_restrictions(&previous.users)?;
-            *told.current.write() = Arc::new(access);
+            *target.current.write() = Arc::new(access);
             Ok(())
         };
         files.follow("web configuration", read, apply)?;
         Ok(web)
     }
 
-    /// What is in force now.
+    /// Returns the current configuration.
     pub fn access(&self) -> Arc<Access> {
         Arc::clone(&self.current.read())
     }
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_web_config_errors_name_the_problem_without_secrets() {
         let env = crate::env::real(tokio::runtime::Runtime::new().unwrap().handle().clone());
         for (text, phrase) in [
             ("basic_auth_users: {a: secret}", "no bcrypt hash"),

@@ -44,7 +44,7 @@ enum Credentials {
 }
 
 impl Guard {
-    /// As a layer of the router.
+    /// The middleware function: runs `next` if the request is allowed, and responds with the denial otherwise.
     pub async fn stand(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
         let (access, permission, mut grants) = (guard.web.access(), Permission::of(&request), Vec::new());
         let admitted = guard.admit(&mut request, &access, permission, &mut grants).await;

@@ -1,7 +1,7 @@
 //! Looks up the grant of a password, a token or a client certificate.
 //!
-//! Checking a bcrypt hash costs some fifty milliseconds of a core on purpose. What was found right is therefore remembered, under a hash of
-//! its own, and few checks run at the same time, so that wrong guesses cannot take the machine away from those who know.
+//! A bcrypt check takes about 50 ms of CPU by design. Verified passwords are therefore cached by their SHA-256 digest,
+//! and only one check runs at a time, so that wrong guesses cannot starve legitimate clients.
 
 use super::{Field, grant::Grant};
 use crate::server::tls::certificate::Names;
@@ -15,10 +15,10 @@ use std::{
     sync::Arc,
 };
 
-/// Passwords found right that are remembered.
-const REMEMBERED_MAX: usize = 1_000;
+/// The capacity of the cache of verified passwords.
+const VERIFIED_MAX: usize = 1_000;
 
-/// Longer user names and passwords are wrong without a look; bcrypt itself reads only 72 bytes.
+/// Longer user names and passwords are rejected without a check; bcrypt reads only 72 bytes anyway.
 const CREDENTIAL_BYTES_MAX: usize = 1_024;
 
 type Sum = [u8; 32];
@@ -39,7 +39,7 @@ pub(super) struct Users {
     /// bcrypt hashes by user name.
     pub(super) passwords: HashMap<String, Secret>,
     grants: HashMap<Identity, Grant>,
-    right: Mutex<HashSet<Sum>>,
+    verified: Mutex<HashSet<Sum>>,
     /// Held during a bcrypt check.
     checking: tokio::sync::Mutex<()>,
 }
@@ -87,42 +87,42 @@ impl Users {
     }
 
     pub(super) async fn user(&self, user: &str, password: &Secret, spawn: &dyn Spawn) -> Option<&Grant> {
-        let is_right = self.is_right(user, password.expose(), spawn).await;
-        self.grants.get(&Identity::User(user.to_owned())).filter(|_| is_right)
+        let is_correct = self.is_correct(user, password.expose(), spawn).await;
+        self.grants.get(&Identity::User(user.to_owned())).filter(|_| is_correct)
     }
 
-    /// Whether the password is that of the user.
-    async fn is_right(&self, user: &str, password: &str, spawn: &dyn Spawn) -> bool {
+    /// Returns whether `password` is correct for `user`.
+    async fn is_correct(&self, user: &str, password: &str, spawn: &dyn Spawn) -> bool {
         if user.len() > CREDENTIAL_BYTES_MAX || password.len() > CREDENTIAL_BYTES_MAX {
             return false;
         }
-        // An unknown user takes as long as a known one with a wrong password.
+        // Check an unknown user against some other hash, so that timing does not reveal which users exist.
         let known = self.passwords.get(user);
         let Some(hash) = known.or_else(|| self.passwords.values().next()).cloned() else {
             return false;
         };
         let key = sum(&[user.as_bytes(), password.as_bytes(), hash.expose().as_bytes()]);
-        if known.is_some() && self.right.lock().contains(&key) {
+        if known.is_some() && self.verified.lock().contains(&key) {
             return true;
         }
         let _checking = self.checking.lock().await;
-        let is_right = Arc::new(Mutex::new(false));
-        let (told, password) = (Arc::clone(&is_right), password.to_owned());
-        let check = move || *told.lock() = bcrypt::verify(password, hash.expose()).unwrap_or(false);
+        let is_correct = Arc::new(Mutex::new(false));
+        let (result, password) = (Arc::clone(&is_correct), password.to_owned());
+        let check = move || *result.lock() = bcrypt::verify(password, hash.expose()).unwrap_or(false);
         spawn.blocking("bcrypt", Box::new(check)).await;
-        let is_right = *is_right.lock() && known.is_some();
-        if is_right {
-            let mut right = self.right.lock();
-            if right.len() >= REMEMBERED_MAX {
-                right.clear();
+        let is_correct = *is_correct.lock() && known.is_some();
+        if is_correct {
+            let mut verified = self.verified.lock();
+            if verified.len() >= VERIFIED_MAX {
+                verified.clear();
             }
-            right.insert(key);
+            verified.insert(key);
         }
-        is_right
+        is_correct
     }
 }
 
-/// A hash of texts, each with its length, so that no two lists of texts meet.
+/// Returns the SHA-256 digest of `texts`. Several texts are length-prefixed, so that their boundaries are unambiguous.
 pub(super) fn sum(texts: &[&[u8]]) -> Sum {
     let mut hash = Sha256::new();
     match texts {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-/// A field of the subject.
+/// A field of the certificate's subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Field {
     /// `CN`
@@ -15,7 +15,7 @@ pub enum Field {
 }
 
 impl Field {
-    /// The field by the name that Thanos uses.
+    /// Returns the field that Thanos calls `name`.
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "commonName" => Some(Field::CommonName),

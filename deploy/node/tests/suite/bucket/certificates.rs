@@ -1,4 +1,4 @@
-//! Buckets behind TLS: whom they trust, and what they want to see of who asks.
+//! Tests of buckets behind TLS: server verification and client certificates.
 
 use crate::bucket::{
     requests::exchange,
@@ -23,7 +23,7 @@ use tokio_rustls::{TlsAcceptor, rustls::ServerConfig, server::TlsStream};
 
 const KEYS: &str = "access_key: me, secret_key: s, region: here, max_retries: 1";
 
-/// Connections that speak TLS.
+/// A listener that accepts TLS connections.
 struct Secure {
     listener: TcpListener,
     acceptor: TlsAcceptor,
@@ -36,7 +36,7 @@ impl axum::serve::Listener for Secure {
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         loop {
             let (stream, peer) = self.listener.accept().await.unwrap();
-            // Whoever does not trust the certificate hangs up.
+            // A client that distrusts the certificate aborts the handshake.
             if let Ok(stream) = self.acceptor.accept(stream).await {
                 return (stream, peer);
             }
@@ -48,7 +48,7 @@ impl axum::serve::Listener for Secure {
     }
 }
 
-/// Makes an authority, a certificate of this machine, and one of a client with a key that is not its own beside; false without openssl.
+/// Creates a CA, a server certificate for 127.0.0.1 and a client certificate. Returns false without openssl.
 fn certificates(dir: &Path) -> bool {
     let new = "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     let sign = "x509 -req -CA ca.pem -CAkey ca.key -CAcreateserial -days 2";
@@ -56,7 +56,7 @@ fn certificates(dir: &Path) -> bool {
         format!("{new} -x509 -days 2 -subj /CN=authority -keyout ca.key -out ca.pem"),
         format!("{new} -subj /CN=store -addext subjectAltName=IP:127.0.0.1 -keyout store.key -out store.csr"),
         format!("{sign} -in store.csr -copy_extensions copy -out store.pem"),
-        // With an extension, since certificates of the first version, which have none, are trusted by nobody.
+        // Add an extension: without one, openssl writes an X.509 v1 certificate, which is rejected.
         format!("{new} -subj /CN=narthex -addext extendedKeyUsage=clientAuth -keyout client.key -out client.csr"),
         format!("{sign} -in client.csr -copy_extensions copy -out client.pem"),
     ];
@@ -71,13 +71,13 @@ fn certificates(dir: &Path) -> bool {
     made
 }
 
-/// A server with the certificate in `dir`; with `asks` it lets nobody in who shows none of the same authority.
-async fn secure(dir: &Path, asks: bool) -> S3 {
+/// Starts a server with the certificate in `dir`. With `requires_client_cert`, clients need one from the same CA.
+async fn secure(dir: &Path, requires_client_cert: bool) -> S3 {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let read = |file: &str| Disk.read(&dir.join(file)).unwrap();
     let certificate = |file| CertificateDer::from_pem_slice(&read(file)).unwrap();
     let key = PrivateKeyDer::from_pem_slice(&read("store.key")).unwrap();
-    let config = match asks {
+    let config = match requires_client_cert {
         true => {
             let mut roots = RootCertStore::empty();
             roots.add(certificate("ca.pem")).unwrap();
@@ -92,7 +92,7 @@ async fn secure(dir: &Path, asks: bool) -> S3 {
     S3::start_on(Secure { listener, acceptor }, address)
 }
 
-/// How a put through `document` fails.
+/// Returns the error of a PUT to the bucket configured by `document`.
 async fn refusal(document: &str) -> String {
     let put = open(document)
         .put(&ObjectPath::from("o"), PutPayload::from_static(b"x"))
@@ -101,7 +101,7 @@ async fn refusal(document: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_with_a_certificate_of_its_own_authority_is_trusted_when_told() {
+async fn private_ca_is_trusted_only_when_configured() {
     let dir = tempfile::tempdir().unwrap();
     if !certificates(dir.path()) {
         return;
@@ -120,7 +120,7 @@ async fn a_store_with_a_certificate_of_its_own_authority_is_trusted_when_told() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_wants_to_know_who_asks_is_shown_a_certificate() {
+async fn client_certificate_is_sent_to_a_store_that_requires_one() {
     let dir = tempfile::tempdir().unwrap();
     if !certificates(dir.path()) {
         return;
@@ -142,7 +142,7 @@ async fn a_store_that_wants_to_know_who_asks_is_shown_a_certificate() {
     exchange(&server, &shown("client.pem", "client.key")).await;
     let seen = server.requests();
     let refused = refusal(&document("")).await;
-    // The refusal comes behind the handshake: who sends at once may see only that the connection ends.
+    // The rejection follows the handshake, so a client that sends at once may see only a closed connection.
     let is_refusal = ["CertificateRequired", "connection was not ready"].map(|sign| refused.contains(sign));
     assert!(is_refusal.contains(&true), "{refused}");
     assert_eq!(server.requests(), seen, "nobody else gets through");

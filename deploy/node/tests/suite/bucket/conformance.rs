@@ -1,4 +1,4 @@
-//! One list of checks that every kind of bucket must pass, run against each that is at hand.
+//! A conformance suite that runs against every available kind of bucket.
 
 use crate::bucket::{
     server::S3,
@@ -17,7 +17,7 @@ use storage::{
     disk::Disk,
 };
 
-/// Passes when the condition holds, else is counted and told.
+/// Counts the checks that pass and collects the names of those that fail.
 struct Suite {
     name: &'static str,
     passed: usize,
@@ -134,7 +134,7 @@ async fn marks(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) -> a
 }
 
 async fn objects(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) -> anyhow::Result<()> {
-    // A segment that goes in parts.
+    // Add a segment large enough for a multipart upload.
     let (ulid, block) = write_block(&dir.join("local"), 3);
     let mut large: Vec<u8> = (0..20u32 << 20)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
@@ -156,7 +156,7 @@ async fn objects(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) ->
     );
     delete_block(&**store, ulid).await?;
 
-    // More objects than a page of a listing holds.
+    // Create more objects than fit in one page of a listing.
     let puts = (0..1100).map(|index| {
         let path = ObjectPath::from(format!("{}/chunks/{index:06}", ulid::Ulid::from_parts(9, 9)));
         async move { store.put(&path, PutPayload::from_static(b"x")).await.map(drop) }
@@ -176,20 +176,20 @@ async fn objects(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_is_a_bucket() {
+async fn filesystem_bucket_conforms() {
     let dir = tempfile::tempdir().unwrap();
     let document = format!("type: FILESYSTEM\nconfig: {{directory: '{}'}}\n", dir.path().display());
     run("filesystem", open(&document)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_test_server_is_a_bucket() {
+async fn mock_s3_server_conforms() {
     let server = S3::start().await;
     run("test server", open(&server.document())).await;
     assert!(server.requests() > 1000);
 }
 
-/// Starts a server where it is at hand, and runs the suite on its bucket.
+/// Starts a server of this kind, if installed, and runs the suite on its bucket.
 async fn run_on(kind: Kind) {
     let dir = tempfile::tempdir().unwrap();
     match s3::start(kind, dir.path()).unwrap() {
@@ -202,23 +202,23 @@ async fn run_on(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn moto_is_a_bucket() {
+async fn moto_conforms() {
     run_on(Kind::Moto).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garage_is_a_bucket() {
+async fn garage_conforms() {
     run_on(Kind::Garage).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s3s_is_a_bucket() {
+async fn s3s_conforms() {
     run_on(Kind::S3s).await;
 }
 
 /// SeaweedFS verifies signatures and checksums, so it also runs the settings that rewrite requests.
 #[tokio::test(flavor = "multi_thread")]
-async fn seaweedfs_is_a_bucket() {
+async fn seaweedfs_conforms() {
     let dir = tempfile::tempdir().unwrap();
     let Some(bucket) = s3::seaweedfs(dir.path()).unwrap() else {
         return eprintln!("SKIPPED: there is no weed in PATH; NARTHEX_WEED may name it");

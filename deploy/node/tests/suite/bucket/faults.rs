@@ -1,5 +1,5 @@
-//! What goes wrong between us and a bucket costs time, never samples: after each script an upload comes to its end, nothing
-//! half is ever read, and answers are right or missing with a reason.
+//! Tests that bucket faults cost time but never samples: under each fault script the upload finishes, no partial block
+//! is read, and a query is correct or fails with a reason.
 
 use crate::bucket::{
     server::{Fault, S3, Seen},
@@ -16,10 +16,10 @@ use storage::{
     disk::Disk,
 };
 
-/// Attempts that an upload may need.
+/// The most attempts that an upload may need.
 const ATTEMPTS_MAX: usize = 12;
 
-/// Uploads a block while the script plays, then reads it while it still plays, then without it.
+/// Uploads and reads a block while the fault script is active, then reads it again without faults.
 async fn survive(name: &str, script: impl Fn(&Seen) -> Fault + Send + 'static) {
     let server = S3::start().await;
     let store = open(&server.document());
@@ -32,7 +32,7 @@ async fn survive(name: &str, script: impl Fn(&Seen) -> Fault + Send + 'static) {
         attempts += 1;
         assert!(attempts <= ATTEMPTS_MAX, "{name}: the upload does not come to an end");
         let uploaded = upload_block(&*store, &Disk, &block, 5).await;
-        // Whatever is in the bucket now, a reader finds all of the block or nothing.
+        // Whatever has been uploaded so far, a reader sees the whole block or none of it.
         let _ = reader.sync().await;
         match count_series(&reader).await {
             Ok(count) => assert!(count == 0 || count == SERIES, "{name}: {count} series of a half block"),
@@ -43,7 +43,7 @@ async fn survive(name: &str, script: impl Fn(&Seen) -> Fault + Send + 'static) {
         }
     }
     server.script(|_| Fault::None);
-    // Twice: what failed for a reason that passes is taken up by the next look.
+    // Sync twice, because a temporary failure is retried by the next sync.
     reader.sync().await.unwrap();
     reader.sync().await.unwrap();
     assert_eq!(count_series(&reader).await.unwrap(), SERIES, "{name}");
@@ -63,18 +63,18 @@ async fn survive(name: &str, script: impl Fn(&Seen) -> Fault + Send + 'static) {
     eprintln!("{name}: {attempts} attempts, {} requests since", server.requests());
 }
 
-/// The fault for each third request.
+/// Returns a script that injects `fault` into every third request.
 fn thirds(fault: Fault) -> impl Fn(&Seen) -> Fault {
     move |seen| if seen.number % 3 == 1 { fault } else { Fault::None }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_fault_on_each_third_request_is_survived() {
+async fn upload_survives_each_fault_on_every_third_request() {
     for fault in [
         Fault::Refuse(500),
         Fault::Refuse(503),
         Fault::Reset,
-        Fault::LoseAnswer,
+        Fault::LoseResponse,
         Fault::Stall(300),
         Fault::Truncate,
         Fault::WrongTag,
@@ -84,7 +84,7 @@ async fn every_fault_on_each_third_request_is_survived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_that_lags_behind_hides_a_block_and_never_halves_it() {
+async fn lagging_listing_never_exposes_a_partial_block() {
     let listings = Arc::new(AtomicUsize::new(0));
     survive("hidden listing", move |seen| {
         let lists = seen.method == Method::GET && seen.key.is_empty();
@@ -97,8 +97,8 @@ async fn a_listing_that_lags_behind_hides_a_block_and_never_halves_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_cut_off_after_any_request_goes_on_later() {
-    // A refusal that is not tried again stands for the end of the process.
+async fn upload_interrupted_at_any_request_resumes() {
+    // A non-retryable error simulates a crash of the process.
     for cut in 0..12 {
         let server = S3::start().await;
         let store = open(&server.document());

@@ -1,10 +1,11 @@
-//! What a start and a query cost: requests, bytes, rounds, and time when the store is slow. Each prints its figures.
+//! Measures what start-up and queries cost in requests, bytes, round trips and time on a slow store. Each test prints
+//! its figures.
 //!
-//! The long form (`make buckets`) has blocks of 50,000 series, 24 million samples each.
+//! The long variant (`make buckets`) uses blocks of 50,000 series and 24 million samples each.
 
 use crate::bucket::{
     server::{Fault, S3, Seen},
-    world::{env, forgetful_gateway, gateway, open, put_thousand_blocks},
+    world::{env, uncached_gateway, gateway, open, put_thousand_blocks},
 };
 use model::{
     env::Fs,
@@ -32,10 +33,10 @@ use storage::{
 use ulid::Ulid;
 
 const HOUR: i64 = 3_600_000;
-/// The blocks of two hours each, at a sample per 15 seconds.
+/// The number of two-hour blocks, which have a sample every 15 seconds.
 const BLOCKS: u128 = 12;
 const STEPS: i64 = 480;
-/// Samples of a chunk.
+/// Samples per chunk.
 const CHUNK_STEPS: i64 = 120;
 
 fn slow(ms: u64) -> impl Fn(&Seen) -> Fault + Send + 'static {
@@ -68,7 +69,7 @@ async fn a_thousand_blocks_with_a_manifest_are_served_after_one_request() {
     }
 }
 
-/// Blocks of `series` series in the server, and the first of them as a local block.
+/// A server filled with blocks, and a local copy of the first block.
 struct Fleet {
     server: S3,
     store: Arc<dyn ObjectStore>,
@@ -76,7 +77,7 @@ struct Fleet {
     local: PathBuf,
 }
 
-/// `metrics` metrics of 100 hosts with five processors each.
+/// Returns the series of `metrics` metrics on 100 hosts with five CPUs each.
 fn fleet_labels(metrics: usize) -> Vec<Labels> {
     let mut all = Vec::new();
     for metric in 0..metrics {
@@ -145,7 +146,7 @@ impl Fleet {
         }
     }
 
-    /// Bytes of entries and chunks in one block that the query cannot do without.
+    /// Returns the bytes of index entries and chunks that the query must read from one block.
     fn needed(&self, matchers: &[Matcher], range: TimeRange) -> usize {
         let block = Block::open(&Disk, &self.local).unwrap();
         let index = block.index();
@@ -166,7 +167,7 @@ impl Fleet {
     }
 }
 
-/// What a query cost.
+/// The measured cost of a query.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
     rounds: usize,
@@ -176,12 +177,12 @@ struct Cost {
 }
 
 impl Fleet {
-    /// What a query costs a fresh process with headers on disk: the cheapest of three, since on a busy machine an answer may take so
-    /// long that it is asked for again, in what looks like a round of its own.
+    /// Returns the cost of a query on a fresh gateway with index headers on disk. Takes the cheapest of three runs,
+    /// because on a busy machine a slow request may be hedged, which looks like an extra round.
     async fn cheapest(&self, cache: &Path, matchers: &[Matcher], range: TimeRange, series: usize) -> Cost {
         let mut costs = Vec::new();
         for _ in 0..3 {
-            let reader = forgetful_gateway(&self.store, cache);
+            let reader = uncached_gateway(&self.store, cache);
             reader.sync().await.unwrap();
             self.server.script(slow(30));
             let clock = env().clock;
@@ -199,7 +200,7 @@ impl Fleet {
     }
 }
 
-/// Reads all samples; gives how many series there were.
+/// Reads all samples and returns the number of series.
 async fn query(gateway: &Gateway, matchers: &[Matcher], range: TimeRange) -> usize {
     let select = gateway.tenant(&Tenant::default());
     let mut set = select
@@ -222,7 +223,7 @@ async fn query(gateway: &Gateway, matchers: &[Matcher], range: TimeRange) -> usi
 async fn bytes_and_rounds(metrics: usize) {
     let fleet = Fleet::new(metrics).await;
     let cache = fleet.dir.path().join("cache");
-    forgetful_gateway(&fleet.store, &cache).sync().await.unwrap();
+    uncached_gateway(&fleet.store, &cache).sync().await.unwrap();
     let name = || Matcher::equal("__name__", "metric_003_total");
     let day = TimeRange::new(0, BLOCKS as i64 * 2 * HOUR - 1);
     let instant = TimeRange::new(HOUR, HOUR + 300_000);
@@ -268,11 +269,11 @@ async fn a_query_over_large_blocks_reads_little_more_than_it_needs() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "its times mean something on an idle machine only; make buckets"]
-async fn stalled_requests_do_not_stall_queries() {
+async fn stalled_bucket_requests_barely_raise_query_tail_latency() {
     let fleet = Fleet::new(4).await;
-    let reader = forgetful_gateway(&fleet.store, &fleet.dir.path().join("cache"));
+    let reader = uncached_gateway(&fleet.store, &fleet.dir.path().join("cache"));
     reader.sync().await.unwrap();
-    // One request in twenty, spread by a multiplicative hash of its number.
+    // Stall one request in twenty, chosen by a multiplicative hash of its number.
     let stalls = |seen: &Seen| (seen.number as u32).wrapping_mul(2_654_435_761) >> 16 & 0xffff < 3277;
     fleet
         .server
@@ -289,7 +290,7 @@ async fn stalled_requests_do_not_stall_queries() {
         assert_eq!(query(&reader, &matchers, day).await, 100);
         took.push(clock.monotonic() - begun);
     }
-    // The first few find out what is usual.
+    // Skip the first queries, during which hedging learns the usual latency.
     let mut took = took.split_off(20);
     took.sort();
     let (p50, p99) = (took[took.len() / 2], took[took.len() * 99 / 100]);

@@ -1,7 +1,8 @@
-//! How much memory processes take over a thousand blocks: a store from its start to answers over everything, and a querier before it.
-//! Each prints its figures.
+//! Measures the peak memory of a store gateway over a thousand blocks, from start-up to queries for all data, and of a
+//! querier in front of it. Each test prints its figures.
 //!
-//! The blocks lie over each other, so every series is in all of them: whoever kept what it read would keep everything.
+//! The blocks overlap and every series is in all of them, so a process that retained what it read would hold
+//! everything.
 
 use crate::bucket::{
     server::S3,
@@ -16,22 +17,22 @@ use std::{
 };
 use storage::disk::Disk;
 
-/// What the cache of the store may hold.
+/// The size of the store gateway's memory cache.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// Most memory that a store may ever have besides its cache, whatever one asks of it.
+/// The most memory that a store gateway may use besides its cache, for any single query.
 const PROCESS_BYTES: usize = 50_000_000;
 
 /// The memory limit that this test sets for all concurrent queries.
 const QUERIES_BYTES: usize = 16 << 20;
 
-/// Questions over everything at the same time.
-const ASKERS: usize = 8;
+/// The number of concurrent queries for all data.
+const CONCURRENT_QUERIES: usize = 8;
 
-/// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of every wait.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A process of ours that is ready.
+/// A Narthex process that has become ready.
 struct Running {
     process: Process,
     http: String,
@@ -64,7 +65,7 @@ impl Running {
             .await
             .is_ok_and(|answer| answer.status().is_success())
         {
-            assert!(clock.monotonic() - begun < PATIENCE, "{role} never got ready");
+            assert!(clock.monotonic() - begun < TIMEOUT, "{role} never got ready");
             clock.sleep(Duration::from_millis(5)).await;
         }
         let took = clock.monotonic() - begun;
@@ -76,7 +77,7 @@ impl Running {
         }
     }
 
-    /// The most memory that it ever had.
+    /// Returns the peak resident memory in bytes.
     fn peak(&self) -> usize {
         let status = Disk
             .read(Path::new(&format!("/proc/{}/status", self.process.0.id())))
@@ -88,25 +89,25 @@ impl Running {
     }
 }
 
-/// What came as an answer.
+/// The counts of what a response contained.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Got {
+struct Counts {
     series: usize,
     chunks: usize,
     bytes: usize,
     warnings: usize,
 }
 
-/// Reads an answer and keeps nothing of it.
-async fn ask(store: &StoreClient, matchers: &[Matcher]) -> Got {
+/// Streams a Series response and counts its content without retaining it.
+async fn read_series(store: &StoreClient, matchers: &[Matcher]) -> Counts {
     let request = SelectRequest::new(matchers.to_vec(), TimeRange::ALL);
     let mut answer = store.series(&Tenant::default(), &request, &[]).await.unwrap();
-    let (mut got, mut last) = (Got::default(), None);
+    let (mut got, mut last) = (Counts::default(), None);
     while let Some(batch) = answer.next().await {
         for series in batch.unwrap() {
             got.chunks += series.chunks.len();
             got.bytes += series.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
-            // A series may come in several pieces.
+            // A series may span several frames.
             got.series += usize::from(last.as_ref() != Some(&series.labels));
             last = Some(series.labels);
         }
@@ -115,7 +116,8 @@ async fn ask(store: &StoreClient, matchers: &[Matcher]) -> Got {
     got
 }
 
-/// With `everything` it is asked for all samples as well, by one and by many, and by a querier.
+/// Checks the store gateway's memory. With `everything`, also queries all samples: once, concurrently and through a
+/// querier.
 async fn stays_small(different: u128, everything: bool) {
     let server = S3::start().await;
     let dir = tempfile::tempdir().unwrap();
@@ -147,11 +149,11 @@ async fn stays_small(different: u128, everything: bool) {
     let one = [all[0].clone(), Matcher::equal("i", "007")];
     let (begun, mut whole) = (clock.monotonic(), 0);
     while whole < 3 {
-        let got = ask(&client, &one).await;
+        let got = read_series(&client, &one).await;
         assert_eq!(got.series, 1, "{got:?}");
-        // Until the bucket was listed it says that blocks may be missing.
+        // Until the bucket has been listed, responses warn that blocks may be missing.
         whole += usize::from(got.warnings == 0);
-        assert!(clock.monotonic() - begun < PATIENCE, "answers stay marked");
+        assert!(clock.monotonic() - begun < TIMEOUT, "answers stay marked");
     }
     let after_few = store.peak();
     eprintln!("after questions for one series of all of them: {after_few} bytes");
@@ -163,25 +165,25 @@ async fn stays_small(different: u128, everything: bool) {
     }
 
     let begun = clock.monotonic();
-    let got = ask(&client, &all).await;
+    let got = read_series(&client, &all).await;
     let took = clock.monotonic() - begun;
     let after_all = store.peak();
     eprintln!("after one for all samples, {got:?} in {took:?}: {after_all} bytes, {CACHE_BYTES} of them for the cache");
     let chunks = SERIES * SAMPLES.div_ceil(120) * different as usize;
     assert_eq!((got.series, got.chunks), (SERIES, chunks), "{got:?}");
 
-    let askers = (0..ASKERS).map(|_| ask(&client, &all));
-    let answers = futures::future::join_all(askers).await;
+    let queries = (0..CONCURRENT_QUERIES).map(|_| read_series(&client, &all));
+    let answers = futures::future::join_all(queries).await;
     assert!(answers.iter().all(|answer| *answer == got), "{answers:?}");
     let after_many = store.peak();
-    eprintln!("after {ASKERS} of those at once: {after_many} bytes");
+    eprintln!("after {CONCURRENT_QUERIES} of those at once: {after_many} bytes");
 
     query_stays_small(&store, dir.path(), different).await;
     assert!(after_all <= bound, "{after_all} bytes");
     assert!(after_many <= bound + QUERIES_BYTES, "{after_many} bytes");
 }
 
-/// The same question as PromQL, to a querier before the store.
+/// Checks the memory of a querier in front of `store` that runs the same query in PromQL.
 async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     let querier = Running::start("query", dir, &["--endpoint", &store.grpc]).await;
     let at_start = querier.peak();
@@ -194,24 +196,24 @@ async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     assert!(body.contains(&expected), "{body}");
     let after = querier.peak();
     eprintln!("a querier before it: {at_start} bytes at its start, {after} after the same question");
-    // It computes on all chunks of an answer at once, so these count; bounds of a query hold them.
+    // The querier holds all chunks of the response at once, within the query limits, so allow for them.
     let answer = SERIES * SAMPLES * 16 * different as usize;
     assert!(after <= PROCESS_BYTES + answer, "{after} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_over_a_thousand_blocks_stays_small() {
+async fn store_gateway_memory_is_bounded_over_a_thousand_blocks() {
     stays_small(1, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "asks for everything, several times at once; make buckets"]
-async fn processes_over_a_thousand_blocks_stay_small() {
+async fn memory_is_bounded_when_reading_a_thousand_identical_blocks() {
     stays_small(1, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "makes a thousand blocks; make buckets"]
-async fn processes_over_a_thousand_different_blocks_stay_small() {
+async fn memory_is_bounded_when_reading_a_thousand_different_blocks() {
     stays_small(1000, true).await;
 }

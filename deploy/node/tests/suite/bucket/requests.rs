@@ -1,4 +1,4 @@
-//! What requests to a bucket carry: who asks, and how objects are to be encrypted.
+//! Tests the credentials and encryption headers of bucket requests.
 
 use crate::bucket::{
     mock::confined,
@@ -17,11 +17,11 @@ use storage::disk::Disk;
 
 const KEYS: &str = "insecure: true, access_key: me, secret_key: s, region: here";
 
-/// Requests that a server saw: method, key, query and headers.
-type Heard = Arc<Mutex<Vec<(Method, String, String, HeaderMap)>>>;
+/// The requests that a server received: method, key, query and headers.
+type RequestLog = Arc<Mutex<Vec<(Method, String, String, HeaderMap)>>>;
 
-pub(crate) fn listen(server: &S3) -> Heard {
-    let heard = Heard::default();
+pub(crate) fn listen(server: &S3) -> RequestLog {
+    let heard = RequestLog::default();
     let kept = heard.clone();
     server.script(move |seen| {
         let (method, key) = (seen.method.clone(), seen.key.clone());
@@ -32,15 +32,15 @@ pub(crate) fn listen(server: &S3) -> Heard {
     heard
 }
 
-/// The headers of the first request with this method.
-fn headers(heard: &Heard, method: &Method) -> HeaderMap {
+/// Returns the headers of the first request with this method.
+fn headers(heard: &RequestLog, method: &Method) -> HeaderMap {
     let heard = heard.lock().unwrap();
     let found = heard.iter().find(|(heard, ..)| heard == method);
     found.unwrap_or_else(|| panic!("no {method} was sent")).3.clone()
 }
 
-/// Puts an object, begins a large one, and reads the first.
-pub(crate) async fn exchange(server: &S3, document: &str) -> Heard {
+/// Puts an object, starts and aborts a multipart upload, and reads the object back. Returns the requests sent.
+pub(crate) async fn exchange(server: &S3, document: &str) -> RequestLog {
     let heard = listen(server);
     let store = open(document);
     let path = ObjectPath::from("object");
@@ -52,7 +52,7 @@ pub(crate) async fn exchange(server: &S3, document: &str) -> Heard {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_say_who_asks_and_how_to_encrypt() {
+async fn requests_carry_credentials_and_encryption_headers() {
     let server = S3::start().await;
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("key");
@@ -95,7 +95,7 @@ async fn requests_say_who_asks_and_how_to_encrypt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_come_from_the_environment_when_the_document_has_none() {
+async fn credentials_come_from_the_environment_when_not_configured() {
     let server = S3::start().await;
     let (narthex, _proxy) = confined().await;
     let list = |fields: &str| {
@@ -124,7 +124,7 @@ async fn keys_come_from_the_environment_when_the_document_has_none() {
         "{taken:?}"
     );
     assert_eq!(taken["x-amz-security-token"], "lent");
-    // A token belongs to its keys: beside others it would have every request refused.
+    // A session token belongs to its keys; sent with other keys, it would get every request rejected.
     let own = list(KEYS);
     assert!(says(&own, "Credential=me/") && says(&own, "/here/s3/"), "{own:?}");
     assert!(!own.contains_key("x-amz-security-token"), "{own:?}");
@@ -135,7 +135,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
-    // No key here is longer than a block.
+    // No key here is longer than a SHA-256 block, so keys need no hashing.
     let padded = |pad: u8| (0..64).map(move |at| key.get(at).copied().unwrap_or(0) ^ pad);
     let inner = Sha256::new().chain_update(padded(0x36).collect::<Vec<u8>>());
     let inner = inner.chain_update(text).finalize();
@@ -143,7 +143,7 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
     outer.chain_update(inner).finalize().to_vec()
 }
 
-/// The signature that the headers which are named as signed should have, as Amazon describes it.
+/// Computes the expected AWS Signature Version 4 of a request. Returns it with the names of the signed headers.
 pub(crate) fn signature(
     secret: &str,
     method: &Method,
@@ -202,12 +202,12 @@ async fn an_encryption_context_is_sent_and_signed() {
                 authorization.ends_with(&format!("Signature={expected}")),
                 "{method} {key}: {authorization}"
             );
-            // Amazon refuses it where nothing is written.
+            // AWS rejects the context on requests that write nothing.
             let writes = *method == Method::PUT || query.contains("uploads");
             assert_eq!(headers.contains_key(name), writes, "{method} {key}?{query}");
             let Some(context) = headers.get(name) else { continue };
             with_context += 1;
-            // {"b":"c","team":"a"}
+            // The base64 of `{"b":"c","team":"a"}`.
             assert_eq!(context, "eyJiIjoiYyIsInRlYW0iOiJhIn0=");
             assert!(signed.iter().any(|signed| signed == name), "{signed:?}");
         }
@@ -223,7 +223,7 @@ async fn an_encryption_context_is_sent_and_signed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_identity_of_the_machine_is_asked_for_by_its_id() {
+async fn azure_managed_identity_is_requested_by_its_client_id() {
     let machine = S3::start().await;
     let store = crate::bucket::mock::Mock::start(|_| (403, "refused by the store".to_owned())).await;
     let token = r#"{"access_token": "t", "expires_on": "4102444800"}"#;
@@ -257,9 +257,9 @@ async fn an_identity_of_the_machine_is_asked_for_by_its_id() {
         query.contains("client_id=mine") && query.contains("resource=https"),
         "{query}"
     );
-    // It had what it asked for, and went on to the store, which refuses.
+    // The tool got its token and went on to the store, which rejects the request.
     assert!(said.contains("refused by the store"), "{said}");
-    // Without an id the environment's own credentials are taken.
+    // Without an ID, the credentials in the environment are used.
     let (heard, said) = ask("");
     assert!(
         heard.lock().unwrap().is_empty() && said.contains("refused by the store"),

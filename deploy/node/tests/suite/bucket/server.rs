@@ -1,7 +1,7 @@
-//! An S3 server in memory that does what a script tells it to do wrong.
+//! An in-memory S3 server that injects faults according to a script.
 //!
-//! It speaks as much of S3 as a bucket needs: objects, ranges, listings in pages, bulk deletes, uploads in parts. Signatures are
-//! not looked at.
+//! It implements what a bucket needs: objects, ranges, paginated listings, bulk deletes and multipart uploads.
+//! Signatures are not verified.
 
 use axum::{
     Router,
@@ -19,37 +19,37 @@ use std::{
     time::Duration,
 };
 
-/// Keys in a page of a listing.
+/// Keys per page of a listing.
 const PAGE_KEYS: usize = 1000;
 
-/// What goes wrong with a request.
+/// The fault to inject into a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// It is answered with this status and not done.
+    /// The request is not executed and gets this status.
     Refuse(u16),
-    /// The connection breaks before it is done.
+    /// The connection breaks before the request is executed.
     Reset,
-    /// It is done, and the connection breaks before the answer.
-    LoseAnswer,
-    /// It is answered after so many milliseconds.
+    /// The request is executed, but the connection breaks before the response.
+    LoseResponse,
+    /// The response is delayed by this many milliseconds.
     Stall(u64),
-    /// Half of the body comes, then the connection breaks.
+    /// The connection breaks after half of the body.
     Truncate,
-    /// It is done and answered with the tag of something else.
+    /// The request is executed, but the response has a wrong ETag.
     WrongTag,
-    /// A listing leaves out everything.
+    /// A listing comes back empty.
     HideListing,
 }
 
-/// A request as scripts see it.
+/// A request, as passed to a script.
 pub(crate) struct Seen {
     pub(crate) method: Method,
     pub(crate) key: String,
     pub(crate) query: String,
     pub(crate) headers: HeaderMap,
-    /// Its number from 0.
+    /// The sequence number of the request, from 0.
     pub(crate) number: usize,
 }
 
@@ -64,13 +64,13 @@ struct Shared {
     objects: Mutex<BTreeMap<String, Bytes>>,
     uploads: Mutex<HashMap<String, BTreeMap<u32, Bytes>>>,
     requests: AtomicUsize,
-    /// Bytes of objects and parts of objects that were handed out.
+    /// Bytes of object data served.
     bytes: AtomicUsize,
     in_flight: AtomicUsize,
-    /// How often a request came while none was in flight, repetitions of one before not counted.
+    /// The number of requests, not counting repeats, that arrived while none was in flight.
     rounds: AtomicUsize,
-    /// Requests seen, by path and range.
-    asked: Mutex<HashSet<(String, String)>>,
+    /// The requests seen so far, by path and range.
+    seen_requests: Mutex<HashSet<(String, String)>>,
     script: Mutex<Script>,
 }
 
@@ -81,7 +81,7 @@ impl S3 {
         Self::start_on(listener, address)
     }
 
-    /// Serves what comes in on `listener`, which is known as `address`.
+    /// Starts a server on `listener`, whose address is `address`.
     #[expect(clippy::disallowed_methods, reason = "a test's server")]
     pub(crate) fn start_on<L>(listener: L, address: SocketAddr) -> Self
     where
@@ -95,7 +95,7 @@ impl S3 {
             bytes: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             rounds: AtomicUsize::new(0),
-            asked: Mutex::default(),
+            seen_requests: Mutex::default(),
             script: Mutex::new(Box::new(|_| Fault::None)),
         });
         let router = Router::new().fallback(serve).with_state(shared.clone());
@@ -103,12 +103,12 @@ impl S3 {
         Self { address, shared }
     }
 
-    /// The document that opens it.
+    /// Returns the objstore configuration for this server.
     pub(crate) fn document(&self) -> String {
         self.document_with("insecure: true, access_key: k, secret_key: s, region: r, max_retries: 3")
     }
 
-    /// The same with other fields.
+    /// Returns the objstore configuration for this server with custom `fields`.
     pub(crate) fn document_with(&self, fields: &str) -> String {
         let endpoint = self.address;
         format!("type: S3\nconfig: {{bucket: b, endpoint: '{endpoint}', {fields}}}\n")
@@ -119,25 +119,26 @@ impl S3 {
         for counter in [&self.shared.requests, &self.shared.bytes, &self.shared.rounds] {
             counter.store(0, Ordering::SeqCst);
         }
-        self.shared.asked.lock().unwrap().clear();
+        self.shared.seen_requests.lock().unwrap().clear();
     }
 
-    /// Bytes of objects handed out since the script began.
+    /// Returns the bytes of object data served since the script was set.
     pub(crate) fn bytes(&self) -> usize {
         self.shared.bytes.load(Ordering::SeqCst)
     }
 
-    /// Rounds of requests since the script began: those that overlap are one. Only meaningful when each takes some time.
+    /// Returns the rounds of requests since the script was set; overlapping requests are one round. Only meaningful if
+    /// requests are delayed.
     pub(crate) fn rounds(&self) -> usize {
         self.shared.rounds.load(Ordering::SeqCst)
     }
 
-    /// Puts an object there.
+    /// Stores an object directly, without a request.
     pub(crate) fn put(&self, key: &str, content: Bytes) {
         self.shared.objects.lock().unwrap().insert(key.to_owned(), content);
     }
 
-    /// Requests since the script began.
+    /// Returns the number of requests since the script was set.
     pub(crate) fn requests(&self) -> usize {
         self.shared.requests.load(Ordering::SeqCst)
     }
@@ -150,25 +151,25 @@ impl S3 {
 async fn serve(State(shared): State<Arc<Shared>>, request: Request) -> Response<Body> {
     let range = request.headers().get(header::RANGE);
     let range = range.and_then(|range| range.to_str().ok()).unwrap_or("").to_owned();
-    // A hedge asks for the same once more; on a busy machine the first may be answered by then.
-    let is_new = shared.asked.lock().unwrap().insert((request.uri().to_string(), range));
+    // A hedged request is a repeat. On a busy machine it may arrive after the original has finished.
+    let is_new = shared.seen_requests.lock().unwrap().insert((request.uri().to_string(), range));
     if shared.in_flight.fetch_add(1, Ordering::SeqCst) == 0 && is_new {
         shared.rounds.fetch_add(1, Ordering::SeqCst);
     }
-    let _ending = Ending(shared.clone());
-    answer_as_scripted(&shared, request).await
+    let _in_flight = InFlight(shared.clone());
+    respond_as_scripted(&shared, request).await
 }
 
-/// A request in flight, until it is answered or given up.
-struct Ending(Arc<Shared>);
+/// A guard that counts a request as in flight until it completes or is cancelled.
+struct InFlight(Arc<Shared>);
 
-impl Drop for Ending {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-async fn answer_as_scripted(shared: &Shared, request: Request) -> Response<Body> {
+async fn respond_as_scripted(shared: &Shared, request: Request) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().trim_start_matches('/');
     let key = path.split_once('/').map_or("", |(_, key)| key);
@@ -195,7 +196,7 @@ async fn answer_as_scripted(shared: &Shared, request: Request) -> Response<Body>
     let range = parts.headers.get(header::RANGE).and_then(|range| range.to_str().ok());
     let mut answer = shared.answer(&seen, range, body, fault == Fault::HideListing);
     match fault {
-        Fault::LoseAnswer => broken(Bytes::new(), 1),
+        Fault::LoseResponse => broken(Bytes::new(), 1),
         Fault::Truncate => {
             let whole = axum::body::to_bytes(answer.into_body(), 64 << 20)
                 .await
@@ -220,7 +221,7 @@ fn refused(code: u16) -> Response<Body> {
     Response::builder().status(code).body(body.into()).unwrap()
 }
 
-/// An answer that promises `length` bytes and ends after those in `begin`.
+/// Returns a response that declares `length` bytes but breaks off after `begin`.
 fn broken(begin: Bytes, length: usize) -> Response<Body> {
     let pieces: [Result<Bytes, std::io::Error>; 2] = [Ok(begin), Err(std::io::Error::other("cut off"))];
     let body = Body::from_stream(futures::stream::iter(pieces));

@@ -1,4 +1,4 @@
-//! A local block, a gateway over a bucket, and what is known of both.
+//! Fixtures for the bucket tests: a local block with known content, and a gateway over a bucket.
 
 use crate::bucket::server::S3;
 use axum::body::Bytes;
@@ -26,7 +26,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Series and samples of a block.
+/// The number of series in a block, and of samples per series.
 pub(crate) const SERIES: usize = 40;
 pub(crate) const SAMPLES: usize = 300;
 
@@ -34,18 +34,18 @@ pub(crate) fn env() -> Env {
     node::env::real(tokio::runtime::Handle::current())
 }
 
-/// Opens what a document describes.
+/// Opens the bucket that an objstore configuration describes.
 pub(crate) fn open(document: &str) -> Arc<dyn ObjectStore> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     node::objstore::open_document(document, &env()).unwrap().store
 }
 
-/// Writes a block of two hours into `folder`; gives its id and its folder.
+/// Writes a two-hour block into `folder` and returns its ID and directory.
 pub(crate) fn write_block(folder: &Path, number: u128) -> (Ulid, PathBuf) {
     write_block_of(folder, number, value)
 }
 
-/// The same with other values: of a series, at a step.
+/// Like `write_block`, with sample values given by `value(series, step)`.
 fn write_block_of(folder: &Path, number: u128, value: impl Fn(usize, usize) -> f64) -> (Ulid, PathBuf) {
     let ulid = Ulid::from_parts(1, number);
     let labels = BTreeMap::from([("zone".to_owned(), "z".to_owned())]);
@@ -71,7 +71,8 @@ fn write_block_of(folder: &Path, number: u128, value: impl Fn(usize, usize) -> f
     (ulid, folder.join(ulid.to_string()))
 }
 
-/// Puts a thousand blocks of the same two hours into the server. So many differ in their samples, the others in their names only.
+/// Puts a thousand blocks for the same two hours into the server. `different` of them have distinct samples; the rest
+/// are copies under other IDs.
 pub(crate) fn put_thousand_blocks(server: &S3, dir: &Path, different: u128) {
     for kind in 0..different {
         let (first, block) = write_block_of(dir, kind, |series, step| value(series, step) + kind as f64 * 0.7);
@@ -92,8 +93,8 @@ fn value(series: usize, step: usize) -> f64 {
     (series * 1000 + step) as f64 * 1.37
 }
 
-/// A gateway that must fetch everything: it keeps nothing of what it read.
-pub(crate) fn forgetful_gateway(store: &Arc<dyn ObjectStore>, cache: &Path) -> Gateway {
+/// Returns a gateway without caches, which must fetch everything it reads.
+pub(crate) fn uncached_gateway(store: &Arc<dyn ObjectStore>, cache: &Path) -> Gateway {
     let mut settings = GatewaySettings::new(cache);
     (settings.cache_memory_bytes, settings.cache_disk_bytes) = (0, 0);
     Gateway::new(env(), store.clone(), settings, &mut Registry::default())
@@ -105,7 +106,7 @@ pub(crate) fn gateway(store: &Arc<dyn ObjectStore>, cache: &Path) -> Gateway {
     Gateway::new(env(), store.clone(), settings, &mut Registry::default())
 }
 
-/// How many of the series the gateway finds. What it finds must be right to the last sample.
+/// Returns the number of series that the gateway finds, and asserts that all their samples are correct.
 pub(crate) async fn count_series(gateway: &Gateway) -> Result<usize, SelectError> {
     let select = gateway.tenant(&Tenant::default());
     let request = SelectRequest::new(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
@@ -129,7 +130,7 @@ pub(crate) async fn count_series(gateway: &Gateway) -> Result<usize, SelectError
     Ok(count)
 }
 
-/// Ends with the test.
+/// A child process that is killed when dropped.
 pub(crate) struct Process(pub(crate) std::process::Child);
 
 impl Drop for Process {

@@ -36,7 +36,8 @@ const SERIES_BYTES: usize = 160;
 /// What a scan is charged for existing, which bounds the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
-/// The most that a scan holds of the bucket or of another process, and of one series. A larger read is streamed in label order instead.
+/// The most bytes that a scan holds from the bucket or another process, and for one series. A larger read is streamed
+/// in label order instead.
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
