@@ -98,8 +98,8 @@ fn build(out: &Path) -> io::Result<PathBuf> {
     let npm = |arguments: &[&str]| {
         let output = Command::new("npm").args(arguments).current_dir(source).output();
         let output = output.map_err(|error| io::Error::other(format!("cannot run npm: {error}")))?;
-        let said = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
-        let failed = || io::Error::other(format!("`npm {}` failed: {said}", arguments[0]));
+        let stderr = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
+        let failed = || io::Error::other(format!("`npm {}` failed: {stderr}", arguments[0]));
         output.status.success().then_some(()).ok_or_else(failed)
     };
     let modified = |name: &str| fs::metadata(source.join(name)).and_then(|file| file.modified()).ok();

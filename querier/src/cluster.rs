@@ -160,7 +160,7 @@ impl Cluster {
         let sources = selected.map(|endpoint| Source::sole(endpoint.address(), endpoint.source(&all)));
         let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
         fanout.set_group("endpoints", sources.collect());
-        fanout.set_lack(
+        fanout.set_incomplete_reason(
             fanout
                 .sources()
                 .is_empty()

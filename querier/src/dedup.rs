@@ -23,7 +23,7 @@ use projecting::ProjectedSet;
 use std::sync::Arc;
 
 /// The read options of a request: partial response and HA deduplication.
-pub struct Reading {
+pub struct ReadOptions {
     /// Whether a failing source gives a partial result with a warning instead of an error.
     pub partial: bool,
     /// The labels that distinguish HA replicas. If empty, series are not deduplicated.
@@ -32,7 +32,7 @@ pub struct Reading {
     pub dedup: Dedup,
 }
 
-impl Reading {
+impl ReadOptions {
     /// Wraps `inner` so that reads use these options.
     pub fn of(&self, inner: Arc<dyn Select>) -> Arc<dyn Select> {
         if self.partial && self.replica_labels.is_empty() {
@@ -256,3 +256,7 @@ impl SeriesSet for StrictSet {
         self.set.blocks()
     }
 }
+
+// Released name.
+#[doc(hidden)]
+pub use ReadOptions as Reading;

@@ -18,7 +18,7 @@ mod pushdown;
 mod lookup;
 mod served;
 
-pub use completeness::{Spare, Zone};
+pub use completeness::{FailureTolerance, Zone};
 pub use pushdown::Scans;
 
 use crate::{
@@ -98,7 +98,7 @@ impl Source {
     }
 }
 
-/// Replicas that exist, but are not among the sources of a read. They count against [`Spare`] like failed ones.
+/// Replicas that exist, but are not among the sources of a read. They count against [`FailureTolerance`] like failed ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unqueried {
     /// Those that may hold samples.
@@ -139,13 +139,13 @@ const LOCAL_GROUP: &str = "";
 #[derive(Clone, Default)]
 struct Options {
     policy: Policy,
-    spare: Arc<RwLock<Spare>>,
+    tolerance: Arc<RwLock<FailureTolerance>>,
     zones: Arc<RwLock<Zones>>,
     metrics: Option<SourceMetrics>,
     /// `None` if every source is waited for.
     grace_period: Option<Arc<GracePeriod>>,
     /// The reason why results are incomplete even if every source responds.
-    lack: Arc<RwLock<Option<&'static str>>>,
+    incomplete_reason: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     /// `None` where every source is asked for all it has.
@@ -176,7 +176,7 @@ type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 impl Options {
     /// Why a response over `range` may be incomplete even if every source responds.
     fn gaps(&self, range: TimeRange) -> Vec<String> {
-        let mut gaps = Vec::from_iter(self.lack.read().map(str::to_owned));
+        let mut gaps = Vec::from_iter(self.incomplete_reason.read().map(str::to_owned));
         gaps.extend(self.gap_checks.read().iter().flat_map(|check| check(range)));
         gaps.dedup();
         gaps
@@ -211,7 +211,7 @@ impl Fanout {
     }
 
     /// Stops waiting for a slow replica after a grace period, if the other sources have responded and make up for it.
-    pub fn with_patience(mut self, clock: Arc<dyn Clock>) -> Self {
+    pub fn with_grace_period(mut self, clock: Arc<dyn Clock>) -> Self {
         self.options.grace_period = Some(Arc::new(GracePeriod::new(clock)));
         self
     }
@@ -236,8 +236,8 @@ impl Fanout {
 
     /// Sets the reason why results are incomplete even if every source responds, for example because not all sources
     /// are known yet. `None` clears it.
-    pub fn set_lack(&self, reason: Option<&'static str>) {
-        *self.options.lack.write() = reason;
+    pub fn set_incomplete_reason(&self, reason: Option<&'static str>) {
+        *self.options.incomplete_reason.write() = reason;
     }
 
     /// Adds a check that runs for every read. Each reason it returns for the read's time range becomes a warning, or an
@@ -260,7 +260,7 @@ impl Fanout {
     /// Replaces the local sources; running queries keep the old ones. `tolerated_failures` is the number of replicated
     /// sources that may fail before a result counts as incomplete.
     pub fn set_sources(&self, sources: Vec<Source>, tolerated_failures: usize) {
-        self.set_replicas_spare(Spare {
+        self.set_failure_tolerance(FailureTolerance {
             now: tolerated_failures,
             thin: None,
         });
@@ -273,13 +273,13 @@ impl Fanout {
     }
 
     /// Sets how many replicated sources may fail before a result counts as incomplete.
-    pub fn set_replicas_spare(&self, spare: Spare) {
-        *self.options.spare.write() = spare;
+    pub fn set_failure_tolerance(&self, tolerance: FailureTolerance) {
+        *self.options.tolerance.write() = tolerance;
     }
 
     /// Sets the zones of the replicated sources: of those in this process, and of the others by name. Sources of one
-    /// zone that fail together count as one against [`Spare`]. `lost` is the zone of all lost disks, if nothing else
-    /// accounts for [`Spare::thin`].
+    /// zone that fail together count as one against [`FailureTolerance`]. `lost` is the zone of all lost disks, if nothing else
+    /// accounts for [`FailureTolerance::thin`].
     pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>, lost: Option<Zone>) {
         *self.options.zones.write() = Zones { own, by_name, lost };
     }
@@ -302,9 +302,9 @@ impl SelectTenants for Fanout {
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
         // A list of sources that is incomplete now stays so for this read, also if the fan-out learns the rest meanwhile.
-        let (mut options, lack) = (self.options.clone(), *self.options.lack.read());
-        if lack.is_some() {
-            options.lack = Arc::new(RwLock::new(lack));
+        let (mut options, incomplete_reason) = (self.options.clone(), *self.options.incomplete_reason.read());
+        if incomplete_reason.is_some() {
+            options.incomplete_reason = Arc::new(RwLock::new(incomplete_reason));
         }
         let (sources, local_count) = {
             let groups = self.groups.read();
@@ -320,7 +320,7 @@ impl SelectTenants for Fanout {
             topology: Topology {
                 peers: sources.iter().enumerate().map(peer).collect(),
                 local_count,
-                is_sole: sources.len() == 1 && lack.is_none() && !self.has_gaps(),
+                is_sole: sources.len() == 1 && incomplete_reason.is_none() && !self.has_gaps(),
             },
             tenant: tenant.clone(),
             trace: Trace::default(),
@@ -494,10 +494,10 @@ impl TenantFanout {
         calls: Vec<(usize, impl Future<Output = Result<T, SelectError>>)>,
     ) -> Result<Vec<Option<T>>, SelectError> {
         let mut all = Vec::from_iter(self.selects.iter().map(|_| None));
-        for (source, response) in answers(calls, Result::is_err, |missing| failures.patience(missing)).await {
+        for (source, response) in answers(calls, Result::is_err, |missing| failures.grace_timer(missing)).await {
             match response {
                 Some(Ok(response)) => {
-                    failures.answered(source);
+                    failures.responded(source);
                     all[source] = Some(response);
                 }
                 Some(Err(error)) => failures.failed(source, error)?,
@@ -580,5 +580,29 @@ impl Select for TenantFanout {
 
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
         Box::pin(self.all_metadata(family))
+    }
+}
+
+#[doc(hidden)]
+pub use FailureTolerance as Spare;
+
+// Released names.
+impl Fanout {
+    #[doc(hidden)]
+    #[inline]
+    pub fn with_patience(self, clock: Arc<dyn Clock>) -> Self {
+        self.with_grace_period(clock)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_lack(&self, reason: Option<&'static str>) {
+        self.set_incomplete_reason(reason);
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_replicas_spare(&self, spare: FailureTolerance) {
+        self.set_failure_tolerance(spare);
     }
 }

@@ -23,15 +23,20 @@ pub mod frontend;
 pub mod service;
 pub mod http;
 
-pub use dedup::Reading;
+pub use dedup::ReadOptions;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
-pub use fanout::{Fanout, Policy, Scans, Source, Spare};
+pub use fanout::{Fanout, Policy, Scans, Source, FailureTolerance};
 pub use promql::engine::SAMPLE_BYTES;
 pub use service::Querier;
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;
 
-// Released module paths.
+// Released names and module paths.
+#[doc(hidden)]
 pub use dedup::gap_fill as replica;
+#[doc(hidden)]
 pub use merge::union;
+#[doc(hidden)]
 pub use service::gate;
+#[doc(hidden)]
+pub use {FailureTolerance as Spare, ReadOptions as Reading};

@@ -96,7 +96,7 @@ impl Metrics {
     }
 
     /// Records a completed request. `handler` is a route pattern, never client input, which bounds its cardinality.
-    pub(crate) fn answered(&self, handler: &'static str, code: u16, seconds: f64) {
+    pub(crate) fn observe_request(&self, handler: &'static str, code: u16, seconds: f64) {
         self.requests.get_or_create(&Request { handler, code }).inc();
         self.durations.get_or_create(&Handler { handler }).observe(seconds);
     }

@@ -7,7 +7,7 @@ mod finest;
 use crate::{
     activity::Activity,
     cluster::Cluster,
-    dedup::{Downsampling, Reading},
+    dedup::{Downsampling, ReadOptions},
     frontend::Frontend,
     limits::{Limits, ReadLimits},
     metrics::Metrics,
@@ -208,25 +208,25 @@ impl Querier {
     pub(crate) fn query_source(
         &self,
         (tenants, stores): (&TenantSet, &[Vec<Matcher>]),
-        reading: &Reading,
+        read_options: &ReadOptions,
         downsampling: &Arc<Downsampling>,
         limits: &Limits,
     ) -> Arc<dyn Select> {
         let source = tenants.select(&*self.sources(stores), downsampling.resolution);
         limits.source(source, |source| {
-            reading.of_downsampled(source, Arc::clone(downsampling))
+            read_options.of_downsampled(source, Arc::clone(downsampling))
         })
     }
 
     /// Returns a tenant's data with the request's read options and limits applied.
-    pub(crate) fn select_of(&self, tenant: &Tenant, reading: &Reading, limits: &Limits) -> Arc<dyn Select> {
-        limits.source(self.select.tenant(tenant), |source| reading.of(source))
+    pub(crate) fn select_of(&self, tenant: &Tenant, read_options: &ReadOptions, limits: &Limits) -> Arc<dyn Select> {
+        limits.source(self.select.tenant(tenant), |source| read_options.of(source))
     }
 
     /// The same for a request that may name several tenants.
-    pub(crate) fn select_for(&self, tenants: &TenantSet, reading: &Reading, limits: &Limits) -> Arc<dyn Select> {
+    pub(crate) fn select_for(&self, tenants: &TenantSet, read_options: &ReadOptions, limits: &Limits) -> Arc<dyn Select> {
         limits.source(tenants.select(&*self.select, Resolution::RAW), |source| {
-            reading.of(source)
+            read_options.of(source)
         })
     }
 
@@ -261,14 +261,14 @@ impl Querier {
 
     /// Acquires a permit for a lookup that continues while its response is streamed.
     pub(crate) async fn enter_lookup(&self, tenant: &Tenant) -> Result<Permit, NotFinished> {
-        let turn = self.within(self.settings.timeout, self.lookups.enter(tenant)).await;
-        Ok(turn.ok_or(NotFinished::InQueue)??)
+        let permit = self.within(self.settings.timeout, self.lookups.enter(tenant)).await;
+        Ok(permit.ok_or(NotFinished::InQueue)??)
     }
 
     /// Acquires a permit for a remote read.
     pub(crate) async fn enter_read(&self, tenant: &Tenant) -> Result<Permit, NotFinished> {
-        let turn = self.within(self.settings.timeout, self.reads.enter(tenant)).await;
-        Ok(turn.ok_or(NotFinished::InQueue)??)
+        let permit = self.within(self.settings.timeout, self.reads.enter(tenant)).await;
+        Ok(permit.ok_or(NotFinished::InQueue)??)
     }
 
     /// Runs CPU-heavy `work` on a blocking thread; `None` if it panicked.

@@ -7,7 +7,7 @@ use model::{
     tenant::{Tenant, TenantError},
 };
 use std::{fmt, sync::Arc};
-use storage::external::WithExternalLabels;
+use storage::merge::external_labels::WithExternalLabels;
 
 /// The label that names the tenant in the result of a query over several, as in Mimir and Cortex.
 pub const TENANT_ID: &str = "__tenant_id__";

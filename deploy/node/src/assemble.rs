@@ -31,7 +31,7 @@ use crate::{
     ops::{
         admin::{self, Admin},
         blocks,
-        metrics::{self, Component, Shown, grpc::GrpcMetrics},
+        metrics::{self, Component, MetricsHandle, grpc::GrpcMetrics},
         traces::trace_requests,
         ui::{self, Serves},
     },
@@ -179,7 +179,7 @@ async fn assemble_role(
         stop,
         files,
         registry,
-        metrics: Shown::default(),
+        metrics: MetricsHandle::default(),
         rule_source: RuleSlot::default(),
         book,
         pushgateway: None,
@@ -255,7 +255,7 @@ struct Build<'a> {
     files: SettingsFiles,
     registry: Registry,
     /// Gives the metrics routes access to `registry` once it is complete.
-    metrics: Shown,
+    metrics: MetricsHandle,
     rule_source: RuleSlot,
     book: Arc<LimitBook>,
     pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
@@ -315,8 +315,8 @@ impl Build<'_> {
         };
         // Thanos writes arrive over gRPC, either to be replicated or already addressed to this replica.
         let write_handler = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
-            let near = receiver.beside(membership.near());
-            receiver::thanos::taker(receiver, near)
+            let replica_receiver = receiver.for_replicas(membership.replica_sink());
+            receiver::api::thanos::write_handler(receiver, replica_receiver)
         });
         let store = |take| WriteableStore::new(take).with_memory(self.env.memory().clone());
         let thanos = membership.as_ref().zip(write_handler.clone().map(store));

@@ -252,7 +252,7 @@ fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::R
     }
     let runtime = runtime()?;
     let queries = started(start_queries)?;
-    let env = env::with_questions(runtime.handle().clone(), queries.handle().clone());
+    let env = env::with_query_runtime(runtime.handle().clone(), queries.handle().clone());
     let code = runtime.block_on(run_server(role, settings, env));
     queries.shutdown_background();
     code

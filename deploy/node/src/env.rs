@@ -25,11 +25,11 @@ pub fn user() -> Option<u32> {
 
 /// Returns the production environment, with tasks running on `runtime`.
 pub fn real(runtime: Handle) -> Env {
-    with_questions(runtime.clone(), runtime)
+    with_query_runtime(runtime.clone(), runtime)
 }
 
 /// Like [`real`], but query tasks run on the separate runtime `queries`.
-pub fn with_questions(runtime: Handle, queries: Handle) -> Env {
+pub fn with_query_runtime(runtime: Handle, queries: Handle) -> Env {
     Env {
         clock: Arc::new(SystemClock { begin: Instant::now() }),
         rng: Arc::new(KernelRng),
@@ -151,6 +151,10 @@ fn lower_priority() {
     }
 }
 
+// Released name.
+#[doc(hidden)]
+pub use with_query_runtime as with_questions;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,7 +165,7 @@ mod tests {
             .thread_name("question")
             .build()
             .unwrap();
-        let env = with_questions(Handle::current(), queries.handle().clone());
+        let env = with_query_runtime(Handle::current(), queries.handle().clone());
         let (there, names) = (env.clone(), Arc::new(Mutex::new(Vec::new())));
         let (named, (ended, end)) = (Arc::clone(&names), oneshot::channel());
         let name = move || named.lock().push(std::thread::current().name().map(str::to_owned));

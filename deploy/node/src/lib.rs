@@ -16,9 +16,15 @@ pub mod tools;
 pub mod cli;
 
 // Released module paths.
+#[doc(hidden)]
 pub use config::{reload as watch, role};
+#[doc(hidden)]
 pub use membership::{limits, readers as members};
+#[doc(hidden)]
 pub use ops::{admin, banner, metrics, status};
+#[doc(hidden)]
 pub use server as serve;
+#[doc(hidden)]
 pub use server::{auth as web, grpc_tls as between, tenancy, tls};
+#[doc(hidden)]
 pub use settings::{bucket as objstore, endpoints as discover, ring};

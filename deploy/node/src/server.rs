@@ -70,21 +70,21 @@ pub struct Front {
 }
 
 impl Front {
-    fn answer(&self, mut request: Request<Body>, peer: SocketAddr) -> BoxFuture<'static, Response> {
+    fn respond(&self, mut request: Request<Body>, peer: SocketAddr) -> BoxFuture<'static, Response> {
         if let Some(receiver) = self
             .writes
             .as_ref()
-            .filter(|_| receiver::http::is_write(&request) && !is_cross_site(&request))
+            .filter(|_| receiver::api::http::is_write(&request) && !is_cross_site(&request))
         {
-            let response = receiver::http::take_from(Arc::clone(receiver), peer.ip(), request);
+            let response = receiver::api::http::handle_from(Arc::clone(receiver), peer.ip(), request);
             return match receiver.closes_connections() {
                 true => Box::pin(response.map(as_misdirected)),
                 false => Box::pin(response),
             };
         }
         request.extensions_mut().insert(ConnectInfo(peer));
-        let answer = self.router.clone().oneshot(request);
-        Box::pin(answer.map(|answer| answer.unwrap_or_else(|never| match never {})))
+        let respond = self.router.clone().oneshot(request);
+        Box::pin(respond.map(|respond| respond.unwrap_or_else(|never| match never {})))
     }
 }
 
@@ -284,7 +284,7 @@ where
                 false => Ok(response),
             }
         };
-        front.answer(request, peer).map(finish).right_future()
+        front.respond(request, peer).map(finish).right_future()
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     let mut connection = std::pin::pin!(connection);
@@ -358,13 +358,13 @@ mod tests {
         let front = Front { router, writes: None };
         let serving = serve(listener, front, Web::open(), env.clone(), stop.clone());
         env.spawn.task("serve", Box::pin(serving));
-        let (begin, mut answer) = (env.clock.monotonic(), String::new());
+        let (begin, mut respond) = (env.clock.monotonic(), String::new());
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent.as_bytes()).await.unwrap();
-        let read = timeout(2 * BODY_SILENCE_MAX, stream.read_to_string(&mut answer)).await;
+        let read = timeout(2 * BODY_SILENCE_MAX, stream.read_to_string(&mut respond)).await;
         read.expect("the server ends the connection").unwrap();
         stop.cancel();
-        (answer, env.clock.monotonic() - begin)
+        (respond, env.clock.monotonic() - begin)
     }
 
     /// Sends a request on a new connection.
@@ -491,8 +491,8 @@ mod tests {
         let body = send_and_stall("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
         let (silent, word, body) = tokio::join!(send_and_stall(""), send_and_stall("P"), body);
         assert!(!body.0.contains(" 200 "), "{body:?}");
-        for (answer, waited) in [silent, word] {
-            assert_eq!(answer, "");
+        for (respond, waited) in [silent, word] {
+            assert_eq!(respond, "");
             assert!(waited >= HEADER_TIME_MAX && waited < BODY_SILENCE_MAX, "{waited:?}");
         }
     }

@@ -175,7 +175,7 @@ async fn list(
         store::path(&[&[tenant.as_str()], namespace.as_slice()].concat()),
     );
     for object in in_time(clock, store.list(&prefix)).await? {
-        let _turn = ruler.api_turns.enter(&tenant).await;
+        let _permit = ruler.api_gate.enter(&tenant).await;
         let Some(group) = in_time(clock, store.read(&object.location)).await? else {
             continue;
         };
@@ -216,7 +216,7 @@ async fn set(
     body: Bytes,
 ) -> Result<Response, Refusal> {
     let (_, tenant) = open(&ruler, &headers, &[])?;
-    let _turn = ruler.api_turns.enter(&tenant).await;
+    let _permit = ruler.api_gate.enter(&tenant).await;
     let text = config::decode_text(&body).map_err(invalid)?;
     let (clock, parse) = (
         &*ruler.env.clock,

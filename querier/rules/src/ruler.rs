@@ -96,7 +96,7 @@ pub struct Ruler {
     notifier: Arc<Notifier>,
     slots: Gate,
     /// For the API to list a group, or to parse, check and store one.
-    pub(crate) api_turns: Gate,
+    pub(crate) api_gate: Gate,
     /// Charged for the responses of the API.
     pub(crate) listings: Arc<Quota>,
     readers: Gate,
@@ -225,7 +225,7 @@ impl Ruler {
                 _ = waiting.set(count as i64)
             }),
             listings: Quota::new(env.memory(), Consumer::Reads, 0),
-            api_turns: Gate::new("rules API", PARSERS, |_, _| {}),
+            api_gate: Gate::new("rules API", PARSERS, |_, _| {}),
             readers: Gate::new("stored rule group", PARSERS, |_, _| {}),
             concurrency,
             ready,

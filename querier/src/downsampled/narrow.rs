@@ -178,9 +178,9 @@ impl NarrowReader {
             let (span, window) = (point.span, window_of(point.span.max, point.resolution));
             let (is_start_known, is_end_known) = (span.min > window.min, span.max < window.max);
             let length = span.max.saturating_sub(span.min) as f64;
-            let near = self.points[index.saturating_sub(2)..].iter().take(5);
-            let near = near.filter(|other| other.resolution == point.resolution);
-            let interval = match near.filter_map(count).fold(own, f64::max) {
+            let neighbours = self.points[index.saturating_sub(2)..].iter().take(5);
+            let neighbours = neighbours.filter(|other| other.resolution == point.resolution);
+            let interval = match neighbours.filter_map(count).fold(own, f64::max) {
                 _ if begins && is_end_known && own > 1.0 => length / (own - 1.0),
                 fullest => point.resolution as f64 / fullest,
             };

@@ -206,9 +206,9 @@ mod tests {
         let error = SelectError::Unavailable("connection refused".into());
         assert!(!health.claim_recheck(at), "nothing is wrong");
         health.info_failed(&error, 1, at);
-        assert!(!health.claim_recheck(at), "it was asked just now");
+        assert!(!health.claim_recheck(at), "it was just probed");
         assert!(health.claim_recheck(at + RECHECK_INTERVAL));
-        assert!(!health.claim_recheck(at + RECHECK_INTERVAL), "another question does");
+        assert!(!health.claim_recheck(at + RECHECK_INTERVAL), "another query has claimed it");
         assert!(health.claim_recheck(at + RECHECK_INTERVAL * 2));
         // Reads may notice an outage before the next `Info` call does.
         let mut health = Health::default();
@@ -234,7 +234,7 @@ mod tests {
         health.info_succeeded(info.clone(), 1);
         assert!(
             health.check(at).is_err(),
-            "it answers what it is, and fails at what it is asked for"
+            "Info succeeds, but reads still time out"
         );
         health.info_failed(&error, 2, at);
         health.info_succeeded(info, 3);

@@ -168,16 +168,16 @@ impl SelectTenants for Endpoint {
 
 impl Shared {
     async fn probe(&self) -> Result<Arc<EndpointInfo>, SelectError> {
-        let answer = self.within(self.watch_if(false, self.client.info())).await;
-        self.calls.count(answer.as_ref().err());
-        self.record_info(answer)
+        let outcome = self.within(self.watch_if(false, self.client.info())).await;
+        self.calls.count(outcome.as_ref().err());
+        self.record_info(outcome)
     }
 
     /// Records the outcome of an `Info` call.
-    fn record_info(&self, answer: Result<EndpointInfo, SelectError>) -> Result<Arc<EndpointInfo>, SelectError> {
+    fn record_info(&self, outcome: Result<EndpointInfo, SelectError>) -> Result<Arc<EndpointInfo>, SelectError> {
         let (now, monotonic) = (self.env.clock.now(), self.env.clock.monotonic());
         let mut health = self.health.write();
-        match answer.and_then(|info| self.check_component(info)) {
+        match outcome.and_then(|info| self.check_component(info)) {
             Ok(info) => {
                 health.info_succeeded(info, now);
                 health
@@ -205,10 +205,10 @@ impl Shared {
     }
 
     /// Awaits `response` within the endpoint timeout.
-    async fn within<T>(&self, answer: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
+    async fn within<T>(&self, outcome: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
         let timeout = self.settings.timeout;
-        match select(pin!(answer), pin!(self.env.clock.sleep(timeout))).await {
-            Either::Left((answer, _)) => answer,
+        match select(pin!(outcome), pin!(self.env.clock.sleep(timeout))).await {
+            Either::Left((outcome, _)) => outcome,
             Either::Right(_) => {
                 let text = format!("no response within {} s", timeout.as_secs_f64());
                 Err(SelectError::Unavailable(text))
@@ -223,8 +223,8 @@ impl Shared {
             return;
         }
         let enough = self.env.clock.sleep(RECHECK_TIMEOUT);
-        if let Either::Left((answer, _)) = select(pin!(self.client.info()), enough).await {
-            let _ = self.record_info(answer);
+        if let Either::Left((outcome, _)) = select(pin!(self.client.info()), enough).await {
+            let _ = self.record_info(outcome);
         }
     }
 
@@ -246,9 +246,9 @@ impl Shared {
 
     /// Awaits a call and records its outcome in the health state.
     async fn call<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
-        let answer = self.begin(call).await?;
+        let outcome = self.begin(call).await?;
         self.health.write().served();
-        Ok(answer)
+        Ok(outcome)
     }
 
     /// [`Self::call`], which fails early if a Narthex endpoint hangs.
@@ -263,15 +263,15 @@ impl Shared {
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let in_time = self.within(async { Ok(call.await) }).await;
         self.calls.count(in_time.as_ref().and_then(Result::as_ref).err());
-        let answer = in_time.inspect_err(|timeout| {
+        let outcome = in_time.inspect_err(|timeout| {
             let mut health = self.health.write();
             health.failed(timeout, self.env.clock.monotonic());
             quota::current().inspect(|lease| health.was_slow_for(lease.tenant()));
         })?;
-        if let Err(SelectError::Unavailable(_)) = &answer {
+        if let Err(SelectError::Unavailable(_)) = &outcome {
             self.health.write().returned_error(self.env.clock.monotonic());
         }
-        answer
+        outcome
     }
 }
 
@@ -424,32 +424,32 @@ impl RemoteSelect {
         if let Some(thanos) = self.revised().await? {
             return thanos.exemplars(selectors, range).await;
         }
-        let mut asked = Vec::new();
+        let mut scoped = Vec::new();
         let mut without = Vec::new();
         for matchers in &selectors {
             let Some((info, scope)) = self.scope(matchers, range).await? else {
                 continue;
             };
             if info.serves_exemplars {
-                asked.push(scope.matchers);
+                scoped.push(scope.matchers);
                 without = scope.without;
             }
         }
-        if asked.is_empty() {
+        if scoped.is_empty() {
             return Ok(Listed::default());
         }
         let endpoint = &self.endpoint;
         let mut found = endpoint
-            .call_watched(endpoint.client.exemplars(&self.tenant, &asked, range))
+            .call_watched(endpoint.client.exemplars(&self.tenant, &scoped, range))
             .await?;
         for series in &found.items {
             let check = |matcher: &Matcher| matcher.check_cost(series.labels.get(&matcher.name).unwrap_or(""));
-            asked.iter().flatten().try_for_each(check)?;
+            scoped.iter().flatten().try_for_each(check)?;
         }
         // A Thanos querier drops matchers on external labels, including the one that keeps other tenants out.
         found.items.retain(|series| {
             let matches = |matcher: &Matcher| matcher.matches(series.labels.get(&matcher.name).unwrap_or(""));
-            asked.iter().any(|selector| selector.iter().all(matches))
+            scoped.iter().any(|selector| selector.iter().all(matches))
         });
         for series in &mut found.items {
             series.labels = series.labels.without(|name| without.iter().any(|label| label == name));

@@ -12,18 +12,18 @@ use std::collections::BTreeSet;
 /// How many replicated sources may fail before a result counts as incomplete, so that every write quorum still has a
 /// member that responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Spare {
+pub struct FailureTolerance {
     /// The number tolerated for samples written now.
     pub now: usize,
     /// A time before which samples are under-replicated, and the number tolerated for those samples.
     pub thin: Option<(Timestamp, usize)>,
 }
 
-impl Spare {
+impl FailureTolerance {
     /// Returns the number tolerated for a read that goes back to `oldest`.
     pub fn since(self, oldest: Timestamp) -> usize {
         match self.thin {
-            Some((until, spare)) if oldest < until => spare.min(self.now),
+            Some((until, tolerance)) if oldest < until => tolerance.min(self.now),
             _ => self.now,
         }
     }
@@ -57,7 +57,7 @@ pub(super) struct Report<'a> {
     pub(super) has_failed: bool,
     /// What it served of a bucket when it last responded.
     pub(super) view: Option<BucketView>,
-    /// What it said of its bucket in this read.
+    /// What it reported about its bucket in this read.
     pub(super) bucket: Option<&'a BucketStatus>,
     /// Whether it has blocks to read from the bucket.
     pub(super) needs_blocks: bool,
@@ -91,7 +91,7 @@ pub(super) enum Verdict {
 pub(super) struct Read<'a> {
     /// The start of its time range.
     pub(super) oldest: Timestamp,
-    pub(super) spare: Spare,
+    pub(super) tolerance: FailureTolerance,
     /// The zone of all lost disks, if nothing else has left samples with fewer copies since its time.
     pub(super) lost_zone: Option<&'a Zone>,
     /// Members that exist but are not among the sources.
@@ -171,12 +171,12 @@ impl Read<'_> {
             zone.map_or(Domain::Member(member.index), |zone| Domain::Zone(&zone.name))
         });
         let mut domains: BTreeSet<_> = domains.collect();
-        if domains.len() + self.unqueried <= self.spare.since(self.oldest) {
+        if domains.len() + self.unqueried <= self.tolerance.since(self.oldest) {
             return true;
         }
         let lost_zone = self.lost_zone.filter(|zone| zone.since <= self.oldest);
         domains.extend(lost_zone.map(|zone| Domain::Zone(&zone.name)));
-        lost_zone.is_some() && domains.len() + self.unqueried <= self.spare.now
+        lost_zone.is_some() && domains.len() + self.unqueried <= self.tolerance.now
     }
 
     /// Whether `failed` is only a store gateway, and a source that responds serves the same blocks.

@@ -22,7 +22,7 @@ pub(super) struct Failures {
     pub(super) local_count: usize,
     /// Whether there is one source, whose failure is an error under every policy.
     pub(super) is_sole: bool,
-    /// What each source's catalog said of its bucket; empty without catalogs.
+    /// What each source's catalog reported about its bucket; empty without catalogs.
     pub(super) buckets: Vec<Option<Bucket>>,
     /// What each source serves of a bucket; empty if all sources are of this process.
     pub(super) views: Vec<Option<BucketView>>,
@@ -82,10 +82,10 @@ impl Failures {
             }
         };
         let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
-        let spare = *self.options.spare.read();
+        let tolerance = *self.options.tolerance.read();
         decide(&Read {
             oldest: self.oldest,
-            spare,
+            tolerance,
             lost_zone: zones.lost.as_ref(),
             unqueried,
             sources: &sources,
@@ -180,9 +180,9 @@ impl Failures {
         self.enforce()
     }
 
-    pub(super) fn answered(&self, index: usize) {
+    pub(super) fn responded(&self, index: usize) {
         if let Some(grace_period) = &self.options.grace_period {
-            grace_period.answered(&self.sources[index].name);
+            grace_period.responded(&self.sources[index].name);
         }
     }
 }
@@ -221,15 +221,15 @@ impl OnFailure for Failures {
             .collect()
     }
 
-    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+    fn grace_timer(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let grace_period = self.options.grace_period.as_ref().filter(|_| !self.is_sole)?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
         // A source that has already failed without a replacement is no reason to wait for the others.
         let mut lost = (self.failed.iter().map(|(index, _)| *index)).chain(self.left_out().map(|(index, _)| index));
-        let is_spare = self.with_read(missing, self.unqueried, |read| {
+        let is_redundant = self.with_read(missing, self.unqueried, |read| {
             missing.iter().all(|index| read.verdict(*index) != Verdict::Gap)
         }) && lost.all(|index| self.is_tolerated(index, missing) || !self.is_tolerated(index, &[]));
-        is_spare.then(|| grace_period.enough(sources.map(|source| &source.name)))
+        is_redundant.then(|| grace_period.enough(sources.map(|source| &source.name)))
     }
 
     fn given_up(&mut self, index: usize) -> Result<(), SelectError> {

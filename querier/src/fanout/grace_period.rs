@@ -51,7 +51,7 @@ impl GracePeriod {
     }
 
     /// Records that a source responded in time.
-    pub(super) fn answered(&self, name: &Arc<str>) {
+    pub(super) fn responded(&self, name: &Arc<str>) {
         self.given_up.lock().remove(name);
     }
 }

@@ -9,17 +9,17 @@ use ::http::StatusCode;
 use promql::parse::parse_selector;
 
 fn constant(data: &str) -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    answer.json.raw(data);
-    answer
+    let mut response = ApiResponse::new();
+    response.json.raw(data);
+    response
 }
 
 /// The Targets API carries no metadata, so nothing is ever found.
-pub(super) async fn targets_metadata(asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    if atoi(asked.first("limit")).is_err() && !asked.first("limit").is_empty() {
+pub(super) async fn targets_metadata(request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    if atoi(request.first("limit")).is_err() && !request.first("limit").is_empty() {
         return Err(ApiError::bad_data("limit must be a number"));
     }
-    match asked.first("match_target") {
+    match request.first("match_target") {
         "" => {}
         selector => {
             parse_selector(selector).map_err(|error| ApiError::unparsed("match_target", &error))?;

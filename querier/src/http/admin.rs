@@ -8,7 +8,7 @@ use super::{
     lookup::selectors,
     params::{ApiRequest, FORM_BYTES_MAX, receive},
 };
-use crate::{dedup::Reading, service::Querier};
+use crate::{dedup::ReadOptions, service::Querier};
 use ::http::{HeaderValue, StatusCode, header};
 use axum::{
     extract::{Request, State},
@@ -38,24 +38,24 @@ const RESTRICTING_NAMES: [&str; 18] = [
 pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
-    let asked = ApiRequest::with_body(parts, body.clone()).await?;
+    let api_request = ApiRequest::with_body(parts, body.clone()).await?;
     let admin = enabled(&querier)?;
-    if asked.all("match[]").next().is_none() {
+    if api_request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    let ignored = ignored_by_deletion(&asked, &body)?;
-    let (is_dry_run, purge) = (switch(&asked, "dry_run")?, switch(&asked, "purge")?);
-    let range = asked.range()?;
+    let ignored = ignored_by_deletion(&api_request, &body)?;
+    let (is_dry_run, purge) = (switch(&api_request, "dry_run")?, switch(&api_request, "purge")?);
+    let range = api_request.range()?;
     if range.is_empty() {
         return Err(ApiError::parameter("end", "it must not be before start"));
     }
-    let selectors = selectors(&querier, &asked).await?;
+    let selectors = selectors(&querier, &api_request).await?;
     if is_dry_run {
-        return Ok(count(&querier, &asked, selectors, range).await?.into_response());
+        return Ok(count(&querier, &api_request, selectors, range).await?.into_response());
     }
-    let tenant = asked.tenant.as_str();
+    let tenant = api_request.tenant.as_str();
     tracing::info!(tenant, ?selectors, ?range, purge, "deleting series");
-    let receipt = admin.delete(&asked.tenant, selectors, range, purge).await?;
+    let receipt = admin.delete(&api_request.tenant, selectors, range, purge).await?;
     let (deletion, series) = (receipt.id.as_deref(), receipt.deleted.series);
     tracing::info!(tenant, deletion, series, "deleted series");
     let mut response = empty_unless_warned(receipt.deleted.unreached);
@@ -78,19 +78,19 @@ fn empty_unless_warned(warnings: Vec<String>) -> Response {
     if warnings.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let mut answer = ApiResponse::new().warned(warnings);
-    answer.json.raw("{}");
-    answer.into_response()
+    let mut response = ApiResponse::new().warned(warnings);
+    response.json.raw("{}");
+    response.into_response()
 }
 
 /// Refuses the unknown parameters for which `is_refused` holds, and returns the others.
 fn unknown_parameters<'a>(
-    asked: &'a ApiRequest,
+    api_request: &'a ApiRequest,
     path: &str,
     is_refused: fn(&str) -> bool,
 ) -> Result<Vec<&'a str>, ApiError> {
     let call = catalogue::call(path);
-    let names = asked.pairs().iter().map(|(name, _)| name.as_str());
+    let names = api_request.pairs().iter().map(|(name, _)| name.as_str());
     let unknown = Vec::from_iter(names.filter(|name| !call.names(name)));
     let Some(name) = unknown.iter().find(|name| is_refused(name)) else {
         return Ok(unknown);
@@ -103,11 +103,11 @@ fn unknown_parameters<'a>(
 }
 
 /// Warnings about what a deletion does not read. Fails if that may have been meant to spare samples.
-fn ignored_by_deletion(asked: &ApiRequest, body: &[u8]) -> Result<Vec<String>, ApiError> {
-    let unknown = unknown_parameters(asked, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
+fn ignored_by_deletion(api_request: &ApiRequest, body: &[u8]) -> Result<Vec<String>, ApiError> {
+    let unknown = unknown_parameters(api_request, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
     let warning = |name: &&str| format!("unknown parameter {} was ignored", quote(name));
     let mut warnings = Vec::from_iter(unknown.first().map(warning));
-    let media_type = asked
+    let media_type = api_request
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
@@ -143,17 +143,17 @@ fn may_restrict(name: &str) -> bool {
 }
 
 /// A flag that is off by default, and that must not be empty or ambiguous.
-fn switch(asked: &ApiRequest, name: &str) -> Result<bool, ApiError> {
-    let first = asked.first(name);
-    match asked.all(name).any(|value| value.is_empty() || value != first) {
+fn switch(api_request: &ApiRequest, name: &str) -> Result<bool, ApiError> {
+    let first = api_request.first(name);
+    match api_request.all(name).any(|value| value.is_empty() || value != first) {
         true => Err(ApiError::parameter(name, "it must have one value, true or false")),
-        false => asked.flag(name, false),
+        false => api_request.flag(name, false),
     }
 }
 
 /// Reads series as they are stored: HA replicas apart, and with a warning where a source fails.
-fn as_stored(querier: &Querier) -> Reading {
-    Reading {
+fn as_stored(querier: &Querier) -> ReadOptions {
+    ReadOptions {
         partial: true,
         replica_labels: Arc::default(),
         dedup: querier.settings.dedup,
@@ -162,36 +162,36 @@ fn as_stored(querier: &Querier) -> Reading {
 
 async fn count(
     querier: &Querier,
-    asked: &ApiRequest,
+    api_request: &ApiRequest,
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
 ) -> Result<ApiResponse, ApiError> {
-    let select = querier.select_finest(&asked.tenant, &as_stored(querier));
-    let account = querier.evaluator.account(&asked.tenant);
+    let select = querier.select_finest(&api_request.tenant, &as_stored(querier));
+    let account = querier.evaluator.account(&api_request.tenant);
     let counting = async move { Affected::count(&*select, selectors, range, account).await };
-    let affected = querier.lookup(&asked.tenant, counting).await??;
-    let mut answer = ApiResponse::new().warned(affected.warnings);
-    let json = answer.json.raw("{").int_member("series", affected.series as i64);
+    let affected = querier.lookup(&api_request.tenant, counting).await??;
+    let mut response = ApiResponse::new().warned(affected.warnings);
+    let json = response.json.raw("{").int_member("series", affected.series as i64);
     json.int_member("samples", affected.samples as i64);
     json.int_member("downsampledWindows", affected.windows as i64);
     if let Some(range) = affected.range {
         json.key("start").timestamp(range.min).key("end").timestamp(range.max);
     }
     json.raw("}");
-    Ok(answer)
+    Ok(response)
 }
 
-pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<Response, ApiError> {
     let admin = enabled(&querier)?;
-    unknown_parameters(&asked, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
-    let id = asked.first("id");
-    if id.is_empty() || asked.all("id").count() > 1 {
+    unknown_parameters(&api_request, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
+    let id = api_request.first("id");
+    if id.is_empty() || api_request.all("id").count() > 1 {
         return Err(ApiError::parameter("id", "the id of one deletion is required"));
     }
-    let current = querier.select_of(&asked.tenant, &as_stored(&querier), &asked.limits);
-    match admin.cancel_deletion(&asked.tenant, id, current).await? {
+    let current = querier.select_of(&api_request.tenant, &as_stored(&querier), &api_request.limits);
+    match admin.cancel_deletion(&api_request.tenant, id, current).await? {
         Cancellation::Done(warnings) => {
-            tracing::info!(tenant = asked.tenant.as_str(), deletion = id, "cancelled a deletion");
+            tracing::info!(tenant = api_request.tenant.as_str(), deletion = id, "cancelled a deletion");
             Ok(empty_unless_warned(warnings))
         }
         Cancellation::Refused(reason) => Err(ApiError::new(ErrorKind::Execution, reason)),
@@ -202,10 +202,10 @@ pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, asked: 
     }
 }
 
-pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let reports = enabled(&querier)?.deletion_reports(&asked.tenant).await?;
-    let mut answer = ApiResponse::new();
-    let json = answer.json.raw("[");
+pub(super) async fn deletions(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let reports = enabled(&querier)?.deletion_reports(&api_request.tenant).await?;
+    let mut response = ApiResponse::new();
+    let json = response.json.raw("[");
     for report in reports {
         let request = &report.status;
         json.comma().raw("{").text_member("id", &request.id);
@@ -226,28 +226,28 @@ pub(super) async fn deletions(State(querier): State<Arc<Querier>>, asked: ApiReq
         json.int_member("pendingBlocks", request.pending_blocks as i64).raw("}");
     }
     json.raw("]");
-    Ok(answer)
+    Ok(response)
 }
 
 pub(super) async fn clean_tombstones(
     State(querier): State<Arc<Querier>>,
-    asked: ApiRequest,
+    api_request: ApiRequest,
 ) -> Result<StatusCode, ApiError> {
-    enabled(&querier)?.clean_tombstones(&asked.tenant).await?;
+    enabled(&querier)?.clean_tombstones(&api_request.tenant).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
     let admin = enabled(&querier)?;
-    let skip_head = asked.flag("skip_head", false).map_err(|_| {
-        let text = quote(asked.first("skip_head"));
+    let skip_head = api_request.flag("skip_head", false).map_err(|_| {
+        let text = quote(api_request.first("skip_head"));
         let reason = format!("unable to parse boolean: strconv.ParseBool: parsing {text}: invalid syntax");
         ApiError::parameter("skip_head", reason)
     })?;
-    let name = admin.snapshot(&asked.tenant, skip_head).await?;
-    let mut answer = ApiResponse::new();
-    answer.json.raw("{").text_member("name", &name).raw("}");
-    Ok(answer)
+    let name = admin.snapshot(&api_request.tenant, skip_head).await?;
+    let mut response = ApiResponse::new();
+    response.json.raw("{").text_member("name", &name).raw("}");
+    Ok(response)
 }
 
 fn enabled(querier: &Querier) -> Result<Arc<dyn Administer>, ApiError> {

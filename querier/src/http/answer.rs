@@ -41,9 +41,9 @@ impl ApiResponse {
 
     /// A response with this data.
     pub(crate) fn of(data: &impl serde::Serialize) -> Self {
-        let mut answer = Self::new();
-        serde_json::to_writer(&mut answer.json.out, data).expect("responses are plain data");
-        answer
+        let mut response = Self::new();
+        serde_json::to_writer(&mut response.json.out, data).expect("responses are plain data");
+        response
     }
 
     /// Adds warnings.
@@ -227,11 +227,11 @@ impl From<Full> for ApiError {
 }
 
 impl From<NotFinished> for ApiError {
-    fn from(late: NotFinished) -> Self {
-        let kind = match late {
+    fn from(reason: NotFinished) -> Self {
+        let kind = match reason {
             NotFinished::Full(_) => ErrorKind::Unavailable,
             NotFinished::InQueue | NotFinished::InExecution => ErrorKind::Timeout,
         };
-        Self::new(kind, late.to_string())
+        Self::new(kind, reason.to_string())
     }
 }

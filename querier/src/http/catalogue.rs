@@ -28,7 +28,7 @@ pub(super) struct Call {
     /// The parameters, in the order of the OpenAPI document.
     pub(super) parameters: &'static [Parameter],
     /// The successful response.
-    pub(super) answer: ResponseKind,
+    pub(super) response: ResponseKind,
 }
 
 /// An HTTP method. GET implies HEAD, and every path serves OPTIONS.

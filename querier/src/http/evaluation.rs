@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     cluster::{Outcome, topics::DataVersions},
-    dedup::{Downsampling, Reading},
+    dedup::{Downsampling, ReadOptions},
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
@@ -48,10 +48,10 @@ const POINT_TEXT_BYTES: usize = 32;
 
 pub(super) struct Evaluation<'a> {
     querier: &'a Querier,
-    asked: &'a ApiRequest,
+    api_request: &'a ApiRequest,
     query: Query,
     step_ms: i64,
-    reading: Reading,
+    read_options: ReadOptions,
     /// The selectors of `storeMatch[]`.
     stores: Vec<Vec<Matcher>>,
     resolution: Resolution,
@@ -65,36 +65,36 @@ pub(super) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    pub(super) fn new(querier: &'a Querier, asked: &'a ApiRequest, times: Times, by_step: bool) -> Result<Self, ApiError> {
+    pub(super) fn new(querier: &'a Querier, api_request: &'a ApiRequest, times: Times, by_step: bool) -> Result<Self, ApiError> {
         let settings = &querier.settings;
-        let timeout = asked.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
-        let lookback_ms = asked.lookback()?;
-        let reading = asked.reading(settings)?;
+        let timeout = api_request.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
+        let lookback_ms = api_request.lookback()?;
+        let read_options = api_request.read_options(settings)?;
         let step_ms = match times {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
         };
         // Only raw data has start timestamps, so it is preferred at any step.
-        let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(asked.first("query"));
+        let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(api_request.first("query"));
         let auto_step_ms = if needs_starts { 0 } else { step_ms };
         Ok(Self {
             needs_starts,
             query: Query {
-                text: asked.first("query").to_owned(),
+                text: api_request.first("query").to_owned(),
                 times,
                 lookback_ms,
                 samples_max: None,
                 stats_by_step: by_step && settings.stats_by_step,
             },
-            resolution: asked.resolution(auto_step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
+            resolution: api_request.resolution(auto_step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
             read: Default::default(),
-            stores: asked.store_selectors()?,
+            stores: api_request.store_selectors()?,
             querier,
-            asked,
+            api_request,
             step_ms,
-            reading,
+            read_options,
             timeout,
         })
     }
@@ -104,12 +104,12 @@ impl<'a> Evaluation<'a> {
     }
 
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
-        let (querier, tenant) = (self.querier, &self.asked.tenant);
+        let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
-        let limits = &self.asked.limits;
+        let limits = &self.api_request.limits;
         let source = querier.query_source(
-            (&self.asked.tenants, &self.stores),
-            &self.reading,
+            (&self.api_request.tenants, &self.stores),
+            &self.read_options,
             &downsampling,
             limits,
         );
@@ -152,12 +152,12 @@ impl<'a> Evaluation<'a> {
     pub(super) fn splittable(&self, start: Timestamp, end: Timestamp) -> Option<(RangeQuery, Local<'_>)> {
         let (
             settings,
-            Reading {
+            ReadOptions {
                 partial,
                 replica_labels,
                 dedup,
             },
-        ) = (&self.querier.settings, &self.reading);
+        ) = (&self.querier.settings, &self.read_options);
         // Data versions cover all sources.
         if !self.stores.is_empty() {
             return None;
@@ -172,7 +172,7 @@ impl<'a> Evaluation<'a> {
         }
         let _syntax = hold_syntax(&self.query.text).ok()?;
         // The tenant's limits apply to the whole query, whatever is cached.
-        let (limits, step_ms) = (&self.asked.limits, self.step_ms);
+        let (limits, step_ms) = (&self.api_request.limits, self.step_ms);
         let span_ms = || {
             let times = Times::Range { start, end, step_ms };
             self.querier.evaluator.span_ms(&Query {
@@ -191,10 +191,10 @@ impl<'a> Evaluation<'a> {
             self.querier.status.version(),
             self.resolution,
             self.lookback_ms,
-            self.asked.tenants.stored_labels()
+            self.api_request.tenants.stored_labels()
         );
         let query = RangeQuery {
-            identity: format!("{} {semantics} {}", self.asked.tenants, self.query.text).into_bytes(),
+            identity: format!("{} {semantics} {}", self.api_request.tenants, self.query.text).into_bytes(),
             start,
             end,
             step_ms: self.step_ms,
@@ -235,14 +235,14 @@ pub(super) struct Local<'a> {
 impl Local<'_> {
     /// The current versions. Adds the processes that have reported them to `continuity`.
     async fn gather(&self, steps: &[TimeRange], continuity: &mut u64) -> Versions {
-        let Evaluation { querier, asked, .. } = self.evaluation;
+        let Evaluation { querier, api_request, .. } = self.evaluation;
         let clock = &querier.env.clock;
         if clock.monotonic() < *querier.versions_retry_at.lock() {
             return Versions::Unavailable;
         }
         let ranges = steps.iter().map(|steps| self.reach.data(*steps));
         let request = DataVersions {
-            tenants: asked.tenants.sources().iter().map(ToString::to_string).collect(),
+            tenants: api_request.tenants.sources().iter().map(ToString::to_string).collect(),
             ranges: ranges.map(|range| (range.min, range.max)).collect(),
         };
         // A sum, so that all members of a ring compute the same versions and can share a cache.
@@ -343,8 +343,8 @@ impl Backend for Local<'_> {
     }
 
     fn account(&self) -> Option<Arc<dyn Account>> {
-        let Evaluation { querier, asked, .. } = self.evaluation;
-        Some(querier.evaluator.account(&asked.tenant))
+        let Evaluation { querier, api_request, .. } = self.evaluation;
+        Some(querier.evaluator.account(&api_request.tenant))
     }
 }
 

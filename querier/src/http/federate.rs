@@ -31,18 +31,18 @@ use std::sync::Arc;
 /// Memory of a series and its line, besides its chunks and the text of its labels.
 const SERIES_BYTES: usize = 256;
 
-pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, Response> {
+pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, Response> {
     // Accept any selector: `{__name__=~".*"}` is common in configurations, and Prometheus accepts it here.
-    let sets = selectors_that(&querier, &asked, |_| true).await.map_err(plain)?;
-    let accept = asked.headers.get_all(header::ACCEPT).iter();
+    let sets = selectors_that(&querier, &request, |_| true).await.map_err(plain)?;
+    let accept = request.headers.get_all(header::ACCEPT).iter();
     let accept: Vec<&str> = accept.filter_map(|value| value.to_str().ok()).collect();
     let format = Format::wanted(&accept.join(","));
     let now = querier.env.clock.now();
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
-    let reading = asked.strict_read_options(&querier.settings).map_err(plain)?;
-    let select = querier.select_for(&asked.tenants, &reading, &asked.limits);
+    let read_options = request.strict_read_options(&querier.settings).map_err(plain)?;
+    let select = querier.select_for(&request.tenants, &read_options, &request.limits);
     let items_max = querier.settings.items_max;
-    let account = querier.evaluator.account(&asked.tenant);
+    let account = querier.evaluator.account(&request.tenant);
     let work = async move {
         let requests = sets.into_iter().map(|matchers| SelectRequest {
             account: Some(account.clone()),
@@ -63,9 +63,9 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: ApiRequ
         Ok((all, merged.warnings()))
     };
     let (series, warnings) = querier
-        .lookup(&asked.tenant, work)
+        .lookup(&request.tenant, work)
         .await
-        .map_err(|late| plain(late.into()))?
+        .map_err(|reason| plain(reason.into()))?
         .map_err(|error| plain(error.into()))?;
     // Decoding and encoding up to a hundred thousand series would block other requests on this thread.
     let write = move || {
@@ -81,7 +81,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, asked: ApiRequ
         .map_err(|error| plain(error.into()))?;
     for warning in warnings {
         tracing::warn!(
-            tenant = asked.tenant.as_str(),
+            tenant = request.tenant.as_str(),
             warning,
             "a federation response may be incomplete"
         );

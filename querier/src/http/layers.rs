@@ -21,7 +21,7 @@ pub(super) async fn observe(
     let started = env.clock.monotonic();
     let response = next.run(request).await;
     let elapsed = env.clock.monotonic().saturating_sub(started);
-    metrics.answered(call.path, response.status().as_u16(), elapsed.as_secs_f64());
+    metrics.observe_request(call.path, response.status().as_u16(), elapsed.as_secs_f64());
     response
 }
 

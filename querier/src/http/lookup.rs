@@ -46,17 +46,17 @@ const SELECTORS_AT_ONCE: usize = 8;
 const STREAMS_MAX: usize = 4;
 
 /// Parses the `match[]` selectors, each of which needs a matcher that does not match the empty string.
-pub(super) async fn selectors(querier: &Querier, asked: &ApiRequest) -> Result<Vec<Vec<Matcher>>, ApiError> {
-    selectors_that(querier, asked, |set| !set.iter().all(Matcher::matches_empty)).await
+pub(super) async fn selectors(querier: &Querier, request: &ApiRequest) -> Result<Vec<Vec<Matcher>>, ApiError> {
+    selectors_that(querier, request, |set| !set.iter().all(Matcher::matches_empty)).await
 }
 
 /// Parses the `match[]` selectors, each of which must satisfy `is_enough`.
 pub(super) async fn selectors_that(
     querier: &Querier,
-    asked: &ApiRequest,
+    request: &ApiRequest,
     is_enough: impl Fn(&[Matcher]) -> bool,
 ) -> Result<Vec<Vec<Matcher>>, ApiError> {
-    let texts: Vec<String> = asked
+    let texts: Vec<String> = request
         .all("match[]")
         .map(str::to_owned)
         .take(SELECTORS_MAX + 1)
@@ -78,7 +78,7 @@ pub(super) async fn selectors_that(
             .collect::<Result<Vec<_>, _>>()
     };
     let sets = match is_long {
-        true => querier.lookup(&asked.tenant, async move { read() }).await?,
+        true => querier.lookup(&request.tenant, async move { read() }).await?,
         false => read(),
     };
     let sets = sets.map_err(|error| ApiError::unparsed("match[]", &error))?;
@@ -92,10 +92,10 @@ pub(super) async fn selectors_that(
 }
 
 /// Parses the `query` parameter on a blocking thread, so that a long one delays no other request.
-pub(super) async fn parsed(querier: &Querier, asked: &ApiRequest) -> Result<Result<Expr, ParseError>, ApiError> {
-    let (text, parser) = (asked.first("query").to_owned(), querier.parser);
+pub(super) async fn parsed(querier: &Querier, request: &ApiRequest) -> Result<Result<Expr, ParseError>, ApiError> {
+    let (text, parser) = (request.first("query").to_owned(), querier.parser);
     hold_syntax(&text)?.keep();
-    let parsed = querier.lookup(&asked.tenant, async move { parse(&text, parser) });
+    let parsed = querier.lookup(&request.tenant, async move { parse(&text, parser) });
     Ok(parsed.await?)
 }
 
@@ -114,7 +114,7 @@ impl Bound {
         }
     }
 
-    fn asked(&self) -> usize {
+    fn fetch_limit(&self) -> usize {
         self.wanted.saturating_add(1)
     }
 
@@ -131,40 +131,40 @@ impl Bound {
     }
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    list(&querier, &asked, None).await
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    list(&querier, &request, None).await
 }
 
 pub(super) async fn label_values(
     State(querier): State<Arc<Querier>>,
     Path(name): Path<String>,
-    asked: ApiRequest,
+    request: ApiRequest,
 ) -> Result<ApiResponse, ApiError> {
     let name = unescape_name(&name);
     if name.is_empty() {
         return Err(ApiError::bad_data(format!("invalid label name: {}", quote(&name))));
     }
-    list(&querier, &asked, Some(name)).await
+    list(&querier, &request, Some(name)).await
 }
 
 /// Responds with the values of the label `name`, or with label names if it is `None`.
-async fn list(querier: &Querier, asked: &ApiRequest, name: Option<String>) -> Result<ApiResponse, ApiError> {
-    let bound = Bound::new(asked.limit()?, querier.settings.items_max);
-    let range = asked.range()?;
-    let sets = selectors(querier, asked).await?;
-    let select = asked.select(querier)?;
-    let asked_for = bound.asked();
-    let names = async move { list_names(&*select, name, sets, range, asked_for).await };
+async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> Result<ApiResponse, ApiError> {
+    let bound = Bound::new(request.limit()?, querier.settings.items_max);
+    let range = request.range()?;
+    let sets = selectors(querier, request).await?;
+    let select = request.select(querier)?;
+    let fetch_limit = bound.fetch_limit();
+    let names = async move { list_names(&*select, name, sets, range, fetch_limit).await };
     let LabelList {
         mut items,
         mut warnings,
-    } = querier.lookup(&asked.tenant, names).await??;
+    } = querier.lookup(&request.tenant, names).await??;
     warnings.extend(bound.warning(items.len()));
     items.truncate(bound.wanted);
     let _json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
-    let mut answer = ApiResponse::new().warned(warnings);
-    answer.json.strings(items);
-    Ok(answer)
+    let mut response = ApiResponse::new().warned(warnings);
+    response.json.strings(items);
+    Ok(response)
 }
 
 /// Returns the values of the label `name`, or label names, over all selectors, with at most `limit` per selector. No
@@ -179,11 +179,11 @@ pub(super) async fn list_names(
     if selectors.is_empty() {
         selectors.push(Vec::new());
     }
-    let ask = |matchers| match &name {
+    let fetch = |matchers| match &name {
         Some(name) => select.label_values(name.clone(), matchers, range, limit),
         None => select.label_names(matchers, range, limit),
     };
-    Ok(union(run_bounded(selectors.into_iter().map(ask).collect()).await?))
+    Ok(union(run_bounded(selectors.into_iter().map(fetch).collect()).await?))
 }
 
 /// The results of the calls, of which only a few are in progress at a time.
@@ -209,23 +209,23 @@ fn union(mut lists: Vec<LabelList>) -> LabelList {
     all
 }
 
-pub(super) async fn series(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    if asked.all("match[]").next().is_none() {
+pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    if request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    let bound = Bound::new(asked.limit()?, querier.settings.items_max);
-    let range = asked.range()?;
-    let sets = selectors(&querier, &asked).await?;
-    let select = asked.select(&querier)?;
-    let permit = querier.enter_lookup(&asked.tenant).await?;
+    let bound = Bound::new(request.limit()?, querier.settings.items_max);
+    let range = request.range()?;
+    let sets = selectors(&querier, &request).await?;
+    let select = request.select(&querier)?;
+    let permit = querier.enter_lookup(&request.tenant).await?;
     let mut json = ApiResponse::new().json;
     json.raw("[");
-    let account = querier.evaluator.account(&asked.tenant);
+    let account = querier.evaluator.account(&request.tenant);
     let first = async {
         let mut writer = SeriesWriter::open(&*select, sets, range, bound, account).await?;
         let mut state = writer.write(&mut json).await?;
         // A response that has begun can no longer name the limit that ends it.
-        while asked.limits.counts_data() && matches!(state, Written::Part) {
+        while request.limits.counts_data() && matches!(state, Written::Part) {
             let before = json.out.len();
             state = writer.write(&mut json).await?;
             quota::hold(2 * (json.out.len() - before))?;
@@ -282,7 +282,7 @@ impl SeriesWriter {
         let request = |matchers| SelectRequest {
             labels_only: true,
             account: Some(account.clone()),
-            limit: bound.asked(),
+            limit: bound.fetch_limit(),
             ..SelectRequest::new(matchers, range)
         };
         Ok(Self {
@@ -360,8 +360,8 @@ async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn
     Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
-pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let number = |name: &str| match asked.first(name) {
+pub(super) async fn metadata(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let number = |name: &str| match request.first(name) {
         "" => Ok(usize::MAX),
         text => match atoi(text) {
             // As in Prometheus, a negative number means no limit.
@@ -372,27 +372,27 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, asked: ApiRequ
     let (families_max, entries_max) = (number("limit")?, number("limit_per_metric")?);
     // As in Prometheus, `limit=0` returns no families, but `limit_per_metric=0` means no limit.
     let entries_max = if entries_max == 0 { usize::MAX } else { entries_max };
-    let family = Some(asked.first("metric").to_owned()).filter(|family| !family.is_empty());
-    let (querier, asked, family) = (&querier, &asked, &family);
+    let family = Some(request.first("metric").to_owned()).filter(|family| !family.is_empty());
+    let (querier, request, family) = (&querier, &request, &family);
     let read = |tenants| async move {
-        let (select, family) = (asked.select_of(tenants, querier)?, family.clone());
+        let (select, family) = (request.select_of(tenants, querier)?, family.clone());
         let metadata = async move { select.metadata(family).await };
-        Ok(querier.lookup(&asked.tenant, metadata).await??)
+        Ok(querier.lookup(&request.tenant, metadata).await??)
     };
-    let Listed { mut items, warnings } = asked.list(read).await?;
+    let Listed { mut items, warnings } = request.list(read).await?;
     items.sort_by(|a, b| a.family.cmp(&b.family));
-    let mut answer = ApiResponse::new().warned(warnings);
-    answer.json.raw("{");
+    let mut response = ApiResponse::new().warned(warnings);
+    response.json.raw("{");
     for entries in items.chunk_by(|a, b| a.family == b.family).take(families_max) {
-        write_metadata(&mut answer, entries, entries_max);
+        write_metadata(&mut response, entries, entries_max);
     }
-    answer.json.raw("}");
-    Ok(answer)
+    response.json.raw("}");
+    Ok(response)
 }
 
 /// Appends the metadata entries of one family.
-fn write_metadata(answer: &mut ApiResponse, entries: &[Metadata], entries_max: usize) {
-    let json = &mut answer.json;
+fn write_metadata(response: &mut ApiResponse, entries: &[Metadata], entries_max: usize) {
+    let json = &mut response.json;
     json.comma().string(&entries[0].family).raw(":[");
     for entry in entries.iter().take(entries_max) {
         json.comma().raw("{").text_member("type", entry.kind.as_str());
@@ -403,27 +403,27 @@ fn write_metadata(answer: &mut ApiResponse, entries: &[Metadata], entries_max: u
     json.raw("]");
 }
 
-pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let range = asked.range()?;
+pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let range = request.range()?;
     if range.is_empty() {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
-    let parsed = parsed(&querier, &asked).await?;
+    let parsed = parsed(&querier, &request).await?;
     let expr = parsed.map_err(|error| ApiError::bad_data(error.to_string()))?;
     let selectors = expr.selectors();
     let Listed { items, warnings } = if selectors.is_empty() {
         Listed::default()
     } else {
-        let (querier, asked, selectors) = (&querier, &asked, &selectors);
+        let (querier, request, selectors) = (&querier, &request, &selectors);
         let read = |tenants| async move {
-            let (select, selectors) = (asked.select_of(tenants, querier)?, selectors.clone());
+            let (select, selectors) = (request.select_of(tenants, querier)?, selectors.clone());
             let exemplars = async move { select.exemplars(selectors, range).await };
-            Ok(querier.lookup(&asked.tenant, exemplars).await??)
+            Ok(querier.lookup(&request.tenant, exemplars).await??)
         };
-        asked.list(read).await?
+        request.list(read).await?
     };
-    let mut answer = ApiResponse::new().warned(warnings);
-    let json = answer.json.raw("[");
+    let mut response = ApiResponse::new().warned(warnings);
+    let json = response.json.raw("[");
     for series in items.iter().filter(|series| !series.exemplars.is_empty()) {
         json.comma()
             .raw("{")
@@ -443,5 +443,5 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, asked: ApiReq
         json.raw("]}");
     }
     json.raw("]");
-    Ok(answer)
+    Ok(response)
 }

@@ -194,7 +194,7 @@ fn response(about: &str, media_type: &str, schema: Value) -> Value {
 fn responses(call: &Call) -> Value {
     let in_json = |about, schema| response(about, "application/json", schema);
     let empty = json!({"description": "Success, without content."});
-    let mut responses = match call.answer {
+    let mut responses = match call.response {
         ResponseKind::Data(shape) => json!({"200": in_json("Success.", envelope(&shape))}),
         ResponseKind::Raw(media_type) => json!({"200": response("Success.", media_type, schema(&Shape::Text))}),
         ResponseKind::Nothing => json!({"204": empty}),

@@ -6,7 +6,7 @@ use super::{
     time::{TIME_MAX, TIME_MIN, parse_duration, parse_nanoseconds, parse_time},
 };
 use crate::{
-    dedup::Reading,
+    dedup::ReadOptions,
     limits::Limits,
     service::Querier,
     settings::{Dedup, QuerierSettings},
@@ -132,21 +132,21 @@ impl Form {
 impl ApiRequest {
     /// A request with its body. Fails if it has a blocked query.
     pub(super) async fn with_body(parts: Parts, body: Bytes) -> Result<Self, ApiError> {
-        let asked = match Form::of(&parts) {
+        let request = match Form::of(&parts) {
             None => Self::new(parts, &[])?,
             Some(Form::Encoded) => Self::new(parts, &body)?,
             Some(Form::Parts(boundary)) => {
-                let mut asked = Self::new(parts, &[])?;
-                read_parts(body, boundary, &mut asked.pairs).await?;
-                asked
+                let mut request = Self::new(parts, &[])?;
+                read_parts(body, boundary, &mut request.pairs).await?;
+                request
             }
         };
-        let mut texts = asked
+        let mut texts = request
             .pairs
             .iter()
             .filter(|(name, _)| name == "query" || name == "match[]");
-        texts.try_for_each(|(_, text)| asked.limits.check_text(text))?;
-        Ok(asked)
+        texts.try_for_each(|(_, text)| request.limits.check_text(text))?;
+        Ok(request)
     }
 
     /// Parses a request with the URL-encoded body `form`, which may be empty.
@@ -383,26 +383,26 @@ impl ApiRequest {
 
     /// Returns the read options from `partial_response`, `dedup` and `replicaLabels[]`, as in Thanos. `dedup` also
     /// accepts the name of an algorithm.
-    pub(crate) fn reading(&self, settings: &QuerierSettings) -> Result<Reading, ApiError> {
+    pub(crate) fn read_options(&self, settings: &QuerierSettings) -> Result<ReadOptions, ApiError> {
         self.read_options_or(settings, settings.partial_response)
     }
 
     /// Like [`Self::read_options`] for responses that cannot carry warnings: partial responses are off by default.
-    pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> Result<Reading, ApiError> {
+    pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> Result<ReadOptions, ApiError> {
         self.read_options_or(settings, false)
     }
 
-    fn read_options_or(&self, settings: &QuerierSettings, partial: bool) -> Result<Reading, ApiError> {
+    fn read_options_or(&self, settings: &QuerierSettings, partial: bool) -> Result<ReadOptions, ApiError> {
         let partial = self.flag("partial_response", partial)?;
-        let asked: Vec<String> = self.all("replicaLabels[]").map(str::to_owned).collect();
+        let request: Vec<String> = self.all("replicaLabels[]").map(str::to_owned).collect();
         let named = Dedup::named(self.first("dedup"));
         let wanted = named.is_some() || self.flag("dedup", true)?;
-        let replica_labels = match (wanted, asked.is_empty()) {
+        let replica_labels = match (wanted, request.is_empty()) {
             (false, _) => Vec::new(),
             (true, true) => settings.replica_labels.clone(),
-            (true, false) => asked,
+            (true, false) => request,
         };
-        Ok(Reading {
+        Ok(ReadOptions {
             partial,
             replica_labels: replica_labels.into(),
             dedup: named.unwrap_or(settings.dedup),
@@ -453,12 +453,12 @@ impl ApiRequest {
 
     /// [`Self::select`] for one of the sets that [`Self::list`] reads.
     pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
-        let (sources, reading) = (
+        let (sources, read_options) = (
             querier.sources(&self.store_selectors()?),
-            self.reading(&querier.settings)?,
+            self.read_options(&querier.settings)?,
         );
         let source = tenants.select(&*sources, Resolution::RAW);
-        Ok(self.limits.source(source, |source| reading.of(source)))
+        Ok(self.limits.source(source, |source| read_options.of(source)))
     }
 
     /// Parses a boolean parameter, or returns `default` if it is absent.

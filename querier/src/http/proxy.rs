@@ -163,14 +163,14 @@ impl Proxy {
     }
 
     /// Fails if a PromQL query covers more time than its tenant may read.
-    async fn check_span(&self, asked: &ApiRequest, times: Times) -> Result<(), ApiError> {
-        if asked.limits.values.range_max.is_none() {
+    async fn check_span(&self, api_request: &ApiRequest, times: Times) -> Result<(), ApiError> {
+        if api_request.limits.values.range_max.is_none() {
             return Ok(());
         }
         let query = Query {
-            text: asked.first("query").to_owned(),
+            text: api_request.first("query").to_owned(),
             times,
-            lookback_ms: asked.lookback().ok().flatten(),
+            lookback_ms: api_request.lookback().ok().flatten(),
             samples_max: None,
             stats_by_step: false,
         };
@@ -188,7 +188,7 @@ impl Proxy {
             Times::Range { start, end, .. } => end.saturating_sub(start),
             Times::Instant(_) => 0,
         };
-        Ok(asked.limits.check_span(span_ms.unwrap_or(of_steps))?)
+        Ok(api_request.limits.check_span(span_ms.unwrap_or(of_steps))?)
     }
 
     /// The send timeout frees the slot of a client or a downstream that stalls.
@@ -243,22 +243,22 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
             .await
             .ok_or(NotFinished::InExecution)?;
     }
-    let mut asked = ApiRequest::new(parts.clone(), &[])?;
-    if asked.limits.values.range_max.is_some() || !asked.limits.values.blocked.is_empty() {
-        asked = ApiRequest::with_body(parts.clone(), body).await?;
+    let mut api_request = ApiRequest::new(parts.clone(), &[])?;
+    if api_request.limits.values.range_max.is_some() || !api_request.limits.values.blocked.is_empty() {
+        api_request = ApiRequest::with_body(parts.clone(), body).await?;
     }
     let checked = async {
-        match call.filter(|_| asked.limits.values.range_max.is_some()) {
+        match call.filter(|_| api_request.limits.values.range_max.is_some()) {
             Some(call) if call.path == "/api/v1/query" => {
-                let at = asked.time_or("time", proxy.env.clock.now())?;
-                proxy.check_span(&asked, Times::Instant(at)).await?;
+                let at = api_request.time_or("time", proxy.env.clock.now())?;
+                proxy.check_span(&api_request, Times::Instant(at)).await?;
             }
-            Some(call) if call.names("start") => _ = asked.range()?,
+            Some(call) if call.names("start") => _ = api_request.range()?,
             _ => {}
         }
         send.await
     };
-    proxy.admitted(&asked.tenant, timeout, checked).await
+    proxy.admitted(&api_request.tenant, timeout, checked).await
 }
 
 /// Whether a query may be valid PromQL that this process has no room to parse.

@@ -38,58 +38,58 @@ const POINTS_MAX: i128 = 11_000;
 /// The evaluator reports its own timeouts. A query that waits for an identical one gives up this much later.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
-pub(super) async fn instant(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    let limit = asked.limit()?;
-    let at = asked.time_or("time", querier.env.clock.now())?;
-    run(&querier, &asked, Times::Instant(at), limit).await
+pub(super) async fn instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    let limit = request.limit()?;
+    let at = request.time_or("time", querier.env.clock.now())?;
+    run(&querier, &request, Times::Instant(at), limit).await
 }
 
-pub(super) async fn range(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    let limit = asked.limit()?;
-    let (start, end, step_ms) = range_of(&asked)?;
+pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    let limit = request.limit()?;
+    let (start, end, step_ms) = range_of(&request)?;
     let frontend = querier.frontend.get();
     let (start, end) = frontend.map_or((start, end), |frontend| frontend.align(start, end, step_ms));
-    run(&querier, &asked, Times::Range { start, end, step_ms }, limit).await
+    run(&querier, &request, Times::Range { start, end, step_ms }, limit).await
 }
 
-pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let at = asked.time_or("time", querier.env.clock.now())?;
-    plan_only(&querier, &asked, Times::Instant(at)).await
+pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let at = request.time_or("time", querier.env.clock.now())?;
+    plan_only(&querier, &request, Times::Instant(at)).await
 }
 
-pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let (start, end, step_ms) = range_of(&asked)?;
-    plan_only(&querier, &asked, Times::Range { start, end, step_ms }).await
+pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let (start, end, step_ms) = range_of(&request)?;
+    plan_only(&querier, &request, Times::Range { start, end, step_ms }).await
 }
 
 /// Evaluates the query with selectors that are planned but return nothing.
-async fn plan_only(querier: &Querier, asked: &ApiRequest, times: Times) -> Result<ApiResponse, ApiError> {
-    let evaluation = Evaluation::new(querier, asked, times, false)?;
+async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Result<ApiResponse, ApiError> {
+    let evaluation = Evaluation::new(querier, request, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
     let warnings = match evaluated {
         // Without series, a parameter such as `scalar(k)` has no valid value.
         Err(EvaluateError::Query(QueryError::Execution(_))) if !reads.is_empty() => Vec::new(),
         evaluated => evaluated?.result.warnings,
     };
-    Ok(ApiResponse::of(&explain::explanation(asked.first("query"), &reads)).warned(warnings))
+    Ok(ApiResponse::of(&explain::explanation(request.first("query"), &reads)).warned(warnings))
 }
 
 /// `query_versions`: what a frontend in another process validates its cache with.
-pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn versions(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
     let range = |text: &str| {
         let (first, last) = text.split_once(',')?;
         Some(TimeRange::new(first.parse().ok()?, last.parse().ok()?))
     };
-    let steps: Option<Vec<TimeRange>> = asked.all("steps[]").map(range).collect();
+    let steps: Option<Vec<TimeRange>> = request.all("steps[]").map(range).collect();
     let expected = || ApiError::parameter("steps[]", format!("expected FIRST,LAST, at most {CELLS_MAX} times"));
     let steps = steps.filter(|steps| steps.len() <= CELLS_MAX).ok_or_else(expected)?;
-    if asked.first("query").is_empty() {
+    if request.first("query").is_empty() {
         return Err(ApiError::parameter("query", "an expression is required"));
     }
     let start = steps.iter().map(|steps| steps.min).min().unwrap_or(0);
     let end = steps.iter().map(|steps| steps.max).max().unwrap_or(0);
-    let step_ms = (asked.step()? / NANOSECONDS).max(1);
-    let evaluation = Evaluation::new(&querier, &asked, Times::Range { start, end, step_ms }, false)?;
+    let step_ms = (request.step()? / NANOSECONDS).max(1);
+    let evaluation = Evaluation::new(&querier, &request, Times::Range { start, end, step_ms }, false)?;
     Ok(ApiResponse::of(&match evaluation.splittable(start, end) {
         Some((_, local)) => local.versions(&steps).await,
         None => Versions::Unsplittable,
@@ -97,11 +97,11 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, asked: ApiRequ
 }
 
 /// The cells for which a frontend in another process wants to know the versions that the evaluation has read.
-fn cells_of(asked: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError> {
+fn cells_of(request: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError> {
     let Times::Range { step_ms, .. } = times else {
         return Ok(Vec::new());
     };
-    let text = asked.first(CELLS_PARAMETER);
+    let text = request.first(CELLS_PARAMETER);
     if text.is_empty() {
         return Ok(Vec::new());
     }
@@ -118,16 +118,16 @@ fn cells_of(asked: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError
 }
 
 /// Start, end and step of a range query.
-pub(super) fn range_of(asked: &ApiRequest) -> Result<(Timestamp, Timestamp, i64), ApiError> {
-    let start = asked.time("start")?;
-    let end = asked.time("end")?;
+pub(super) fn range_of(request: &ApiRequest) -> Result<(Timestamp, Timestamp, i64), ApiError> {
+    let start = request.time("start")?;
+    let end = request.time("end")?;
     if end < start {
         return Err(ApiError::parameter(
             "end",
             "end timestamp must not be before start time",
         ));
     }
-    let step = asked.step()?;
+    let step = request.step()?;
     let step_ms = step / NANOSECONDS;
     // Timestamps are in milliseconds, so a smaller step counts as zero.
     if step_ms <= 0 {
@@ -144,16 +144,16 @@ pub(super) fn range_of(asked: &ApiRequest) -> Result<(Timestamp, Timestamp, i64)
     Ok((start, end, step_ms))
 }
 
-async fn run(querier: &Arc<Querier>, asked: &ApiRequest, times: Times, limit: usize) -> Result<Response, ApiError> {
-    let stats = Stats::of(asked.first("stats"));
-    let evaluation = Evaluation::new(querier, asked, times, stats == Stats::ByStep)?;
+async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: usize) -> Result<Response, ApiError> {
+    let stats = Stats::of(request.first("stats"));
+    let evaluation = Evaluation::new(querier, request, times, stats == Stats::ByStep)?;
     let mut running = querier
         .activity
-        .begin(&asked.tenants, asked.first("query"), times, &asked.headers);
-    let by_source = asked.flag("source_stats", false)? && stats != Stats::None;
-    let (is_analyzed, mut reads) = (asked.flag("analyze", false)?, Vec::new());
-    let has_layouts = !matches!(times, Times::Range { .. }) && asked.flag("histogram_layout", false)?;
-    let (cells, mut read) = (cells_of(asked, times)?, Vec::new());
+        .begin(&request.tenants, request.first("query"), times, &request.headers);
+    let by_source = request.flag("source_stats", false)? && stats != Stats::None;
+    let (is_analyzed, mut reads) = (request.flag("analyze", false)?, Vec::new());
+    let has_layouts = !matches!(times, Times::Range { .. }) && request.flag("histogram_layout", false)?;
+    let (cells, mut read) = (cells_of(request, times)?, Vec::new());
     let serve = async {
         if by_source || is_analyzed || stats == Stats::ByStep {
             let evaluated;
@@ -172,7 +172,7 @@ async fn run(querier: &Arc<Querier>, asked: &ApiRequest, times: Times, limit: us
         if let Times::Range { start, end, .. } = times
             && let Some(frontend) = querier.frontend.get()
             && (stats, limit) == (Stats::None, 0)
-            && !is_no_store(&asked.headers)
+            && !is_no_store(&request.headers)
             && let Some((query, local)) = evaluation.splittable(start, end)
         {
             let served = Box::pin(frontend.serve(&query, &local));
@@ -217,7 +217,7 @@ async fn run(querier: &Arc<Querier>, asked: &ApiRequest, times: Times, limit: us
     }
     if is_analyzed {
         let total = (&result.stats, spent.prepared + spent.evaluated);
-        let analysis = explain::analysis(asked.first("query"), total, &reads);
+        let analysis = explain::analysis(request.first("query"), total, &reads);
         tail.raw(",\"analysis\":").raw(&analysis.to_string());
     }
     tail.raw("}");

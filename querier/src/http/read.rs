@@ -52,7 +52,7 @@ const DECODED_BYTES_PER_BYTE: usize = 32;
 const MATCHER_BYTES: usize = 256;
 
 pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) -> Response {
-    answer(&querier, request).await.unwrap_or_else(|error| {
+    respond(&querier, request).await.unwrap_or_else(|error| {
         let text = format!("{}\n", error.text);
         let mut response = (error.kind.status(), text).into_response();
         error.add_retry_after(response.headers_mut());
@@ -60,17 +60,17 @@ pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) 
     })
 }
 
-async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, ApiError> {
+async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
-    let asked = ApiRequest::new(parts, &[])?;
-    let reading = asked.strict_read_options(&querier.settings)?;
+    let api_request = ApiRequest::new(parts, &[])?;
+    let read_options = api_request.strict_read_options(&querier.settings)?;
     let timeout = querier.settings.timeout;
     // Read the body first, so that a slow client does not hold a permit.
     let body = querier
         .within(timeout, receive(body, REQUEST_BYTES_MAX, |error| unreadable(error)))
         .await
-        .ok_or_else(too_late)??;
-    let permit = querier.enter_read(&asked.tenant).await?;
+        .ok_or_else(timed_out)??;
+    let permit = querier.enter_read(&api_request.tenant).await?;
     let request = decode(&body)?;
     let form = request.response_type().ok_or_else(|| {
         let supported = [ResponseType::Samples, ResponseType::StreamedChunks].map(ResponseType::as_str);
@@ -79,7 +79,7 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
             request.accepted
         ))
     })?;
-    let account = querier.evaluator.account(&asked.tenant);
+    let account = querier.evaluator.account(&api_request.tenant);
     let compile = move || {
         let requests = request
             .queries
@@ -88,15 +88,15 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
         (requests.collect::<Result<Vec<_>, _>>(), permit)
     };
     let compiled = querier.within(timeout, querier.compute("remote read", compile)).await;
-    let (requests, permit) = compiled.ok_or_else(too_late)?.ok_or_else(panicked)?;
+    let (requests, permit) = compiled.ok_or_else(timed_out)?.ok_or_else(panicked)?;
     let requests = requests?;
-    check_limits(&requests, &asked.limits)?;
-    let select = querier.select_for(&asked.tenants, &reading, &asked.limits.counting_repeats());
+    check_limits(&requests, &api_request.limits)?;
+    let select = querier.select_for(&api_request.tenants, &read_options, &api_request.limits.counting_repeats());
     match form {
         ResponseType::Samples => {
-            let claim = querier.evaluator.claim(&asked.tenant);
+            let claim = querier.evaluator.claim(&api_request.tenant);
             let work = samples(querier, &*select, requests, claim);
-            let body = querier.within(timeout, work).await.ok_or_else(too_late)??;
+            let body = querier.within(timeout, work).await.ok_or_else(timed_out)??;
             drop(permit);
             let headers = [
                 (header::CONTENT_TYPE, SAMPLES_MEDIA_TYPE),
@@ -112,13 +112,13 @@ async fn answer(querier: &Arc<Querier>, request: Request) -> Result<Response, Ap
                 current: None,
             };
             // Produce the first piece before the response starts, so that an early failure still gets an error status.
-            let first = querier.within(timeout, frames.next()).await.ok_or_else(too_late)??;
+            let first = querier.within(timeout, frames.next()).await.ok_or_else(timed_out)??;
             Ok(streamed(querier, first, frames, permit))
         }
     }
 }
 
-fn too_late() -> ApiError {
+fn timed_out() -> ApiError {
     ApiError::new(ErrorKind::Timeout, "timed out reading the series")
 }
 

@@ -8,7 +8,7 @@ use super::{
     time::format_rfc3339,
 };
 use crate::{
-    dedup::{Reading, rules::merge_groups},
+    dedup::{ReadOptions, rules::merge_groups},
     service::Querier,
     tenants::TenantSet,
 };
@@ -23,14 +23,14 @@ use model::{
 use promql::format::quote;
 use std::{sync::Arc, time::Duration};
 
-async fn groups(querier: &Querier, asked: &ApiRequest) -> Result<Listed<GroupStatus>, ApiError> {
-    asked.list(|tenants| groups_of(querier, asked, tenants)).await
+async fn groups(querier: &Querier, request: &ApiRequest) -> Result<Listed<GroupStatus>, ApiError> {
+    request.list(|tenants| groups_of(querier, request, tenants)).await
 }
 
-async fn groups_of(querier: &Querier, asked: &ApiRequest, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
-    let reading = asked.reading(&querier.settings)?;
+async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
+    let read_options = request.read_options(&querier.settings)?;
     let mut all = match querier.status.rules() {
-        Some(source) => source.groups(&asked.tenant).await?,
+        Some(source) => source.groups(&request.tenant).await?,
         None => Listed::default(),
     };
     if let Some(inventory) = querier.status.inventory() {
@@ -40,14 +40,14 @@ async fn groups_of(querier: &Querier, asked: &ApiRequest, tenants: &TenantSet) -
             all.warnings.extend(remote.warnings);
         }
     }
-    all.items = merge_groups(all.items, &reading.replica_labels);
-    allowed(all, &reading)
+    all.items = merge_groups(all.items, &read_options.replica_labels);
+    allowed(all, &read_options)
 }
 
 /// Fails if the list is incomplete and the request wants no partial response.
-pub(super) fn allowed<T>(list: Listed<T>, reading: &Reading) -> Result<Listed<T>, ApiError> {
+pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> Result<Listed<T>, ApiError> {
     match list.warnings.first() {
-        Some(warning) if !reading.partial => Err(SelectError::Unavailable(warning.clone()).into()),
+        Some(warning) if !read_options.partial => Err(SelectError::Unavailable(warning.clone()).into()),
         _ => Ok(list),
     }
 }
@@ -63,9 +63,9 @@ fn token(group: &GroupStatus) -> String {
     )
 }
 
-pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let selectors = selectors(&querier, &asked).await?;
-    let alerting = match asked.first("type").to_ascii_lowercase().as_str() {
+pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let selectors = selectors(&querier, &request).await?;
+    let alerting = match request.first("type").to_ascii_lowercase().as_str() {
         "" => None,
         "alert" => Some(true),
         "record" => Some(false),
@@ -76,16 +76,16 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: ApiRequest
             ));
         }
     };
-    let exclude_alerts = asked.flag("exclude_alerts", false).map_err(|_| {
-        let text = quote(asked.first("exclude_alerts"));
+    let exclude_alerts = request.flag("exclude_alerts", false).map_err(|_| {
+        let text = quote(request.first("exclude_alerts"));
         let reason = format!("error converting exclude_alerts: strconv.ParseBool: parsing {text}: invalid syntax");
         ApiError::parameter("exclude_alerts", reason)
     })?;
-    let (limit, start) = page(&asked)?;
+    let (limit, start) = page(&request)?;
     let Listed {
         items: mut groups,
         warnings,
-    } = groups(&querier, &asked).await?;
+    } = groups(&querier, &request).await?;
     if !start.is_empty() {
         let invalid = || {
             ApiError::parameter(
@@ -101,7 +101,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: ApiRequest
         );
     }
     let is_named = |parameter, name: &str| {
-        asked.all(parameter).next().is_none() || asked.all(parameter).any(|wanted| wanted == name)
+        request.all(parameter).next().is_none() || request.all(parameter).any(|wanted| wanted == name)
     };
     let is_wanted = |rule: &RuleStatus| {
         // Templates have no value to match.
@@ -146,8 +146,8 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, asked: ApiRequest
 }
 
 /// The most groups to return, and the token of the first.
-fn page(asked: &ApiRequest) -> Result<(usize, &str), ApiError> {
-    let (limit, token) = (asked.first("group_limit"), asked.first("group_next_token"));
+fn page(request: &ApiRequest) -> Result<(usize, &str), ApiError> {
+    let (limit, token) = (request.first("group_limit"), request.first("group_next_token"));
     let (parameter, reason) = match (limit, atoi(limit)) {
         ("", _) if token.is_empty() => return Ok((usize::MAX, token)),
         ("", _) => (
@@ -239,8 +239,8 @@ fn write_alert(json: &mut Json, alert: &Alert) {
     json.key("value").value(alert.value).raw("}");
 }
 
-pub(super) async fn alerts(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let Listed { items, warnings } = groups(&querier, &asked).await?;
+pub(super) async fn alerts(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let Listed { items, warnings } = groups(&querier, &request).await?;
     let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"alerts\":[");
     let rules = items

@@ -52,24 +52,24 @@ const COMPARED_AT_ONCE: usize = 100;
 /// The suffixes that a metric name may add to its family name.
 const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_count", "_sum", "_created", "_info"];
 
-pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    let with_metadata = asked.flag("include_metadata", false)?;
-    answer(&querier, &asked, Some(METRIC_NAME.to_owned()), with_metadata).await
+pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    let with_metadata = request.flag("include_metadata", false)?;
+    respond(&querier, &request, Some(METRIC_NAME.to_owned()), with_metadata).await
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    answer(&querier, &asked, None, false).await
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    respond(&querier, &request, None, false).await
 }
 
-pub(super) async fn label_values(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<Response, ApiError> {
-    let label = unescape_name(asked.first("label"));
-    answer(&querier, &asked, Some(label), false).await
+pub(super) async fn label_values(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+    let label = unescape_name(request.first("label"));
+    respond(&querier, &request, Some(label), false).await
 }
 
 /// Searches the values of `label`, or label names if it is `None`.
-async fn answer(
+async fn respond(
     querier: &Arc<Querier>,
-    asked: &ApiRequest,
+    request: &ApiRequest,
     label: Option<String>,
     with_metadata: bool,
 ) -> Result<Response, ApiError> {
@@ -80,16 +80,16 @@ async fn answer(
     if label.as_deref() == Some("") {
         return Err(ApiError::parameter("label", "a label name is required"));
     }
-    let question = SearchRequest::read(querier, asked, label).await?;
-    let batch = match number(asked, "batch_size")? {
+    let search = SearchRequest::read(querier, request, label).await?;
+    let batch = match number(request, "batch_size")? {
         Some(0) => return Err(ApiError::parameter("batch_size", "must be greater than 0")),
         batch => batch.unwrap_or(RESULTS).min(LINE_RESULTS_MAX),
     };
-    let with_score = asked.flag("include_score", false)?;
-    let select = asked.select(querier)?;
-    let permit = querier.enter_lookup(&asked.tenant).await?;
+    let with_score = request.flag("include_score", false)?;
+    let select = request.select(querier)?;
+    let permit = querier.enter_lookup(&request.tenant).await?;
     let work = async {
-        let mut results = question.ask(&*select).await?;
+        let mut results = search.run(&*select).await?;
         if with_metadata {
             results.add_metadata(&*select).await?;
         }
@@ -131,20 +131,20 @@ struct SearchRequest {
 }
 
 impl SearchRequest {
-    async fn read(querier: &Querier, asked: &ApiRequest, label: Option<String>) -> Result<Self, ApiError> {
+    async fn read(querier: &Querier, request: &ApiRequest, label: Option<String>) -> Result<Self, ApiError> {
         let names_max = querier.settings.items_max;
-        let by_score = word(asked, "sort_by", &[("alpha", false), ("score", true)])?;
-        let descending = match asked.first("sort_dir") {
+        let by_score = word(request, "sort_by", &[("alpha", false), ("score", true)])?;
+        let descending = match request.first("sort_dir") {
             "" => by_score,
-            _ => word(asked, "sort_dir", &[("asc", false), ("dsc", true)])?,
+            _ => word(request, "sort_dir", &[("asc", false), ("dsc", true)])?,
         };
         Ok(Self {
             label,
-            selectors: selectors(querier, asked).await?,
-            range: asked.range()?,
-            terms: terms(asked)?,
+            selectors: selectors(querier, request).await?,
+            range: request.range()?,
+            terms: terms(request)?,
             order: Order { by_score, descending },
-            results_max: match number(asked, "limit")?.unwrap_or(RESULTS) {
+            results_max: match number(request, "limit")?.unwrap_or(RESULTS) {
                 0 => names_max,
                 limit => limit.min(names_max),
             },
@@ -152,7 +152,7 @@ impl SearchRequest {
         })
     }
 
-    async fn ask(self, select: &dyn Select) -> Result<Results, SelectError> {
+    async fn run(self, select: &dyn Select) -> Result<Results, SelectError> {
         // If every name matches and sources return them in the requested order, the first ones suffice.
         let first_will_do = self.terms.is_everything() && (self.order.by_score || !self.order.descending);
         let names_max = if first_will_do {
@@ -160,8 +160,8 @@ impl SearchRequest {
         } else {
             self.names_max
         };
-        let asked = names_max.saturating_add(1);
-        let names = list_names(select, self.label, self.selectors, self.range, asked).await?;
+        let request = names_max.saturating_add(1);
+        let names = list_names(select, self.label, self.selectors, self.range, request).await?;
         let mut warnings = names.warnings;
         let unseen = names.items.len() > self.names_max;
         if unseen {
@@ -192,16 +192,16 @@ impl SearchRequest {
 }
 
 /// Parses the search terms and the fuzzy matching options.
-fn terms(asked: &ApiRequest) -> Result<SearchTerms, ApiError> {
+fn terms(request: &ApiRequest) -> Result<SearchTerms, ApiError> {
     let algorithm = word(
-        asked,
+        request,
         "fuzz_alg",
         &[
             ("subsequence", Algorithm::Subsequence),
             ("jarowinkler", Algorithm::JaroWinkler),
         ],
     )?;
-    let fuzzy = match number(asked, "fuzz_threshold")? {
+    let fuzzy = match number(request, "fuzz_threshold")? {
         Some(percent) if percent > 100 => {
             return Err(ApiError::parameter("fuzz_threshold", "must be between 0 and 100"));
         }
@@ -210,26 +210,26 @@ fn terms(asked: &ApiRequest) -> Result<SearchTerms, ApiError> {
             score_min: percent as f64 / 100.0,
         }),
     };
-    if asked.all("search[]").count() > TEXTS_MAX {
+    if request.all("search[]").count() > TEXTS_MAX {
         return Err(ApiError::parameter(
             "search[]",
             format!("more than {TEXTS_MAX} search terms"),
         ));
     }
-    if asked.all("search[]").any(|text| text.len() > TEXT_BYTES_MAX) {
+    if request.all("search[]").any(|text| text.len() > TEXT_BYTES_MAX) {
         let text = format!("longer than {TEXT_BYTES_MAX} bytes");
         return Err(ApiError::parameter("search[]", text));
     }
     Ok(SearchTerms::new(
-        asked.all("search[]"),
-        asked.flag("case_sensitive", true)?,
+        request.all("search[]"),
+        request.flag("case_sensitive", true)?,
         fuzzy,
     ))
 }
 
 /// Parses a parameter that takes one of `words`; the first is the default.
-fn word<T: Copy>(asked: &ApiRequest, name: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
-    let text = asked.first(name);
+fn word<T: Copy>(request: &ApiRequest, name: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
+    let text = request.first(name);
     words
         .iter()
         .find(|(word, _)| text.is_empty() || *word == text)
@@ -238,8 +238,8 @@ fn word<T: Copy>(asked: &ApiRequest, name: &str, words: &[(&str, T)]) -> Result<
 }
 
 /// Parses an optional non-negative integer parameter.
-fn number(asked: &ApiRequest, name: &str) -> Result<Option<usize>, ApiError> {
-    let text = asked.first(name);
+fn number(request: &ApiRequest, name: &str) -> Result<Option<usize>, ApiError> {
+    let text = request.first(name);
     if text.is_empty() {
         return Ok(None);
     }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     cluster::{cardinality, topics::Head},
-    dedup::Reading,
+    dedup::ReadOptions,
     limits::Limits,
     service::Querier,
     status::{HeadStats, PROMETHEUS_VERSION},
@@ -25,8 +25,8 @@ const STATS_ENTRIES_MAX: i64 = 10_000;
 /// Clients detect features by `version`, so it is the Prometheus version that the API follows. `features` is omitted,
 /// or Grafana would treat the server as Mimir.
 pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    let json = answer.json.raw("{").text_member("version", PROMETHEUS_VERSION);
+    let mut response = ApiResponse::new();
+    let json = response.json.raw("{").text_member("version", PROMETHEUS_VERSION);
     json.text_member("revision", &querier.status.revision());
     for key in ["branch", "buildUser", "buildDate", "goVersion"] {
         json.text_member(key, "");
@@ -34,36 +34,36 @@ pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiRespons
     json.text_member("application", "Narthex")
         .text_member("narthexVersion", &querier.status.version())
         .raw("}");
-    answer
+    response
 }
 
 pub(super) async fn flags(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut flags = querier.status.flags();
     flags.sort();
-    let mut answer = ApiResponse::new();
-    answer.json.raw("{");
+    let mut response = ApiResponse::new();
+    response.json.raw("{");
     for (name, value) in flags {
-        answer.json.comma().string(&name).raw(":").string(&value);
+        response.json.comma().string(&name).raw(":").string(&value);
     }
-    answer.json.raw("}");
-    answer
+    response.json.raw("}");
+    response
 }
 
 pub(super) async fn config(State(querier): State<Arc<Querier>>) -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    answer
+    let mut response = ApiResponse::new();
+    response
         .json
         .raw("{")
         .text_member("yaml", &querier.status.config())
         .raw("}");
-    answer
+    response
 }
 
 pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let started = format_rfc3339(querier.status.started());
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get() as i64);
-    let mut answer = ApiResponse::new();
-    let json = answer
+    let mut response = ApiResponse::new();
+    let json = response
         .json
         .raw("{")
         .text_member("startTime", &started)
@@ -81,11 +81,11 @@ pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> ApiRespo
         .text_member("GODEBUG", "");
     json.text_member("storageRetention", &querier.status.retention())
         .raw("}");
-    answer
+    response
 }
 
-pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let limit = match asked.first("limit") {
+pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let limit = match request.first("limit") {
         "" => STATS_ENTRIES,
         text => atoi(text)
             .ok()
@@ -95,9 +95,9 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: ApiRequest)
     if limit > STATS_ENTRIES_MAX {
         return Err(ApiError::bad_data(format!("limit must not exceed {STATS_ENTRIES_MAX}")));
     }
-    let (stats, warnings) = head_stats(&querier, &asked.tenant, limit as usize).await?;
-    let mut answer = ApiResponse::new().warned(warnings);
-    let json = answer
+    let (stats, warnings) = head_stats(&querier, &request.tenant, limit as usize).await?;
+    let mut response = ApiResponse::new().warned(warnings);
+    let json = response
         .json
         .raw("{")
         .key("headStats")
@@ -126,7 +126,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, asked: ApiRequest)
         json.raw("]");
     }
     json.raw("}");
-    Ok(answer)
+    Ok(response)
 }
 
 /// The statistics of the tenant's heads on all nodes, and warnings.
@@ -148,13 +148,13 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
         return Ok(querier.lookup(tenant, stats).await??);
     }
     // The fan-out knows whether the other copies make up for a node that failed, and warns if not.
-    let reading = Reading {
+    let read_options = ReadOptions {
         partial: true,
         replica_labels: [].into(),
         dedup: querier.settings.dedup,
     };
     let (source, account) = (
-        querier.select_of(tenant, &reading, &Limits::default()),
+        querier.select_of(tenant, &read_options, &Limits::default()),
         querier.evaluator.account(tenant),
     );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
@@ -163,28 +163,28 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
 }
 
 /// Lists the tenant's local blocks, oldest first.
-pub(super) async fn blocks(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    answer.json.raw("{").key("blocks").raw("[");
-    for block in querier.status.blocks(&asked.tenant) {
-        answer.json.comma().raw(&block);
+pub(super) async fn blocks(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResponse {
+    let mut response = ApiResponse::new();
+    response.json.raw("{").key("blocks").raw("[");
+    for block in querier.status.blocks(&request.tenant) {
+        response.json.comma().raw(&block);
     }
-    answer.json.raw("]}");
-    answer
+    response.json.raw("]}");
+    response
 }
 
 /// Returns the content of `/metrics` as JSON. It describes the process, so it is the same for every tenant.
 pub(super) async fn self_metrics(State(querier): State<Arc<Querier>>) -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    write_families(&mut answer.json, &families(&querier.status.metrics()));
-    answer
+    let mut response = ApiResponse::new();
+    write_families(&mut response.json, &families(&querier.status.metrics()));
+    response
 }
 
 /// Always reports zeros; replay progress is shown by `/-/ready`.
 pub(super) async fn walreplay() -> ApiResponse {
-    let mut answer = ApiResponse::new();
-    answer.json.raw("{\"min\":0,\"max\":0,\"current\":0}");
-    answer
+    let mut response = ApiResponse::new();
+    response.json.raw("{\"min\":0,\"max\":0,\"current\":0}");
+    response
 }
 
 /// Lists the features that clients may use, by category.
@@ -199,8 +199,8 @@ pub(super) async fn features(State(querier): State<Arc<Querier>>) -> ApiResponse
         "remote_write_receiver",
     ];
     let settings = &querier.settings;
-    let mut answer = ApiResponse::new();
-    let json = answer.json.raw("{").key("api").raw("{");
+    let mut response = ApiResponse::new();
+    let json = response.json.raw("{").key("api").raw("{");
     for name in api {
         json.key(name).raw("true");
     }
@@ -224,5 +224,5 @@ pub(super) async fn features(State(querier): State<Arc<Querier>>) -> ApiResponse
         json.key(function.as_str()).raw(if on { "true" } else { "false" });
     }
     json.raw("}}");
-    answer
+    response
 }

@@ -14,27 +14,27 @@ use std::sync::Arc;
 /// Memory for printing one token: a node of the JSON tree and its text, or a deeply indented line.
 const PRINTED_BYTES_PER_TOKEN: usize = 4 << 10;
 
-pub(super) async fn format_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let (text, _hold) = printed(&querier, &asked, print::pretty).await?;
-    let mut answer = ApiResponse::new();
-    answer.json.string(&text);
-    Ok(answer)
+pub(super) async fn format_query(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let (text, _hold) = printed(&querier, &request, print::pretty).await?;
+    let mut response = ApiResponse::new();
+    response.json.string(&text);
+    Ok(response)
 }
 
-pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let (text, _hold) = printed(&querier, &asked, |expr| print::json(expr).to_string()).await?;
-    let mut answer = ApiResponse::new();
-    answer.json.raw(&text);
-    Ok(answer)
+pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let (text, _hold) = printed(&querier, &request, |expr| print::json(expr).to_string()).await?;
+    let mut response = ApiResponse::new();
+    response.json.raw(&text);
+    Ok(response)
 }
 
 /// The query of the request, printed on a thread that may block, and the charge for that.
-async fn printed(querier: &Querier, asked: &ApiRequest, print: fn(&Expr) -> String) -> Result<(String, Hold), ApiError> {
-    let expr = parsed(querier, asked).await?;
+async fn printed(querier: &Querier, request: &ApiRequest, print: fn(&Expr) -> String) -> Result<(String, Hold), ApiError> {
+    let expr = parsed(querier, request).await?;
     let expr = expr.map_err(|error| ApiError::unparsed("query", &error))?;
-    let hold = Hold::of(count_tokens(asked.first("query")) * PRINTED_BYTES_PER_TOKEN)?;
+    let hold = Hold::of(count_tokens(request.first("query")) * PRINTED_BYTES_PER_TOKEN)?;
     Ok(querier
-        .lookup(&asked.tenant, async move { (print(&expr), hold) })
+        .lookup(&request.tenant, async move { (print(&expr), hold) })
         .await?)
 }
 

@@ -17,28 +17,28 @@ use std::{
 };
 
 /// Targets in order, with those of HA replicas merged: the most recent scrape is shown.
-async fn fetch(querier: &Querier, asked: &ApiRequest, state: TargetState) -> Result<Listed<Target>, ApiError> {
-    asked.list(|tenants| fetch_of(querier, asked, tenants, state)).await
+async fn fetch(querier: &Querier, request: &ApiRequest, state: TargetState) -> Result<Listed<Target>, ApiError> {
+    request.list(|tenants| fetch_of(querier, request, tenants, state)).await
 }
 
 async fn fetch_of(
     querier: &Querier,
-    asked: &ApiRequest,
+    request: &ApiRequest,
     tenants: &TenantSet,
     state: TargetState,
 ) -> Result<Listed<Target>, ApiError> {
-    let reading = asked.reading(&querier.settings)?;
+    let read_options = request.read_options(&querier.settings)?;
     let Some(inventory) = querier.status.inventory() else {
         return Ok(Listed::default());
     };
     let mut list = Listed::default();
     for tenant in tenants.listed() {
-        let own = allowed(inventory.targets(&tenant, state).await?, &reading)?;
+        let own = allowed(inventory.targets(&tenant, state).await?, &read_options)?;
         list.items.extend(own.items);
         list.warnings.extend(own.warnings);
     }
     let strip =
-        |labels: &mut Labels| *labels = labels.without(|name| reading.replica_labels.iter().any(|label| label == name));
+        |labels: &mut Labels| *labels = labels.without(|name| read_options.replica_labels.iter().any(|label| label == name));
     for target in &mut list.items {
         strip(&mut target.discovered_labels);
         target.scrape.iter_mut().for_each(|scrape| strip(&mut scrape.labels));
@@ -62,18 +62,18 @@ fn pool(target: &Target) -> &str {
     }
 }
 
-pub(super) async fn targets(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let state = match asked.first("state").to_ascii_lowercase().as_str() {
+pub(super) async fn targets(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let state = match request.first("state").to_ascii_lowercase().as_str() {
         "" | "any" => Some(TargetState::Any),
         "active" => Some(TargetState::Active),
         "dropped" => Some(TargetState::Dropped),
         _ => None,
     };
     let Listed { mut items, warnings } = match state {
-        Some(state) => fetch(&querier, &asked, state).await?,
+        Some(state) => fetch(&querier, &request, state).await?,
         None => Listed::default(),
     };
-    let wanted = asked.first("scrapePool");
+    let wanted = request.first("scrapePool");
     items.retain(|target| wanted.is_empty() || wanted == pool(target));
     let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"activeTargets\":[");
@@ -134,8 +134,8 @@ fn write_active(json: &mut Json, discovered: &Labels, scrape: &Scrape) {
         .raw("}");
 }
 
-pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
-    let Listed { items, warnings } = fetch(&querier, &asked, TargetState::Active).await?;
+pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+    let Listed { items, warnings } = fetch(&querier, &request, TargetState::Active).await?;
     let pools: BTreeSet<&str> = items.iter().map(pool).collect();
     let mut response = ApiResponse::new().warned(warnings);
     response.json.raw("{\"scrapePools\":").strings(pools).raw("}");

@@ -21,8 +21,8 @@ pub(crate) fn parse_time(text: &str) -> Result<Timestamp, String> {
     let parsed = match text.parse::<f64>() {
         // Clamp out-of-range times, which mean "before everything" or "after everything".
         Ok(seconds) if seconds.is_finite() => {
-            let far = if seconds < 0.0 { TIME_MIN } else { TIME_MAX };
-            Some(millis_of(seconds).unwrap_or(far).clamp(TIME_MIN, TIME_MAX))
+            let extreme = if seconds < 0.0 { TIME_MIN } else { TIME_MAX };
+            Some(millis_of(seconds).unwrap_or(extreme).clamp(TIME_MIN, TIME_MAX))
         }
         Ok(_) => None,
         Err(_) => match text {

@@ -36,8 +36,8 @@ pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> ApiResponse {
     ApiResponse::of(&by_component)
 }
 
-pub(super) async fn tenant_queries(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> ApiResponse {
-    queries(&querier, Some(asked.tenants.to_string())).await
+pub(super) async fn tenant_queries(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> ApiResponse {
+    queries(&querier, Some(api_request.tenants.to_string())).await
 }
 
 pub(super) async fn all_queries(State(querier): State<Arc<Querier>>) -> ApiResponse {
@@ -60,10 +60,10 @@ async fn queries(querier: &Querier, tenants: Option<String>) -> ApiResponse {
     ApiResponse::of(&all).warned(warnings)
 }
 
-pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, asked: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
     let request = CancelQuery {
-        tenants: asked.tenants.to_string(),
-        id: asked.first("id").to_owned(),
+        tenants: api_request.tenants.to_string(),
+        id: api_request.first("id").to_owned(),
     };
     if request.id.is_empty() {
         return Err(ApiError::parameter("id", "the id of a running query is required"));

@@ -4,9 +4,9 @@ use model::{label::Labels, sample::Exemplar, select::ExemplarSeries};
 use std::collections::BTreeMap;
 
 /// Merges the exemplars of series with equal labels, in time order and without duplicates.
-pub(crate) fn merge_exemplars(answers: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
+pub(crate) fn merge_exemplars(all_series: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
     let mut merged: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
-    for series in answers {
+    for series in all_series {
         merged.entry(series.labels).or_default().extend(series.exemplars);
     }
     let finish = |(labels, mut exemplars): (Labels, Vec<Exemplar>)| {
@@ -18,10 +18,10 @@ pub(crate) fn merge_exemplars(answers: Vec<ExemplarSeries>) -> Vec<ExemplarSerie
 }
 
 /// Removes `replica_labels` from the series and then merges them like [`merge_exemplars`].
-pub(crate) fn join_replicas(mut answers: Vec<ExemplarSeries>, replica_labels: &[String]) -> Vec<ExemplarSeries> {
+pub(crate) fn join_replicas(mut all_series: Vec<ExemplarSeries>, replica_labels: &[String]) -> Vec<ExemplarSeries> {
     let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
-    for series in &mut answers {
+    for series in &mut all_series {
         series.labels = series.labels.without(is_replica);
     }
-    merge_exemplars(answers)
+    merge_exemplars(all_series)
 }

@@ -8,7 +8,7 @@ use super::{
     gate::{Full, Gate, Permit},
 };
 use crate::{
-    dedup::Reading,
+    dedup::ReadOptions,
     guards::{CancelOnDrop, ClaimAccount},
     limits::{Exceeded, Limits},
     settings::QuerierSettings,
@@ -213,19 +213,19 @@ impl Evaluator {
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
         let deadline = started + timeout;
-        let (prepared, turn) = match compiles_quickly(&query.text) {
+        let (prepared, early_permit) = match compiles_quickly(&query.text) {
             // Parse before queueing, so that a syntax error is reported at once.
             true => (self.engine.prepare(&query)?, None),
             false => {
-                let turn = self.enter(tenant, deadline).await?;
-                let (prepared, turn) = self.prepare_blocking(query, turn, deadline).await?;
-                (prepared, Some(turn))
+                let early_permit = self.enter(tenant, deadline).await?;
+                let (prepared, early_permit) = self.prepare_blocking(query, early_permit, deadline).await?;
+                (prepared, Some(early_permit))
             }
         };
         limits.check_span(prepared.span_ms()).map_err(exceeded)?;
         let prepared = self.pools_of(tenant).into_iter().fold(prepared, Prepared::within);
         let parsed = self.env.clock.monotonic();
-        let permit = match turn {
+        let permit = match early_permit {
             Some(permit) => permit,
             None => self.enter(tenant, deadline).await?,
         };
@@ -271,9 +271,9 @@ impl Evaluator {
 
     /// Waits for a permit until `deadline`.
     async fn enter(&self, tenant: &Tenant, deadline: Duration) -> Result<Permit, EvaluateError> {
-        let turn = self.until(deadline, self.gate.enter(tenant));
-        let turn = turn.instrument(trace_span!(target: "spans", "queue")).await;
-        Ok(turn.ok_or_else(|| timed_out("query queue"))??)
+        let permit = self.until(deadline, self.gate.enter(tenant));
+        let permit = permit.instrument(trace_span!(target: "spans", "queue")).await;
+        Ok(permit.ok_or_else(|| timed_out("query queue"))??)
     }
 
     /// Parses a query on a blocking thread, since thousands of expressions can take seconds. The thread holds the
@@ -281,13 +281,13 @@ impl Evaluator {
     async fn prepare_blocking(
         &self,
         query: Query,
-        turn: Permit,
+        permit: Permit,
         deadline: Duration,
     ) -> Result<(Prepared, Permit), EvaluateError> {
         let engine = self.engine.clone();
-        let work = quota::offload(&*self.env.spawn, "parse", move || (engine.prepare(&query), turn));
+        let work = quota::offload(&*self.env.spawn, "parse", move || (engine.prepare(&query), permit));
         match self.until(deadline, work).await {
-            Some(Some((prepared, turn))) => Ok((prepared?, turn)),
+            Some(Some((prepared, permit))) => Ok((prepared?, permit)),
             Some(None) => Err(QueryError::Internal("reading the query panicked".into()).into()),
             None => Err(timed_out("expression parsing").into()),
         }
@@ -333,12 +333,12 @@ impl Querier {
         partial: bool,
         limits: Limits,
     ) -> Result<QueryResult, QueryError> {
-        let reading = Reading {
+        let read_options = ReadOptions {
             partial,
             replica_labels: self.settings.replica_labels.clone().into(),
             dedup: self.settings.dedup,
         };
-        let source = self.select_of(tenant, &reading, &limits);
+        let source = self.select_of(tenant, &read_options, &limits);
         let run = self
             .evaluator
             .run(tenant, &*source, query, (self.settings.timeout, &limits));

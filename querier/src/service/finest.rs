@@ -1,7 +1,7 @@
 //! Reads all stored data, whatever its resolution.
 
 use super::Querier;
-use crate::dedup::Reading;
+use crate::dedup::ReadOptions;
 use model::{
     select::{Resolution, Select},
     tenant::Tenant,
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 impl Querier {
     /// A tenant's raw samples, and aggregate chunks for the times that have none.
-    pub(crate) fn select_finest(&self, tenant: &Tenant, reading: &Reading) -> Arc<dyn Select> {
-        reading.of(self.select.tenant_at(tenant, Resolution::RAW.with_fallback(i64::MAX)))
+    pub(crate) fn select_finest(&self, tenant: &Tenant, read_options: &ReadOptions) -> Arc<dyn Select> {
+        read_options.of(self.select.tenant_at(tenant, Resolution::RAW.with_fallback(i64::MAX)))
     }
 }

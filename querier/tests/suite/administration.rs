@@ -23,13 +23,13 @@ struct FakeAdmin {
 }
 
 impl FakeAdmin {
-    fn record<T>(&self, call: String, answer: T) -> BoxFuture<'_, Result<T, AdminError>>
+    fn record<T>(&self, call: String, outcome: T) -> BoxFuture<'_, Result<T, AdminError>>
     where
         T: Send + 'static,
     {
         self.calls.lock().push(call);
-        let answer = self.error.clone().map_or(Ok(answer), Err);
-        Box::pin(async move { answer })
+        let outcome = self.error.clone().map_or(Ok(outcome), Err);
+        Box::pin(async move { outcome })
     }
 }
 

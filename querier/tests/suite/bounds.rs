@@ -248,13 +248,13 @@ async fn long_expression_holds_its_permit_until_parsed() {
         status,
         &mut registry,
     ));
-    let ask = |timeout: &str| {
+    let send_query = |timeout: &str| {
         let form = format!("query=1{}&timeout={timeout}", "+".repeat(20_000));
         let request = Request::post("/api/v1/query").header("content-type", "application/x-www-form-urlencoded");
         router.clone().oneshot(request.body(Body::from(form)).unwrap())
     };
     let reading = may_read.lock().await;
-    let left = tokio::time::timeout(Duration::from_millis(100), ask("1m")).await;
+    let left = tokio::time::timeout(Duration::from_millis(100), send_query("1m")).await;
     assert!(left.is_err(), "it was read too early: {left:?}");
     assert!(
         is_running(&registry),
@@ -263,10 +263,10 @@ async fn long_expression_holds_its_permit_until_parsed() {
     drop(reading);
     for _ in 0..200 {
         if !is_running(&registry) {
-            assert_eq!(ask("1m").await.unwrap().status(), StatusCode::OK);
+            assert_eq!(send_query("1m").await.unwrap().status(), StatusCode::OK);
             let _reading = may_read.lock().await;
             // The client's timeout also applies during parsing.
-            assert_eq!(ask("50ms").await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+            assert_eq!(send_query("50ms").await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -291,8 +291,8 @@ async fn client_disconnect_cancels_its_query() {
     let router = routes(querier);
     let uri = format!("/api/v1/query?query={}&time={SECOND}", encoded(SLOW_QUERY));
     let request = Request::builder().uri(&uri).body(Body::empty()).unwrap();
-    let asked = tokio::time::timeout(Duration::from_millis(100), router.clone().oneshot(request)).await;
-    assert!(asked.is_err(), "the query was too fast to leave it: {asked:?}");
+    let outcome = tokio::time::timeout(Duration::from_millis(100), router.clone().oneshot(request)).await;
+    assert!(outcome.is_err(), "the query was too fast to leave it: {outcome:?}");
     for _ in 0..200 {
         if !is_running(&registry) {
             // The only permit is free again.
@@ -320,15 +320,15 @@ async fn excess_queries_wait_in_a_bounded_queue() {
         ..QuerierSettings::default()
     };
     let api = Api::with(slow.shared(), settings);
-    let ask = || api.get("/api/v1/query?query=up");
-    let (one, two, three) = tokio::join!(ask(), ask(), ask());
+    let send_query = || api.get("/api/v1/query?query=up");
+    let (one, two, three) = tokio::join!(send_query(), send_query(), send_query());
     let replies = [one, two, three];
     assert_eq!(replies.iter().filter(|reply| reply.status == StatusCode::OK).count(), 2);
     let refused = replies.iter().find(|reply| reply.status != StatusCode::OK).unwrap();
     assert!(refused.headers.contains_key("retry-after"));
     let text = "too many concurrent requests: 1 of kind query may run and 1 may wait; try again later";
     refused.fails(503, "unavailable", text);
-    let (first, waiting) = tokio::join!(ask(), api.get("/api/v1/query?query=up&timeout=50ms"));
+    let (first, waiting) = tokio::join!(send_query(), api.get("/api/v1/query?query=up&timeout=50ms"));
     assert_eq!(first.status, StatusCode::OK);
     waiting.fails(503, "timeout", "query timed out in query queue");
 }
@@ -413,12 +413,12 @@ async fn disconnected_or_stalled_series_client_releases_its_permit() {
         ..QuerierSettings::default()
     };
     let api = Api::with(many_series().shared(), settings);
-    let ask = || {
+    let send_query = || {
         let request = Request::get("/api/v1/series?match[]=many").body(Body::empty()).unwrap();
         api.router.clone().oneshot(request)
     };
-    drop(ask().await.unwrap());
-    let sleeping = ask().await.unwrap();
+    drop(send_query().await.unwrap());
+    let sleeping = send_query().await.unwrap();
     assert_eq!(api.get("/api/v1/labels?limit=1").await.status, StatusCode::OK);
     assert!(
         sleeping.into_body().collect().await.is_err(),
@@ -443,7 +443,7 @@ async fn one_tenant_cannot_take_every_permit() {
         ..QuerierSettings::default()
     };
     let api = Api::with(Arc::new(tenants), settings);
-    let ask = |name: &'static str| {
+    let send_query = |name: &'static str| {
         let headers = [("thanos-tenant", name)];
         let api = &api;
         async move {
@@ -452,8 +452,8 @@ async fn one_tenant_cannot_take_every_permit() {
                 .status
         }
     };
-    let (first, second, other) = tokio::join!(ask("a"), ask("a"), async {
-        tokio::time::timeout(Duration::from_millis(1200), ask("b")).await
+    let (first, second, other) = tokio::join!(send_query("a"), send_query("a"), async {
+        tokio::time::timeout(Duration::from_millis(1200), send_query("b")).await
     });
     assert_eq!(other, Ok(StatusCode::OK), "the other tenant had to wait");
     let mut codes = [first.as_u16(), second.as_u16()];

@@ -14,7 +14,7 @@ use promql::{
     value::Value,
 };
 use proptest::prelude::*;
-use querier::{Dedup, Reading};
+use querier::{Dedup, ReadOptions};
 use std::sync::atomic::Ordering;
 
 const STEP: i64 = 15_000;
@@ -58,8 +58,8 @@ fn graph(text: &str) -> Query {
     }
 }
 
-fn plain() -> Reading {
-    Reading {
+fn plain() -> ReadOptions {
+    ReadOptions {
         partial: true,
         replica_labels: [].into(),
         dedup: Dedup::Gaps,
@@ -67,7 +67,7 @@ fn plain() -> Reading {
 }
 
 /// Checks that a query gives the same with and without distribution, and returns the result.
-async fn check(cluster: &Cluster, text: &str, reading: &Reading) -> QueryResult {
+async fn check(cluster: &Cluster, text: &str, reading: &ReadOptions) -> QueryResult {
     let engine = Engine::default();
     let found = cluster.evaluate(&engine, &graph(text), reading, true).await.unwrap();
     let reads = cluster.take_block_reads();
@@ -246,7 +246,7 @@ async fn a_replica_label_that_only_a_sidecar_adds_causes_no_fallback() {
     )]);
     sidecar.serves_sessions = false;
     let cluster = Cluster::start(vec![Node::member(counters(30, 0..11)), sidecar]).await;
-    let reading = Reading {
+    let reading = ReadOptions {
         replica_labels: ["replica".to_owned()].into(),
         ..plain()
     };
@@ -281,7 +281,7 @@ fn buckets() -> Data {
 #[tokio::test]
 async fn rankings_and_label_and_histogram_functions_are_pushed_down() {
     let cluster = Cluster::start((0..3).map(|_| Node::member(buckets())).collect()).await;
-    let deduplicated = Reading {
+    let deduplicated = ReadOptions {
         replica_labels: ["replica".to_owned()].into(),
         ..plain()
     };
@@ -427,7 +427,7 @@ proptest! {
             let mut nodes: Vec<_> = members.into_iter().map(|data| Node::member(data).with_bucket(&bucket)).collect();
             nodes[0].is_local = is_member;
             let cluster = Cluster::start(nodes).await;
-            let deduplicated = |dedup| Reading { replica_labels: ["replica".to_owned()].into(), dedup, ..plain() };
+            let deduplicated = |dedup| ReadOptions { replica_labels: ["replica".to_owned()].into(), dedup, ..plain() };
             for reading in [plain(), deduplicated(Dedup::Gaps), deduplicated(Dedup::Penalty)] {
                 for text in ["m", "sum by (group) (m)", "max without (id) (increase(m[1m]))", "count(m == 2)", "topk by (group) (2, m)"] {
                     check(&cluster, text, &reading).await;

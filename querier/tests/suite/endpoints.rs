@@ -412,13 +412,13 @@ async fn endpoint_that_cannot_hold_matching_data_is_not_queried() {
     );
     let server = serve_as(memory.shared(), announced).await;
     let select = server.endpoint().tenant(&Tenant::default());
-    let ask = |matcher: Matcher, range| read_all(&*select, SelectRequest::new(vec![matcher], range));
-    ask(Matcher::equal("region", "asia"), TimeRange::ALL).await.unwrap();
-    ask(Matcher::equal("__name__", "up"), TimeRange::new(0, NOW - 1001))
+    let query = |matcher: Matcher, range| read_all(&*select, SelectRequest::new(vec![matcher], range));
+    query(Matcher::equal("region", "asia"), TimeRange::ALL).await.unwrap();
+    query(Matcher::equal("__name__", "up"), TimeRange::new(0, NOW - 1001))
         .await
         .unwrap();
     assert_eq!(calls.load(Ordering::Relaxed), 0);
-    ask(Matcher::equal("region", "us"), TimeRange::new(NOW, NOW))
+    query(Matcher::equal("region", "us"), TimeRange::new(NOW, NOW))
         .await
         .unwrap();
     assert_eq!(calls.load(Ordering::Relaxed), 1);

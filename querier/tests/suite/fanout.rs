@@ -13,7 +13,7 @@ use model::{
 };
 use proptest::prelude::*;
 use querier::{
-    Fanout, Policy, Source, Spare,
+    Fanout, Policy, Source, FailureTolerance,
     fanout::Unqueried,
     merge::{FailAlways, MergedSet},
     union::UnionSamples,
@@ -240,7 +240,7 @@ fn select(fanout: &Fanout) -> Arc<dyn Select> {
     fanout.tenant(&Tenant::default())
 }
 
-async fn ask(fanout: &Fanout) -> Result<(usize, Vec<String>), SelectError> {
+async fn run_query(fanout: &Fanout) -> Result<(usize, Vec<String>), SelectError> {
     let select = select(fanout);
     let mut set = select.select(request()).await?;
     let series = collect(&mut *set).await?;
@@ -257,7 +257,7 @@ async fn series_of_all_sources_are_merged() {
         ("a".into(), source("a").shared()),
         ("b".into(), source("b").shared()),
     ]);
-    assert_eq!(ask(&fanout).await.unwrap(), (30, vec![]));
+    assert_eq!(run_query(&fanout).await.unwrap(), (30, vec![]));
     let names = select(&fanout).label_names(vec![], TimeRange::ALL, 2).await.unwrap();
     assert_eq!(names.items, ["__name__", "i"]);
     let values = select(&fanout)
@@ -273,7 +273,7 @@ async fn result_is_not_sorted_when_the_other_sources_are_empty() {
         unsorted: true,
         ..source("a")
     };
-    let answer = async |other: Memory, policy: Policy| {
+    let read_with = async |other: Memory, policy: Policy| {
         let sources = vec![("a".into(), lone().shared()), ("b".into(), other.shared())];
         let fanout = Fanout::new(sources).with_policy(policy);
         let request = SelectRequest {
@@ -284,14 +284,14 @@ async fn result_is_not_sorted_when_the_other_sources_are_empty() {
         let series = collect(&mut *set).await?;
         Ok::<_, SelectError>((series, set.warnings()))
     };
-    let (series, warnings) = answer(Memory::new(), Policy::Strict).await.unwrap();
+    let (series, warnings) = read_with(Memory::new(), Policy::Strict).await.unwrap();
     assert_eq!((series.len(), warnings), (20, vec![]));
     assert!(
         series.first().unwrap().0 > series.last().unwrap().0,
         "the order was changed"
     );
     // A failed source does not count as empty, and its failure is reported.
-    let error = answer(Memory::failing(refused()), Policy::Strict).await.unwrap_err();
+    let error = read_with(Memory::failing(refused()), Policy::Strict).await.unwrap_err();
     assert_eq!(error.to_string(), "source b failed: connection refused");
 }
 
@@ -321,7 +321,7 @@ async fn single_source_is_passed_through_unsorted() {
 async fn read_without_sources_warns() {
     for policy in [Policy::Strict, Policy::Partial] {
         let fanout = Fanout::new(vec![]).with_policy(policy);
-        let (series, warnings) = ask(&fanout).await.unwrap();
+        let (series, warnings) = run_query(&fanout).await.unwrap();
         assert_eq!((series, warnings.len()), (0, 1));
         assert!(warnings[0].starts_with("no source was queried"), "{warnings:?}");
     }
@@ -335,7 +335,7 @@ async fn failing_source_fails_a_strict_query() {
             ("bad".into(), Memory::failing(refused()).shared()),
         ]
     };
-    let error = ask(&Fanout::new(sources())).await.unwrap_err();
+    let error = run_query(&Fanout::new(sources())).await.unwrap_err();
     assert_eq!(
         error,
         SelectError::Unavailable("source bad failed: connection refused".into())
@@ -355,7 +355,7 @@ async fn partial_result_names_the_failed_source() {
     ]);
     let fanout = fanout.with_policy(Policy::Partial);
     let warning = "the result may be incomplete: source bad failed: connection refused".to_owned();
-    assert_eq!(ask(&fanout).await.unwrap(), (20, vec![warning.clone()]));
+    assert_eq!(run_query(&fanout).await.unwrap(), (20, vec![warning.clone()]));
     let names = select(&fanout).label_names(vec![], TimeRange::ALL, 0).await.unwrap();
     assert_eq!(names.warnings, std::slice::from_ref(&warning));
     let values = select(&fanout)
@@ -376,7 +376,7 @@ async fn failure_of_the_only_source_is_an_error_under_every_policy() {
         for memory in [refusing(), breaking()] {
             let fanout = Fanout::new(vec![("far:10901".into(), memory.shared())]).with_policy(policy);
             let expected = SelectError::Unavailable("source far:10901 failed: connection refused".to_owned());
-            assert_eq!(ask(&fanout).await.unwrap_err(), expected);
+            assert_eq!(run_query(&fanout).await.unwrap_err(), expected);
         }
         let fanout = Fanout::new(vec![("far:10901".into(), refusing().shared())]).with_policy(policy);
         let (lone, range) = (select(&fanout), TimeRange::ALL);
@@ -398,8 +398,8 @@ async fn source_that_fails_mid_stream_is_named() {
         ..source("b")
     };
     let sources = || vec![("a".into(), source("a").shared()), ("b".into(), broken().shared())];
-    assert!(ask(&Fanout::new(sources())).await.is_err());
-    let (series, warnings) = ask(&Fanout::new(sources()).with_policy(Policy::Partial)).await.unwrap();
+    assert!(run_query(&Fanout::new(sources())).await.is_err());
+    let (series, warnings) = run_query(&Fanout::new(sources()).with_policy(Policy::Partial)).await.unwrap();
     assert!((20..30).contains(&series), "{series}");
     assert_eq!(
         warnings,
@@ -411,7 +411,7 @@ async fn source_that_fails_mid_stream_is_named() {
 async fn limit_error_fails_even_a_partial_query() {
     let greedy = Memory::failing(SelectError::Limit("more than 5 series".into()));
     let fanout = Fanout::new(vec![("a".into(), source("a").shared()), ("b".into(), greedy.shared())]);
-    let error = ask(&fanout.with_policy(Policy::Partial)).await.unwrap_err();
+    let error = run_query(&fanout.with_policy(Policy::Partial)).await.unwrap_err();
     assert_eq!(error, SelectError::Limit("source b failed: more than 5 series".into()));
 }
 
@@ -425,7 +425,7 @@ async fn unsorted_source_is_detected() {
         ("a".into(), source("a").shared()),
         ("b".into(), unsorted.shared()),
     ]);
-    let error = ask(&fanout).await.unwrap_err();
+    let error = run_query(&fanout).await.unwrap_err();
     assert!(
         matches!(&error, SelectError::Corrupt(text) if text.contains("source b failed: series are not sorted")),
         "{error}"
@@ -467,9 +467,9 @@ async fn replicas_that_were_not_queried_count_as_failed() {
             }
         });
         let case = format!("{failing} failing, {unknown} unknown, {arriving} arriving");
-        assert_eq!(ask(&fanout).await.is_ok(), is_complete, "{case}");
+        assert_eq!(run_query(&fanout).await.is_ok(), is_complete, "{case}");
         let fanout = fanout.with_policy(Policy::Partial);
-        assert_eq!(ask(&fanout).await.unwrap().1.is_empty(), is_complete, "{case}");
+        assert_eq!(run_query(&fanout).await.unwrap().1.is_empty(), is_complete, "{case}");
         let names = select(&fanout).label_names(vec![], TimeRange::ALL, 0).await.unwrap();
         assert_eq!(names.warnings.is_empty(), is_complete, "{case}");
     }
@@ -477,20 +477,20 @@ async fn replicas_that_were_not_queried_count_as_failed() {
 
 #[tokio::test]
 async fn replica_failures_within_the_quorum_are_tolerated() {
-    assert_eq!(ask(&replicas(0)).await.unwrap(), (20, vec![]));
+    assert_eq!(run_query(&replicas(0)).await.unwrap(), (20, vec![]));
     assert_eq!(
-        ask(&replicas(1)).await.unwrap(),
+        run_query(&replicas(1)).await.unwrap(),
         (20, vec![]),
         "one of three down and two complete is complete"
     );
-    let error = ask(&replicas(2)).await.unwrap_err();
+    let error = run_query(&replicas(2)).await.unwrap_err();
     assert_eq!(
         error,
         SelectError::Unavailable("source node-1 failed: connection refused".into())
     );
-    let (series, warnings) = ask(&replicas(2).with_policy(Policy::Partial)).await.unwrap();
+    let (series, warnings) = run_query(&replicas(2).with_policy(Policy::Partial)).await.unwrap();
     assert_eq!((series, warnings.len()), (20, 2));
-    let (series, warnings) = ask(&replicas(3).with_policy(Policy::Partial)).await.unwrap();
+    let (series, warnings) = run_query(&replicas(3).with_policy(Policy::Partial)).await.unwrap();
     assert_eq!((series, warnings.len()), (0, 3));
 }
 
@@ -504,7 +504,7 @@ async fn under_replicated_ranges_tolerate_fewer_failures() {
     fanout.set_sources(sources.collect(), 0);
     let warned = async |until: i64, range: TimeRange| {
         let thin = Some((until, 0));
-        fanout.set_replicas_spare(Spare { now: 1, thin });
+        fanout.set_failure_tolerance(FailureTolerance { now: 1, thin });
         let names = select(&fanout).label_names(vec![], range, 0).await.unwrap();
         !names.warnings.is_empty()
     };
@@ -523,7 +523,7 @@ async fn warnings_of_sources_are_passed_on() {
         ("a".into(), source("a").shared()),
         ("b".into(), doubtful.shared()),
     ]);
-    assert_eq!(ask(&fanout).await.unwrap(), (30, vec!["block 7 is damaged".into()]));
+    assert_eq!(run_query(&fanout).await.unwrap(), (30, vec!["block 7 is damaged".into()]));
 }
 
 #[tokio::test]
@@ -574,7 +574,7 @@ async fn every_lookup_reports_source_failures_and_warnings() {
     };
     let doubtful = doubtful.shared();
     let sources = |first: Memory| vec![("a".into(), first.shared()), ("b".into(), doubtful.clone())];
-    let told = async |select: Arc<dyn Select>| {
+    let lookup_warnings = async |select: Arc<dyn Select>| {
         let selectors = vec![vec![Matcher::equal("__name__", "up")]];
         [
             select
@@ -598,15 +598,15 @@ async fn every_lookup_reports_source_failures_and_warnings() {
         "block 7 is damaged".to_owned(),
         format!("the result may be incomplete: {failed}"),
     ];
-    for warnings in told(select(&partial)).await {
+    for warnings in lookup_warnings(select(&partial)).await {
         assert_eq!(warnings.unwrap(), expected);
     }
     let strict = Fanout::new(sources(Memory::failing(refused())));
-    for refusal in told(select(&strict)).await {
+    for refusal in lookup_warnings(select(&strict)).await {
         assert_eq!(refusal, Err(SelectError::Unavailable(failed.into())));
     }
     let answering = Fanout::new(sources(source("a")));
-    for warnings in told(select(&answering)).await {
+    for warnings in lookup_warnings(select(&answering)).await {
         assert_eq!(warnings.unwrap(), ["block 7 is damaged"]);
     }
 }

@@ -119,12 +119,12 @@ const TOLERANCE: f64 = 1e-9;
 
 fn golden() -> Option<PathBuf> {
     let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared");
-    let place = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
-    let place = place.join("golden/thanos-bucket");
-    if place.is_dir() {
-        return Some(place);
+    let path = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
+    let path = path.join("golden/thanos-bucket");
+    if path.is_dir() {
+        return Some(path);
     }
-    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", place.display());
+    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", path.display());
     None
 }
 
@@ -209,16 +209,16 @@ fn is_raw(recorded: &Value) -> bool {
 }
 
 /// Describes the first difference between two values; lists of series are compared as sets.
-fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Option<String> {
+fn difference(expected: &Value, got: &Value, path: &str, tolerance: f64) -> Option<String> {
     match (expected, got) {
         (Value::Array(expected), Value::Array(got)) => {
             if expected.len() != got.len() {
-                return Some(format!("{place}: {} items instead of {}", got.len(), expected.len()));
+                return Some(format!("{path}: {} items instead of {}", got.len(), expected.len()));
             }
             let (expected, got) = (in_order(expected), in_order(got));
             let mut pairs = expected.iter().zip(&got).enumerate();
             pairs
-                .find_map(|(index, (expected, got))| difference(expected, got, &format!("{place}[{index}]"), tolerance))
+                .find_map(|(index, (expected, got))| difference(expected, got, &format!("{path}[{index}]"), tolerance))
         }
         (Value::Object(expected), Value::Object(got)) => {
             let mut keys: Vec<&String> = expected.keys().chain(got.keys()).collect();
@@ -229,7 +229,7 @@ fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Opt
                 difference(
                     expected.unwrap_or(&Value::Null),
                     got.unwrap_or(&Value::Null),
-                    &format!("{place}.{key}"),
+                    &format!("{path}.{key}"),
                     tolerance,
                 )
             })
@@ -238,7 +238,7 @@ fn difference(expected: &Value, got: &Value, place: &str, tolerance: f64) -> Opt
         _ => match (number(expected), number(got)) {
             (Some(a), Some(b)) if a.is_nan() && b.is_nan() => None,
             (Some(a), Some(b)) if (a - b).abs() <= tolerance * a.abs().max(b.abs()) => None,
-            _ => Some(format!("{place}: {got} instead of {expected}")),
+            _ => Some(format!("{path}: {got} instead of {expected}")),
         },
     }
 }
@@ -263,10 +263,10 @@ fn number(value: &Value) -> Option<f64> {
     }
 }
 
-async fn ask(router: &axum::Router, request_url: &str) -> Value {
+async fn get_json(router: &axum::Router, request_url: &str) -> Value {
     let request = http::Request::get(request_url).body(axum::body::Body::empty()).unwrap();
-    let answer = router.clone().oneshot(request).await.unwrap();
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+    let response = router.clone().oneshot(request).await.unwrap();
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     serde_json::from_slice(&body).unwrap_or(Value::Null)
 }
 
@@ -275,7 +275,7 @@ async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f
     let mut raw = recorded.clone();
     raw["params"]["max_source_resolution"][0] = "0s".into();
     let gaps = |recorded| request_url(recorded).replace("dedup=penalty", "dedup=gaps");
-    let (expected, got) = (ask(router, &gaps(&raw)).await, ask(router, &gaps(recorded)).await);
+    let (expected, got) = (get_json(router, &gaps(&raw)).await, get_json(router, &gaps(recorded)).await);
     difference(&expected["data"], &got["data"], "data", tolerance)
 }
 
@@ -293,7 +293,7 @@ async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampl
     };
     let run = async |function: &str, resolution: &str| {
         let query = format!("query={function}(http_requests_total%5B6h%5D)&max_source_resolution={resolution}");
-        ask(
+        get_json(
             &router,
             &format!("/api/v1/query_range?{query}&start=1790308000&end=1790408000&step=6h"),
         )
@@ -324,15 +324,15 @@ async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
         let Some(router) = router(&golden, bucket, scratch.path()).await else {
             return;
         };
-        let (mut equal, mut kept, mut asked) = (0, 0, 0);
+        let (mut equal, mut kept, mut total) = (0, 0, 0);
         for entry in recorded.as_array().unwrap() {
             if entry["bucket"] != bucket {
                 continue;
             }
-            asked += 1;
+            total += 1;
             let name = entry["name"].as_str().unwrap().split_once('/').unwrap().1;
             let expected = read(entry["answer_file"].as_str().unwrap());
-            let got = ask(&router, &request_url(entry)).await;
+            let got = get_json(&router, &request_url(entry)).await;
             let difference = difference(&expected["status"], &got["status"], "status", 0.0)
                 .or_else(|| difference(&expected["data"]["result"], &got["data"]["result"], "result", TOLERANCE))
                 .or_else(|| match expected["data"].is_array() {
@@ -358,8 +358,8 @@ async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
                 (Some(difference), None) => faults.push(format!("{bucket}/{name}: {difference}")),
             }
         }
-        eprintln!("{bucket}: {asked} asked, {equal} equal, {kept} differ on purpose");
-        assert!(asked > 80, "{bucket}: only {asked} questions were found");
+        eprintln!("{bucket}: {total} asked, {equal} equal, {kept} differ on purpose");
+        assert!(total > 80, "{bucket}: only {total} questions were found");
     }
     assert!(
         faults.is_empty(),

@@ -219,14 +219,14 @@ async fn every_documented_call_responds_as_documented() {
     for operation in &operations {
         let name = format!("{} {}", operation.method, operation.path);
         let reply = make(&api, operation, "").await;
-        let answers = &operation.about["responses"];
+        let responses = &operation.about["responses"];
         let code = reply.status.as_u16().to_string();
         // Every example should get a documented status.
-        let Some(answer) = answers.get(&code) else {
+        let Some(response) = responses.get(&code) else {
             complaints.push(format!("{name}: {code} is not documented: {}", reply.text()));
             continue;
         };
-        let Some((media_type, content)) = answer["content"].as_object().and_then(|content| content.iter().next())
+        let Some((media_type, content)) = response["content"].as_object().and_then(|content| content.iter().next())
         else {
             assert!(reply.body.is_empty(), "{name} has a body");
             continue;

@@ -180,9 +180,9 @@ async fn summed_rates_of_pairs_match_the_true_rates() {
             "/api/v1/query_range?query={}&start={start}&end={end}&step=30",
             encoded(query)
         );
-        let answer = api.get(&uri).await.json();
-        let values = answer["data"]["result"][0]["values"].as_array().unwrap().clone();
-        assert!(values.len() > 90, "{query}: {answer}");
+        let response = api.get(&uri).await.json();
+        let values = response["data"]["result"][0]["values"].as_array().unwrap().clone();
+        assert!(values.len() > 90, "{query}: {response}");
         let worst = values.iter().map(|point| {
             let value: f64 = point[1].as_str().unwrap().parse().unwrap();
             (value / rates - 1.0).abs()

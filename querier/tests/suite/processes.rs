@@ -88,7 +88,7 @@ fn holding(value: f64) -> Memory {
 }
 
 /// Runs a query and returns its values and warnings.
-async fn ask(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectError> {
+async fn run_query(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectError> {
     let select = fanout.tenant(&Tenant::default());
     let request = SelectRequest::new(vec![Matcher::equal("__name__", "up")], TimeRange::ALL);
     let mut set = select.select(request).await?;
@@ -107,21 +107,21 @@ async fn value_rejected_by_the_quorum_is_not_returned() {
         (kept, [refused, kept]),
     ] {
         let fanout = Fanout::new(vec![]);
-        let near = [
+        let local = [
             Source::replica("head", holding(own).shared()),
             Source::sole("bucket", holding(own).shared()),
         ];
-        fanout.set_sources(near.into(), 1);
+        fanout.set_sources(local.into(), 1);
         let others = others.map(|value| Source::replica("member", holding(value).shared()));
         fanout.set_group("ring", others.into());
-        assert_eq!(ask(&fanout).await.unwrap().0, [5.0, kept, 5.0]);
+        assert_eq!(run_query(&fanout).await.unwrap().0, [5.0, kept, 5.0]);
     }
 }
 
 #[tokio::test]
 async fn hanging_replica_is_skipped_after_the_grace_period_until_it_recovers() {
     let clock = TestClock::with(0, Sleep::Advance);
-    let fanout = Fanout::new(vec![]).with_patience(clock.clone());
+    let fanout = Fanout::new(vec![]).with_grace_period(clock.clone());
     let members = |third: Memory| {
         let others = [("a", holding(1.0)), ("b", holding(1.0)), ("c", third)];
         let others = others.map(|(name, memory)| Source::replica(name, memory.shared()));
@@ -138,7 +138,7 @@ async fn hanging_replica_is_skipped_after_the_grace_period_until_it_recovers() {
     };
     let waited = async || {
         let before = clock.monotonic();
-        let (values, warnings) = ask(&fanout).await.unwrap();
+        let (values, warnings) = run_query(&fanout).await.unwrap();
         assert_eq!((values.len(), warnings), (3, vec![]));
         (clock.monotonic() - before).as_millis()
     };
@@ -156,18 +156,18 @@ async fn hanging_replica_is_skipped_after_the_grace_period_until_it_recovers() {
 
 #[tokio::test]
 async fn slow_source_is_waited_for_if_it_is_needed() {
-    let fanout = Fanout::new(vec![]).with_patience(TestClock::with(0, Sleep::Advance));
+    let fanout = Fanout::new(vec![]).with_grace_period(TestClock::with(0, Sleep::Advance));
     let slow = || Memory {
         delay: Duration::from_millis(20),
         ..holding(1.0)
     };
     let quick = Source::replica("a", Memory::new().shared());
-    for (slow, spare) in [
+    for (slow, tolerated) in [
         (Source::replica("b", slow().shared()), 0),
         (Source::sole("b", slow().shared()), 1),
     ] {
-        fanout.set_sources(vec![quick.clone(), slow], spare);
-        assert_eq!(ask(&fanout).await.unwrap().0.len(), 3);
+        fanout.set_sources(vec![quick.clone(), slow], tolerated);
+        assert_eq!(run_query(&fanout).await.unwrap().0.len(), 3);
     }
 }
 
@@ -177,16 +177,16 @@ async fn unknown_ring_gives_a_warning_or_an_error_by_policy() {
     for policy in [Policy::Partial, Policy::Strict] {
         let fanout = Fanout::new(vec![]).with_policy(policy);
         fanout.set_sources(vec![Source::sole("a", holding(1.0).shared())], 0);
-        fanout.set_lack(Some(lack));
+        fanout.set_incomplete_reason(Some(lack));
         match policy {
             Policy::Partial => {
                 let warning = format!("the result may be incomplete: {lack}");
-                assert_eq!(ask(&fanout).await.unwrap().1, [warning]);
+                assert_eq!(run_query(&fanout).await.unwrap().1, [warning]);
             }
-            Policy::Strict => assert_eq!(ask(&fanout).await, Err(SelectError::Unavailable(lack.to_owned()))),
+            Policy::Strict => assert_eq!(run_query(&fanout).await, Err(SelectError::Unavailable(lack.to_owned()))),
         }
-        fanout.set_lack(None);
-        assert_eq!(ask(&fanout).await.unwrap().1, [""; 0]);
+        fanout.set_incomplete_reason(None);
+        assert_eq!(run_query(&fanout).await.unwrap().1, [""; 0]);
     }
 }
 
@@ -195,10 +195,10 @@ async fn a_read_that_began_before_the_ring_was_known_keeps_its_warning() {
     let lack = "the ring is not known yet";
     let fanout = Fanout::new(vec![]).with_policy(Policy::Partial);
     fanout.set_sources(vec![Source::sole("store", Memory::new().shared())], 0);
-    fanout.set_lack(Some(lack));
+    fanout.set_incomplete_reason(Some(lack));
     let select = fanout.tenant(&Tenant::default());
     fanout.set_sources(vec![Source::replica("a", holding(1.0).shared())], 0);
-    fanout.set_lack(None);
+    fanout.set_incomplete_reason(None);
     let names = select.label_names(vec![], TimeRange::ALL, 0).await.unwrap();
     assert_eq!(names.warnings, [format!("the result may be incomplete: {lack}")]);
 }

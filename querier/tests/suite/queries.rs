@@ -57,9 +57,9 @@ async fn grafana_panel_with_fractional_start_and_step() {
 
 #[tokio::test]
 async fn overlapping_range_queries_return_the_same_points() {
-    let ask = |start: i64, end: i64| format!("/api/v1/query_range?query=up&start={start}&end={end}&step=15");
-    let all = api().get(&ask(SECOND - 300, SECOND - 60)).await.data();
-    let later = api().get(&ask(SECOND - 150, SECOND - 60)).await.data();
+    let range_uri = |start: i64, end: i64| format!("/api/v1/query_range?query=up&start={start}&end={end}&step=15");
+    let all = api().get(&range_uri(SECOND - 300, SECOND - 60)).await.data();
+    let later = api().get(&range_uri(SECOND - 150, SECOND - 60)).await.data();
     let points = |data: &serde_json::Value| data["result"][0]["values"].as_array().unwrap().clone();
     assert!(points(&all).ends_with(&points(&later)));
     assert_eq!(all["result"][0]["metric"], later["result"][0]["metric"]);
@@ -93,14 +93,14 @@ async fn grafana_instant_panel_with_stats() {
 
 #[tokio::test]
 async fn per_step_stats_are_reported_when_enabled() {
-    let ask = |query: &str, stats: &str| {
+    let range_uri = |query: &str, stats: &str| {
         let (start, end) = (SECOND - 60, SECOND);
         format!(
             "/api/v1/query_range?query={}&start={start}&end={end}&step=30&stats={stats}",
             encoded(query)
         )
     };
-    let path = ask("sum_over_time(up[1m])", "all");
+    let path = range_uri("sum_over_time(up[1m])", "all");
     let off = api().get(&path).await.data();
     assert_eq!(off["stats"]["samples"].get("samplesReadPerStep"), None);
     let counting = QuerierSettings {
@@ -109,7 +109,7 @@ async fn per_step_stats_are_reported_when_enabled() {
     };
     let counting = Api::with(ten_minutes().shared(), counting);
     let check = async |query: &str, looked: [u64; 3], read: [u64; 3]| {
-        let data = counting.get(&ask(query, "all")).await.data();
+        let data = counting.get(&range_uri(query, "all")).await.data();
         let samples = &data["stats"]["samples"];
         let steps = |counts: [u64; 3]| {
             let at = |index: usize| SECOND - 60 + 30 * index as i64;
@@ -131,7 +131,7 @@ async fn per_step_stats_are_reported_when_enabled() {
     check("absent_over_time(up[1m])", [8, 8, 6], [8, 4, 2]).await;
     check(&format!("sum(up @ {SECOND})"), [2, 2, 2], [2, 0, 0]).await;
     check("1", [0, 0, 0], [0, 0, 0]).await;
-    let odd = counting.get(&ask("up", "1")).await.json();
+    let odd = counting.get(&range_uri("up", "1")).await.json();
     assert!(odd["data"]["stats"]["samples"]["samplesRead"].is_number());
     assert!(odd["warnings"][0].as_str().unwrap().contains("stats"), "{odd}");
 }

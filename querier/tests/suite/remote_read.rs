@@ -396,7 +396,7 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
         memory.floats(&[("__name__", "big"), ("index", &format!("{index:03}"))], &samples)
     });
     let api = Api::with(many.shared(), settings);
-    let ask = |accepted: &[u64]| {
+    let send_read = |accepted: &[u64]| {
         let body = request(accepted, vec![query("big", NOW - 10_000, NOW)]);
         api.router
             .clone()
@@ -412,7 +412,7 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
     let sleeping = big().await.unwrap();
     let clock = TestClock::new(NOW);
     let started = clock.monotonic();
-    let next = ask(&[0]).await.unwrap();
+    let next = send_read(&[0]).await.unwrap();
     assert_eq!(next.status(), StatusCode::OK);
     assert!(
         clock.monotonic() - started >= Duration::from_millis(1000),
@@ -423,7 +423,7 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
     let leaving = big().await.unwrap();
     drop(leaving);
     let started = clock.monotonic();
-    assert_eq!(ask(&[0]).await.unwrap().status(), StatusCode::OK);
+    assert_eq!(send_read(&[0]).await.unwrap().status(), StatusCode::OK);
     let waited = clock.monotonic() - started;
     assert!(waited < Duration::from_millis(1200), "{waited:?}");
 }
@@ -454,18 +454,18 @@ async fn a_tenant_reads_its_own_series_only() {
             .with(tenant("a"), own("a"))
             .with(tenant("b"), own("b")),
     );
-    let ask = async |carrier: &str, name: &str| {
+    let send_read = async |carrier: &str, name: &str| {
         let body = request(&[1], vec![query("up", 0, NOW)]);
         let request = Request::post(URI).header(carrier, name).body(Body::from(body)).unwrap();
         api.send(request).await
     };
     for carrier in ["thanos-tenant", "x-scope-orgid"] {
-        let frames = frames(&ask(carrier, "a").await.body);
+        let frames = frames(&send_read(carrier, "a").await.body);
         assert_eq!(frames.len(), 1);
         assert_eq!(label(&frames[0], "owner"), "a");
-        assert!(ask(carrier, "nobody").await.body.is_empty());
+        assert!(send_read(carrier, "nobody").await.body.is_empty());
     }
-    assert_eq!(ask("thanos-tenant", "../b").await.status, StatusCode::BAD_REQUEST);
+    assert_eq!(send_read("thanos-tenant", "../b").await.status, StatusCode::BAD_REQUEST);
 }
 
 /// Checks the test helpers that decode frames and chunks.

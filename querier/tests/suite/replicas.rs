@@ -8,7 +8,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use proptest::prelude::*;
-use querier::{Dedup, QuerierSettings, Reading, replica::ReplicaSamples};
+use querier::{Dedup, QuerierSettings, ReadOptions, replica::ReplicaSamples};
 use serde_json::json;
 use std::sync::Arc;
 
@@ -240,7 +240,7 @@ fn pair() -> Memory {
 
 #[tokio::test]
 async fn series_lose_their_replica_label_and_stay_sorted() {
-    let reading = Reading {
+    let reading = ReadOptions {
         partial: true,
         replica_labels: ["replica".to_owned()].into(),
         dedup: Dedup::Gaps,

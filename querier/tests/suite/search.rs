@@ -142,20 +142,20 @@ async fn sort_order_is_applied_before_the_limit() {
 async fn warnings_come_in_the_first_line() {
     let mut memory = many(1200);
     memory.warnings = vec!["a source is away".to_owned()];
-    let mut told = lines(
+    let mut output = lines(
         &api_of(memory)
             .get("/api/v1/search/metric_names?search[]=m_11&batch_size=5")
             .await,
     );
-    assert_eq!(told.pop(), Some(json!({"status": "success", "has_more": true})));
+    assert_eq!(output.pop(), Some(json!({"status": "success", "has_more": true})));
     let text = "this server searches at most 1000 names; narrow the selectors or the time";
-    assert_eq!(told[0]["warnings"], json!(["a source is away", text]));
-    assert!(told[1..].iter().all(|line| line.get("warnings").is_none()));
+    assert_eq!(output[0]["warnings"], json!(["a source is away", text]));
+    assert!(output[1..].iter().all(|line| line.get("warnings").is_none()));
 
     let mut nothing = Memory::new();
     nothing.warnings = vec!["a source is away".to_owned()];
-    let told = lines(&api_of(nothing).get("/api/v1/search/label_names").await);
-    assert_eq!(told[0], json!({"results": [], "warnings": ["a source is away"]}));
+    let output = lines(&api_of(nothing).get("/api/v1/search/label_names").await);
+    assert_eq!(output[0], json!({"results": [], "warnings": ["a source is away"]}));
 }
 
 #[tokio::test]
@@ -164,13 +164,13 @@ async fn histogram_series_gets_the_metadata_of_its_family() {
         .floats(&[("__name__", "took_seconds_bucket"), ("le", "1")], &[(NOW, 1.0)])
         .floats(&[("__name__", "unheard_of")], &[(NOW, 1.0)])
         .about("took_seconds", MetricType::Histogram, "Time");
-    let told = lines(
+    let output = lines(
         &api_of(memory)
             .get("/api/v1/search/metric_names?include_metadata=true")
             .await,
     );
     let known = json!({"name": "took_seconds_bucket", "type": "histogram", "help": "Time", "unit": ""});
-    assert_eq!(told[0]["results"], json!([known, {"name": "unheard_of"}]));
+    assert_eq!(output[0]["results"], json!([known, {"name": "unheard_of"}]));
 }
 
 #[tokio::test]

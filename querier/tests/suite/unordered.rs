@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// Samples by label text. A label text can repeat when the query keeps only some labels.
 type Content = Vec<(String, Vec<(Timestamp, u64)>)>;
 
-async fn ask(fanout: &Fanout, request: SelectRequest) -> Result<(Content, Vec<String>), SelectError> {
+async fn run_query(fanout: &Fanout, request: SelectRequest) -> Result<(Content, Vec<String>), SelectError> {
     let select = fanout.tenant(&Tenant::default());
     let mut set = select.select(request).await?;
     let series = collect(&mut *set).await?;
@@ -78,14 +78,14 @@ proptest! {
         let merged: Vec<Memory> = sources.iter().map(|one| Memory { identified: false, ..one.clone() }).collect();
         run(async {
             let all = |names| unordered(names);
-            let (expected, _) = ask(&fanout(&merged), all(None)).await.unwrap();
-            let (mut joined, warnings) = ask(&fanout(&sources), all(None)).await.unwrap();
+            let (expected, _) = run_query(&fanout(&merged), all(None)).await.unwrap();
+            let (mut joined, warnings) = run_query(&fanout(&sources), all(None)).await.unwrap();
             joined.sort();
             prop_assert_eq!(&joined, &expected);
             prop_assert_eq!(warnings, Vec::<String>::new());
             // With only some labels kept, the order is still deterministic.
-            let (shown, _) = ask(&fanout(&sources), all(Some(&["job"]))).await.unwrap();
-            prop_assert_eq!(&shown, &ask(&fanout(&sources), all(Some(&["job"]))).await.unwrap().0);
+            let (shown, _) = run_query(&fanout(&sources), all(Some(&["job"]))).await.unwrap();
+            prop_assert_eq!(&shown, &run_query(&fanout(&sources), all(Some(&["job"]))).await.unwrap().0);
             let job = |(labels, samples): &(String, Vec<(Timestamp, u64)>)| {
                 let value = labels.split("job=").nth(1).and_then(|rest| rest.split('"').nth(1)).map(str::to_owned);
                 (value, samples.clone())
@@ -94,7 +94,7 @@ proptest! {
             shown.sort();
             whole.sort();
             prop_assert_eq!(&shown, &whole);
-            let (some, _) = ask(&fanout(&sources), SelectRequest { limit, ..all(None) }).await.unwrap();
+            let (some, _) = run_query(&fanout(&sources), SelectRequest { limit, ..all(None) }).await.unwrap();
             let most = if limit == 0 { usize::MAX } else { limit };
             prop_assert_eq!(some.len(), joined.len().min(most));
             prop_assert!(some.iter().all(|series| joined.contains(series)));
@@ -111,10 +111,10 @@ fn seven(number: usize) -> Memory {
 #[test]
 fn failed_source_is_reported_in_any_position() {
     let refused = || SelectError::Unavailable("connection refused".into());
-    for place in 0..3 {
+    for position in 0..3 {
         let sources = |change: &dyn Fn(Memory) -> Memory| {
             let each = (0..3).map(|number| {
-                if number == place {
+                if number == position {
                     change(seven(number))
                 } else {
                     seven(number)
@@ -130,20 +130,20 @@ fn failed_source_is_reported_in_any_position() {
             late_error: Some(refused()),
             ..memory
         };
-        let told = format!("source {place} failed: connection refused");
+        let message = format!("source {position} failed: connection refused");
         for change in [&failing as &dyn Fn(Memory) -> Memory, &breaking] {
-            let error = run(ask(&sources(change), unordered(Some(&[])))).unwrap_err();
-            assert_eq!(error.to_string(), told);
+            let error = run(run_query(&sources(change), unordered(Some(&[])))).unwrap_err();
+            assert_eq!(error.to_string(), message);
             let partial = sources(change).with_policy(Policy::Partial);
-            let (series, warnings) = run(ask(&partial, unordered(Some(&[])))).unwrap();
-            assert_eq!(series.len(), 7, "{place}");
-            assert_eq!(warnings, [format!("the result may be incomplete: {told}")]);
+            let (series, warnings) = run(run_query(&partial, unordered(Some(&[])))).unwrap();
+            assert_eq!(series.len(), 7, "{position}");
+            assert_eq!(warnings, [format!("the result may be incomplete: {message}")]);
         }
         let doubtful = |memory| Memory {
             warnings: vec!["block 7 is damaged".into()],
             ..memory
         };
-        let (series, warnings) = run(ask(&sources(&doubtful), unordered(None))).unwrap();
+        let (series, warnings) = run(run_query(&sources(&doubtful), unordered(None))).unwrap();
         assert_eq!((series.len(), warnings), (7, vec!["block 7 is damaged".to_owned()]));
     }
 }
@@ -160,11 +160,11 @@ fn earlier_sources_win_and_missing_identities_force_a_sorted_merge() {
         ]
     };
     let sources = [own(0), own(1), own(2)];
-    let (series, _) = run(ask(&fanout(&sources), unordered(Some(&[])))).unwrap();
+    let (series, _) = run(run_query(&fanout(&sources), unordered(Some(&[])))).unwrap();
     assert_eq!(series, [("{}".to_owned(), expected(2))]);
     let mut sources = sources;
     sources[1].identified = false;
-    let (series, _) = run(ask(&fanout(&sources), unordered(Some(&[])))).unwrap();
+    let (series, _) = run(run_query(&fanout(&sources), unordered(Some(&[])))).unwrap();
     // All labels are returned, because the merge needed them.
     assert_eq!(
         series,
@@ -179,7 +179,7 @@ fn only_non_empty_source_is_passed_through_unsorted() {
         ..seven(0)
     };
     let nothing = source(1, &BTreeMap::new());
-    let (series, _) = run(ask(&fanout(&[lone, nothing]), unordered(None))).unwrap();
+    let (series, _) = run(run_query(&fanout(&[lone, nothing]), unordered(None))).unwrap();
     assert_eq!(series.len(), 7);
     assert!(series.first() > series.last(), "the order was changed");
 }

@@ -31,7 +31,7 @@ pub(super) fn readiness(
         let part_is_ready = |part: &watch::Receiver<bool>| *part.borrow();
         let ring_is_usable = membership
             .as_ref()
-            .is_none_or(|membership| membership.hindrance().is_none());
+            .is_none_or(|membership| membership.unavailable_reason().is_none());
         let replayed = ingester.as_ref().is_none_or(|ingester| ingester.is_ready());
         ring_is_usable && replayed && parts.iter().all(part_is_ready)
     })

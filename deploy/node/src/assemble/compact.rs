@@ -4,7 +4,7 @@ use super::{Build, local::Local, warn_if_exposed};
 use crate::{
     ops::{
         blocks,
-        metrics::{self, Shown, classic},
+        metrics::{self, MetricsHandle, classic},
         ui::{self, Serves},
         views::nodes::Nodes,
     },
@@ -108,7 +108,7 @@ pub fn assemble_compactor(
     CompactSettings::warn_if_minutes(&compactor.retention);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
-    let shown = Shown::of(registry, settings);
+    let shown = MetricsHandle::of(registry, settings);
     let router = blocks::routes(Some(store), settings.compactor(env)?, env)
         .merge(Nodes::alone(Role::Compact.component(), address, &shown, env, stop).http_routes());
     let has_data_api = settings.listeners.http_data_api;
@@ -136,7 +136,7 @@ pub fn assemble_compactor(
 }
 
 /// The first page, the probes and the metrics of a process that is ready as soon as it listens.
-pub(super) fn process_routes(about: &'static str, shown: Shown) -> Router {
+pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Router {
     let metrics = async move || {
         let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
         Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])

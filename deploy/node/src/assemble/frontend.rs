@@ -57,7 +57,7 @@ pub(crate) fn assemble_frontend(
         queries: true,
         ..Serves::default()
     };
-    let shown = metrics::Shown::of(registry, settings);
+    let shown = metrics::MetricsHandle::of(registry, settings);
     let health = Nodes::alone(Role::QueryFrontend.component(), address, &shown, env, stop).http_routes();
     let router = ui::attach(
         api.merge(health).merge(process_routes(about, shown)),

@@ -16,7 +16,7 @@ use querier::{
     endpoint::EndpointStatus,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use storage::external::WithExternalLabels;
+use storage::merge::external_labels::WithExternalLabels;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -59,7 +59,7 @@ impl Build<'_> {
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())
             .with_policy(policy)
-            .with_patience(self.env.clock.clone())
+            .with_grace_period(self.env.clock.clone())
             .with_metrics(&mut self.registry);
         if self.settings.query_distributed {
             fanout = fanout.with_distribution(scans.clone());

@@ -37,7 +37,7 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
 /// The routes of all write protocols.
 pub(super) fn routes(receiver: &Arc<Receiver>, gateway: Option<&Arc<Pushgateway>>) -> Router {
     let closing = receiver.clone();
-    receiver::http::routes(receiver.clone())
+    receiver::api::http::routes(receiver.clone())
         .merge(receiver::api::text::routes(receiver.clone()))
         .merge(otlp::routes(receiver.clone()))
         .merge(gateway.map(Pushgateway::push_routes).unwrap_or_default())
@@ -169,8 +169,8 @@ impl Build<'_> {
         if let Some(keeps_series) = translate::created_series(self.settings) {
             receiver.read_created_as_starts(keeps_series);
         }
-        receiver.limit_by(self.book.clone());
-        tenancy::shape(&receiver, &self.settings.tenancy, &self.files)?;
+        receiver.set_limit_source(self.book.clone());
+        tenancy::install_rewrite_rules(&receiver, &self.settings.tenancy, &self.files)?;
         Ok(receiver)
     }
 }

@@ -3,7 +3,7 @@
 use super::{Addresses, Assembly, store::services_of, translate, warn_if_exposed};
 use crate::{
     ops::{
-        metrics::{self, Shown, classic, grpc::GrpcMetrics},
+        metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
         views::nodes::Nodes,
     },
     server::{Front, grpc_tls, tenancy},
@@ -122,7 +122,7 @@ pub(crate) fn assemble_sidecar(
     .with_concurrency(settings.store.store_concurrency)
     .with_chunk_encoder(storage::chunk::encode_samples);
     let services = GrpcMetrics::register(&mut registry, env).measure(services_of(service, None, env.clone())?);
-    let shown = Shown::of(registry, settings);
+    let shown = MetricsHandle::of(registry, settings);
     let nodes = Nodes::alone(Role::Sidecar.component(), addresses.grpc, &shown, env, stop);
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let assembly = Assembly {
@@ -171,7 +171,7 @@ fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {
     Prometheus::new(flags.prometheus_url.expose(), http, settings.query_timeout, env).context("--prometheus.url")
 }
 
-fn routes(shown: Shown, ready: watch::Receiver<bool>) -> Router {
+fn routes(shown: MetricsHandle, ready: watch::Receiver<bool>) -> Router {
     let metrics = async move || match shown.text() {
         Ok(text) => Ok((
             [("content-type", "text/plain; version=0.0.4; charset=utf-8")],

@@ -62,7 +62,7 @@ pub(super) struct Translated {
 #[derive(Debug, PartialEq)]
 pub(super) struct Service {
     pub(super) interval: Duration,
-    /// Where probes are answered.
+    /// Where probes are served.
     pub(super) address: SocketAddr,
 }
 

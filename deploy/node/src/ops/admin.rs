@@ -3,7 +3,7 @@
 use crate::{
     ops::{
         banner,
-        metrics::{Shown, classic},
+        metrics::{MetricsHandle, classic},
     },
     server::auth::Web,
 };
@@ -33,7 +33,7 @@ pub struct Admin {
     /// The store gateway, which is synced after a cut; `None` if the process does not read the bucket.
     pub gateway: Option<Arc<Gateway>>,
     /// The metrics served at `/metrics`.
-    pub metrics: Shown,
+    pub metrics: MetricsHandle,
     /// The ring membership, which readiness for writes depends on; `None` if the process does not ingest.
     pub membership: Option<Arc<Membership>>,
     /// The HTTP address, for the URLs on the index page.
@@ -113,15 +113,15 @@ fn not_found_text(role: Role) -> &'static str {
 /// Responds with 200 when ready. Responds with 503 and the progress during start-up, and again whenever senders should
 /// write to another node.
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
-    let hindrance = admin
+    let unavailable_reason = admin
         .membership
         .as_ref()
         .and_then(|membership| membership.unready_reason());
-    if *admin.ready.borrow() && hindrance.is_none() {
+    if *admin.ready.borrow() && unavailable_reason.is_none() {
         return "Narthex is ready.\n".into_response();
     }
-    let text = match (&admin.ingester, hindrance) {
-        (Some(ingester), Some(hindrance)) if ingester.is_ready() => format!("Narthex is not ready: {hindrance}.\n"),
+    let text = match (&admin.ingester, unavailable_reason) {
+        (Some(ingester), Some(unavailable_reason)) if ingester.is_ready() => format!("Narthex is not ready: {unavailable_reason}.\n"),
         (Some(ingester), None) if ingester.is_ready() => "Narthex is not ready yet.\n".to_owned(),
         (Some(ingester), _) => {
             let progress = ingester.progress();

@@ -9,7 +9,7 @@ pub(super) mod reference;
 #[cfg(test)]
 mod tests;
 
-use super::metrics::{Shown, exposition};
+use super::metrics::{MetricsHandle, exposition};
 use condition::{Condition, Overview, Problem};
 use conditions::CONDITIONS;
 use history::History;
@@ -38,7 +38,7 @@ pub(super) struct Status {
 
 /// Follows the metrics of this process.
 pub(super) struct Monitor {
-    metrics: Shown,
+    metrics: MetricsHandle,
     env: Env,
     /// By the monotonic clock.
     started: Duration,
@@ -48,7 +48,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// Samples `metrics` until `stop` is cancelled.
-    pub(super) fn start(metrics: Shown, env: &Env, stop: &CancellationToken) -> Arc<Self> {
+    pub(super) fn start(metrics: MetricsHandle, env: &Env, stop: &CancellationToken) -> Arc<Self> {
         let monitor = Arc::new(Self {
             metrics,
             env: env.clone(),

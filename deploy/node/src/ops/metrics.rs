@@ -30,13 +30,13 @@ use std::{
 
 /// A shared handle to the metrics of this process. It yields no metrics until all components have registered theirs.
 #[derive(Clone, Default)]
-pub struct Shown {
+pub struct MetricsHandle {
     registry: Arc<OnceLock<Registry>>,
     /// Set if Thanos's names are exported too.
     thanos: Arc<OnceLock<Component>>,
 }
 
-impl Shown {
+impl MetricsHandle {
     /// The complete metrics of a process without a receiver, a querier or a ruler.
     pub(crate) fn of(registry: Registry, settings: &ServerSettings) -> Self {
         let shown = Self::default();
@@ -193,6 +193,10 @@ fn usage() -> Usage {
         threads: field(17),
     }
 }
+
+// Released name.
+#[doc(hidden)]
+pub use MetricsHandle as Shown;
 
 #[cfg(test)]
 mod tests {

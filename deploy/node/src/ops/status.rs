@@ -1,7 +1,7 @@
 //! Provides the data of the `/api/v1/status/*` routes.
 
 use crate::{
-    ops::{metrics::Shown, openapi},
+    ops::{metrics::MetricsHandle, openapi},
     settings::Settings,
 };
 use futures::future::BoxFuture;
@@ -22,7 +22,7 @@ pub struct Status {
     env: Env,
     /// `None` in a process without a head.
     ingester: Option<Arc<Ingester>>,
-    metrics: Shown,
+    metrics: MetricsHandle,
     /// The admin operations; `None` unless the admin API is enabled.
     admin: Option<Arc<dyn Administer>>,
 }
@@ -49,7 +49,7 @@ impl Status {
     pub fn new(
         settings: &Settings,
         env: &Env,
-        metrics: Shown,
+        metrics: MetricsHandle,
         ingester: Option<Arc<Ingester>>,
         admin: Option<Arc<dyn Administer>>,
     ) -> Self {

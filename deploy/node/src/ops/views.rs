@@ -9,7 +9,7 @@ pub(crate) mod nodes;
 mod locate;
 pub(crate) mod flush;
 
-use super::{admin::error, metrics::Shown};
+use super::{admin::error, metrics::MetricsHandle};
 use axum::{
     Json, Router,
     extract::FromRequestParts,
@@ -38,7 +38,7 @@ pub(crate) struct Views {
     pub(crate) env: Env,
     pub(crate) role: Role,
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) metrics: Shown,
+    pub(crate) metrics: MetricsHandle,
     pub(crate) limits: Arc<LimitBook>,
     pub(crate) ingester: Option<Arc<Ingester>>,
     pub(crate) gateway: Option<Arc<Gateway>>,

@@ -126,7 +126,7 @@ impl Connections {
             .min(budget.share(Consumer::Connections) / CONNECTION_BYTES)
     }
 
-    /// Adds a new connection, and closes others if it needs their place.
+    /// Adds a new connection, and closes others to make room for it if needed.
     pub(super) fn admit(self: &Arc<Self>, env: &Env) -> Arc<Connection> {
         let (budget, now) = (env.memory(), env.clock.monotonic());
         let mut table = self.table.lock();

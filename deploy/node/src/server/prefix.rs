@@ -39,7 +39,7 @@ impl Front {
                         .into_response();
                 }
             }
-            self.answer(request, peer).await
+            self.respond(request, peer).await
         };
         Self {
             router: Router::new().fallback(serve),

@@ -12,7 +12,7 @@ use config::{
 };
 use model::{env::Env, tenant::DEFAULT_TENANT, time::TimeRange};
 use querier::http::{DefaultRange, DefaultStep};
-use receiver::{Receiver, shape::Shaping};
+use receiver::{Receiver, series::rewrite::RewriteRules};
 use std::sync::Arc;
 use tower::util::MapRequest;
 
@@ -50,8 +50,8 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
         tenancy,
         spawn: Arc::clone(&env.spawn),
     });
-    let stand = move |request: Request, next: middleware::Next| Guard::stand(Arc::clone(&guard), request, next);
-    let guarded: Router = router.layer(middleware::from_fn(stand)).with_state(());
+    let handle = move |request: Request, next: middleware::Next| Guard::handle(Arc::clone(&guard), request, next);
+    let guarded: Router = router.layer(middleware::from_fn(handle)).with_state(());
     Ok(Router::new().fallback_service(MapRequest::new(guarded, strip_path_tenant)))
 }
 
@@ -85,16 +85,16 @@ pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_fr
 }
 
 /// Gives the receiver its relabel rules and tenant label, now and whenever the rules file changes.
-pub fn shape(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
+pub fn install_rewrite_rules(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
     let receiver = Arc::clone(receiver);
-    follow_rewrite_rules(settings, files, move |shaping| receiver.shape_by(shaping))
+    follow_rewrite_rules(settings, files, move |rules| receiver.set_rewrite_rules(rules))
 }
 
 /// Passes the relabel rules and the tenant label to `install`, now and after each reload.
 pub(crate) fn follow_rewrite_rules(
     settings: &TenancySettings,
     files: &SettingsFiles,
-    install: impl Fn(Shaping) + Send + Sync + 'static,
+    install: impl Fn(RewriteRules) + Send + Sync + 'static,
 ) -> anyhow::Result<()> {
     let tenant_label = settings.series_label.clone();
     if let Some(name) = &tenant_label {
@@ -105,9 +105,9 @@ pub(crate) fn follow_rewrite_rules(
     }
     let Some(path) = settings.relabel_config_file.clone() else {
         if tenant_label.is_some() {
-            install(Shaping {
+            install(RewriteRules {
                 tenant_label,
-                ..Shaping::default()
+                ..RewriteRules::default()
             });
         }
         return Ok(());
@@ -116,9 +116,13 @@ pub(crate) fn follow_rewrite_rules(
     let apply = move |text: &str| {
         let relabel = crate::settings::relabel::relabel_rules(text).with_context(|| shown.clone())?;
         let tenant_label = tenant_label.clone();
-        install(Shaping { relabel, tenant_label });
+        install(RewriteRules { relabel, tenant_label });
         Ok(())
     };
     let read = move |env: &Env| reload::read(env, &path);
     files.follow("relabelling", read, apply)
 }
+
+// Released name.
+#[doc(hidden)]
+pub use install_rewrite_rules as shape;

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, external::is_hidden, tenant::Tenant};
-use querier::replica::{ReplicaSamples, by_penalty, by_union};
+use querier::dedup::gap_fill::{ReplicaSamples, by_penalty, by_union};
 use std::{path::PathBuf, time::Duration};
 use storage::compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule};
 

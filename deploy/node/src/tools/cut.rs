@@ -25,25 +25,25 @@ impl Cut {
     /// Requests the cut and prints one line per block.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let url = format!("{}/api/v1/admin/cut", self.server);
-        let answer = self
+        let response = self
             .credentials
             .client(&self.server, CUT_TIME_MAX)?
             .post(&url)
             .send()
             .await;
         let url = shown(&url);
-        let answer = answer.with_context(|| format!("POST {url}"))?;
-        let status = answer.status();
-        let body = answer
+        let response = response.with_context(|| format!("POST {url}"))?;
+        let status = response.status();
+        let body = response
             .text()
             .await
             .with_context(|| format!("read the response of {url}"))?;
         if !status.is_success() {
             bail!("{url} answered {status}: {}", body.trim());
         }
-        let answer: serde_json::Value =
+        let response: serde_json::Value =
             serde_json::from_str(&body).with_context(|| format!("the response of {url} is not JSON"))?;
-        let blocks = answer["data"]["blocks"].as_array().cloned().unwrap_or_default();
+        let blocks = response["data"]["blocks"].as_array().cloned().unwrap_or_default();
         for block in &blocks {
             let text = |key: &str| block[key].as_str().unwrap_or_default().to_owned();
             say(format_args!(

@@ -34,7 +34,7 @@ impl Healthcheck {
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let wait = Duration::try_from_secs_f64(self.timeout).context("--timeout")?;
         let client = self.credentials.probe_client(wait)?;
-        let answer = match &self.url {
+        let reply = match &self.url {
             Some(url) => client.get(url).send().await,
             None if self.credentials.uses_tls() => {
                 client
@@ -57,11 +57,11 @@ impl Healthcheck {
                 }
             }
         };
-        let answer = answer.context("check readiness")?;
-        let status = answer.status();
+        let reply = reply.context("check readiness")?;
+        let status = reply.status();
         say(format_args!(
             "{status}: {}",
-            answer.text().await.unwrap_or_default().trim()
+            reply.text().await.unwrap_or_default().trim()
         ));
         Ok(if status.is_success() {
             ExitCode::SUCCESS

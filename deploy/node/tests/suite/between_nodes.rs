@@ -66,17 +66,17 @@ impl Node {
     }
 
     async fn get(&self, path: &str) -> Option<String> {
-        self.answer(path)
+        self.response(path)
             .await
             .filter(|(is_good, _)| *is_good)
             .map(|(_, text)| text)
     }
 
     /// Sends a GET and returns whether it succeeded, and the response body.
-    async fn answer(&self, path: &str) -> Option<(bool, String)> {
-        let answer = client().get(format!("http://{}{path}", self.http)).send().await.ok()?;
-        let is_good = answer.status().is_success();
-        Some((is_good, answer.text().await.ok()?))
+    async fn response(&self, path: &str) -> Option<(bool, String)> {
+        let response = client().get(format!("http://{}{path}", self.http)).send().await.ok()?;
+        let is_good = response.status().is_success();
+        Some((is_good, response.text().await.ok()?))
     }
 
     /// Returns the number of active, reachable ring members.
@@ -105,8 +105,8 @@ impl Node {
         );
         let url = format!("http://{}/api/v1/write", self.http);
         let request = client().post(url).header("content-encoding", "snappy");
-        let answer = request.body(snappy(&encoder.finish())).send().await;
-        answer.map_or(0, |answer| answer.status().as_u16())
+        let response = request.body(snappy(&encoder.finish())).send().await;
+        response.map_or(0, |response| response.status().as_u16())
     }
 
     async fn until_log_says(&self, phrase: &str) {
@@ -191,12 +191,12 @@ async fn ring_over_tls_works_and_rejects_untrusted_peers() {
     assert_eq!(first.write("a").await, 204);
     eventually("the second got its copy", || async { first.sent().await > 0.0 }).await;
     // The second node also queries the first, and fails if it cannot reach it.
-    let question = "/api/v1/query?query=a&partial_response=false";
+    let query_path = "/api/v1/query?query=a&partial_response=false";
     eventually("the answer is whole", || async {
         second
-            .get(question)
+            .get(query_path)
             .await
-            .is_some_and(|answer| answer.contains("\"a\"") && !answer.contains("warnings"))
+            .is_some_and(|response| response.contains("\"a\"") && !response.contains("warnings"))
     })
     .await;
 
@@ -246,11 +246,11 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         Node::start_as("query", dir, name, None, &flags)
     };
-    let answer = async |node: &Node| node.get("/api/v1/query?query=a").await.unwrap_or_default();
+    let response = async |node: &Node| node.get("/api/v1/query?query=a").await.unwrap_or_default();
     let known = querier("known", Some("ours"), "ours");
     eventually("the endpoint answers", || async {
-        let answer = answer(&known).await;
-        answer.contains("\"a\"") && !answer.contains("warnings")
+        let response = response(&known).await;
+        response.contains("\"a\"") && !response.contains("warnings")
     })
     .await;
     // No client certificate, one from another CA, and an untrusted endpoint: each error names its cause.
@@ -261,16 +261,16 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
     ] {
         let refused = querier(name, own, trusts);
         eventually(name, || async {
-            let Some((is_good, text)) = refused.answer("/api/v1/query?query=a").await else {
+            let Some((is_good, text)) = refused.response("/api/v1/query?query=a").await else {
                 return false;
             };
             assert!(!text.contains("\"a\""), "{name}: {text}");
-            let is_told = ["CertificateRequired", "DecryptError", "UnknownCA", "UnknownIssuer"].iter();
-            !is_good && is_told.into_iter().any(|reason| text.contains(reason))
+            let reasons = ["CertificateRequired", "DecryptError", "UnknownCA", "UnknownIssuer"].iter();
+            !is_good && reasons.into_iter().any(|reason| text.contains(reason))
         })
         .await;
     }
-    assert!(answer(&known).await.contains("\"a\""));
+    assert!(response(&known).await.contains("\"a\""));
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ impl Server {
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let server = Server { child, http };
         let begun = Instant::now();
-        while !request(http, "GET", "/-/ready").is_some_and(|answer| answer.starts_with("HTTP/1.1 200")) {
+        while !request(http, "GET", "/-/ready").is_some_and(|response| response.starts_with("HTTP/1.1 200")) {
             assert!(begun.elapsed() < Duration::from_secs(20), "not ready after 20 s");
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -67,9 +67,9 @@ fn request(address: SocketAddr, method: &str, path: &str) -> Option<String> {
         "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
     )
     .ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 fn run(arguments: &[&str]) -> Output {
@@ -193,7 +193,7 @@ fn server_runs_and_stops_cleanly_with_closed_stdout_and_stderr() {
     let mut server = Server { child, http };
     drop((server.child.stdout.take(), server.child.stderr.take()));
     let begun = Instant::now();
-    while !request(http, "GET", "/-/ready").is_some_and(|answer| answer.starts_with("HTTP/1.1 200")) {
+    while !request(http, "GET", "/-/ready").is_some_and(|response| response.starts_with("HTTP/1.1 200")) {
         assert!(begun.elapsed() < Duration::from_secs(20), "not ready after 20 s");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -228,18 +228,18 @@ fn startup_errors_say_how_to_fix_the_problem() {
     for (flags, advice) in cases {
         let output = run(&[&["--data.dir", data, "--grpc.address", "127.0.0.1:0"][..], flags].concat());
         assert!(!output.status.success(), "{flags:?}");
-        let told = text(&output.stderr);
-        assert!(told.contains(advice), "{flags:?}: {told}");
+        let stderr_text = text(&output.stderr);
+        assert!(stderr_text.contains(advice), "{flags:?}: {stderr_text}");
     }
     // A store gateway that cannot cache index headers would return empty results, so it must not start.
     let file = tempfile::NamedTempFile::new().unwrap();
     let file = file.path().to_str().unwrap();
     let bucket = format!("type: FILESYSTEM\nconfig: {{directory: {data:?}}}");
     let output = run(&["store", "--data.dir", file, "--objstore.config", &bucket]);
-    let told = text(&output.stderr);
+    let stderr_text = text(&output.stderr);
     assert!(
-        !output.status.success() && told.contains(&format!("write to {file}/gateway")),
-        "{told}"
+        !output.status.success() && stderr_text.contains(&format!("write to {file}/gateway")),
+        "{stderr_text}"
     );
 }
 

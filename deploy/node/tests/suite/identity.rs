@@ -67,12 +67,12 @@ fn launch(dir: &Path, name: &str, grpc: SocketAddr, join: &[SocketAddr]) -> Node
 }
 
 fn get(address: SocketAddr, path: &str) -> String {
-    let mut answer = String::new();
+    let mut response = String::new();
     if let Ok(mut stream) = TcpStream::connect(address) {
         let sent = write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        let _ = sent.and_then(|()| stream.read_to_string(&mut answer));
+        let _ = sent.and_then(|()| stream.read_to_string(&mut response));
     }
-    answer
+    response
 }
 
 fn eventually(what: &str, holds: impl Fn() -> bool) {

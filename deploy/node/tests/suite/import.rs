@@ -50,7 +50,7 @@ impl Server {
         let begun = Instant::now();
         while !server
             .get("/-/ready")
-            .is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
+            .is_some_and(|response| response.starts_with("HTTP/1.1 200"))
         {
             assert!(begun.elapsed() < Duration::from_secs(60), "not ready after a minute");
             std::thread::sleep(Duration::from_millis(20));
@@ -62,9 +62,9 @@ impl Server {
         let mut stream = TcpStream::connect(&self.1).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        Some(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        Some(response)
     }
 }
 
@@ -83,7 +83,7 @@ fn import(from: &Path, data: &Path) -> Output {
 }
 
 /// Returns the total number of samples that the command reports as imported.
-fn told(output: &Output) -> u64 {
+fn imported_samples(output: &Output) -> u64 {
     let text = String::from_utf8_lossy(&output.stdout);
     let samples = text.lines().filter_map(|line| line.strip_suffix(" samples"));
     samples
@@ -101,12 +101,12 @@ fn imported_prometheus_data_is_queryable() {
             "{version}: {}",
             String::from_utf8_lossy(&first.stderr)
         );
-        assert!(told(&first) > 1000, "{version}: {} samples", told(&first));
+        assert!(imported_samples(&first) > 1000, "{version}: {} samples", imported_samples(&first));
         // Block IDs are deterministic, so a second import adds no duplicates.
         let again = import(&fixture(version), dir.path());
         assert_eq!(
-            (again.status.success(), told(&again)),
-            (true, told(&first)),
+            (again.status.success(), imported_samples(&again)),
+            (true, imported_samples(&first)),
             "{version}"
         );
 
@@ -116,19 +116,19 @@ fn imported_prometheus_data_is_queryable() {
             // The fixtures end in November 2023.
             let query =
                 "/api/v1/query?query=sum(count_over_time(%7B__name__%3D~%22.%2B%22%7D%5B2d%5D))&time=1700100000";
-            let answer = server.get(query).unwrap();
-            let body: serde_json::Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+            let response = server.get(query).unwrap();
+            let body: serde_json::Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
             let found = body["data"]["result"][0]["value"][1]
                 .as_str()
                 .map(|text| text.parse::<u64>().unwrap());
             // One sample is a stale marker, which is stored and not counted.
-            if found.is_some_and(|found| found + 1 == told(&first)) {
+            if found.is_some_and(|found| found + 1 == imported_samples(&first)) {
                 break;
             }
             assert!(
                 begun.elapsed() < Duration::from_secs(60),
                 "{version}: {found:?} of {} samples: {body}",
-                told(&first)
+                imported_samples(&first)
             );
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -154,8 +154,8 @@ fn imports_from_two_prometheus_servers_do_not_collide() {
         .args(["tools", "bucket", "verify", "--data.dir", dir.path().to_str().unwrap()])
         .output()
         .unwrap();
-    let told = String::from_utf8_lossy(&verified.stdout);
-    assert!(verified.status.success(), "{told}");
+    let printed = String::from_utf8_lossy(&verified.stdout);
+    assert!(verified.status.success(), "{printed}");
 }
 
 #[test]
@@ -164,10 +164,10 @@ fn import_rejects_the_directory_of_a_running_prometheus() {
     Disk.create_dir(&dir.path().join("wal")).unwrap();
     let running = Disk.lock(&dir.path().join("lock")).unwrap();
     let refused = import(dir.path(), &dir.path().join("data"));
-    let told = String::from_utf8_lossy(&refused.stderr);
+    let printed = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        !refused.status.success() && told.contains("Prometheus is running on"),
-        "{told}"
+        !refused.status.success() && printed.contains("Prometheus is running on"),
+        "{printed}"
     );
     drop(running);
     assert!(import(dir.path(), &dir.path().join("data")).status.success());

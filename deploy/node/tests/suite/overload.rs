@@ -10,7 +10,7 @@ use loadtest::{
     wire::Protocol,
 };
 use model::{matcher::MatchOp, time::TimeRange};
-use node::web::{Permission, ROUTES};
+use node::server::auth::{Permission, ROUTES};
 use proto::{
     protobuf::{put_bytes, put_double, put_integer},
     remote_read::{LabelMatcher, Query, ReadRequest},
@@ -72,10 +72,10 @@ fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
 
 /// `count` copies of `template`, in which `########` stands for a number from `first` on.
 fn numbered(template: &[u8], first: usize, count: usize) -> Vec<u8> {
-    let place = template.windows(8).position(|bytes| bytes == b"########").unwrap();
+    let offset = template.windows(8).position(|bytes| bytes == b"########").unwrap();
     let mut out = template.repeat(count);
     for (number, copy) in (first..).zip(out.chunks_mut(template.len())) {
-        copy[place..place + 8].copy_from_slice(format!("{number:08}").as_bytes());
+        copy[offset..offset + 8].copy_from_slice(format!("{number:08}").as_bytes());
     }
     out
 }
@@ -151,7 +151,7 @@ fn requests(route: &str) -> Vec<Request> {
                 (0..1000).map(|step| now - 200_000_000 + step * 15_000),
             ))),
         ],
-        _ if receiver::http::PATHS.contains(&route) || receiver::http::TENANT_PATHS.contains(&route) => {
+        _ if receiver::api::http::PATHS.contains(&route) || receiver::api::http::TENANT_PATHS.contains(&route) => {
             // The same handler, so a smaller body shows that the route reaches it.
             vec![remote_write(&numbered(
                 &series("exploding", [now].into_iter()),

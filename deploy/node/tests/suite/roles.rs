@@ -50,7 +50,7 @@ fn start_until(readiness: &str, role: &[&str], data: &Path, flags: &[&str]) -> S
     let server = Server { child, http, grpc };
     let begun = Instant::now();
     let expected = format!("HTTP/1.1 {readiness}");
-    while !request(http, "GET", "/-/ready", &[], b"").is_some_and(|answer| answer.starts_with(&expected)) {
+    while !request(http, "GET", "/-/ready", &[], b"").is_some_and(|response| response.starts_with(&expected)) {
         assert!(
             begun.elapsed() < Duration::from_secs(30),
             "{role:?} does not say {readiness} after 30 s"
@@ -70,17 +70,17 @@ fn request(address: SocketAddr, method: &str, path: &str, headers: &[&str], body
     );
     stream.write_all(head.as_bytes()).ok()?;
     stream.write_all(body).ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    Some(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    Some(String::from_utf8_lossy(&response).into_owned())
 }
 
 fn get_json(server: &Server, path: &str) -> Value {
-    let answer = request(server.http, "GET", path, &[], b"").unwrap();
-    let body = answer.split_once("\r\n\r\n").unwrap().1;
+    let response = request(server.http, "GET", path, &[], b"").unwrap();
+    let body = response.split_once("\r\n\r\n").unwrap().1;
     // The body may be chunked, so take the JSON from the first brace to the last.
     let (from, to) = (body.find('{').unwrap(), body.rfind('}').unwrap());
-    serde_json::from_str(&body[from..=to]).unwrap_or_else(|error| panic!("{path}: {error}: {answer}"))
+    serde_json::from_str(&body[from..=to]).unwrap_or_else(|error| panic!("{path}: {error}: {response}"))
 }
 
 fn varint(out: &mut Vec<u8>, mut value: u64) {
@@ -125,8 +125,8 @@ fn write(server: &Server, now_ms: i64) {
         body.extend_from_slice(piece);
     }
     let headers = ["Content-Encoding: snappy", "Content-Type: application/x-protobuf"];
-    let answer = request(server.http, "POST", "/api/v1/write", &headers, &body).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
+    let response = request(server.http, "POST", "/api/v1/write", &headers, &body).unwrap();
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
 }
 
 /// Returns API requests of all kinds over the hour that was written.
@@ -147,14 +147,14 @@ fn api_paths(now_ms: i64) -> Vec<String> {
 
 #[track_caller]
 fn assert_equal_results(expected: &Server, got: &Server, now_ms: i64) {
-    for question in api_paths(now_ms) {
-        let (expected, got) = (get_json(expected, &question), get_json(got, &question));
-        assert_eq!(got["status"], "success", "{question}: {got}");
-        assert_eq!(got["data"], expected["data"], "{question}");
-        assert_eq!(got["warnings"], Value::Null, "{question}");
+    for api_path in api_paths(now_ms) {
+        let (expected, got) = (get_json(expected, &api_path), get_json(got, &api_path));
+        assert_eq!(got["status"], "success", "{api_path}: {got}");
+        assert_eq!(got["data"], expected["data"], "{api_path}");
+        assert_eq!(got["warnings"], Value::Null, "{api_path}");
         assert!(
-            !got["data"].to_string().contains("[]") || question.contains("labels"),
-            "{question}: {got}"
+            !got["data"].to_string().contains("[]") || api_path.contains("labels"),
+            "{api_path}: {got}"
         );
     }
 }
@@ -169,8 +169,8 @@ fn member_without_a_ring_warns_that_results_are_incomplete() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = free_address().to_string();
     let lost = start_until("503", &["receive"], dir.path(), &["--cluster.join", &nobody]);
-    let answer = get_json(&lost, "/api/v1/query?query=up");
-    assert!(answer["warnings"].to_string().contains("not joined a ring"), "{answer}");
+    let response = get_json(&lost, "/api/v1/query?query=up");
+    assert!(response["warnings"].to_string().contains("not joined a ring"), "{response}");
     let strict = get_json(&lost, "/api/v1/query?query=up&partial_response=false");
     assert_eq!(strict["status"], "error", "{strict}");
 }
@@ -197,8 +197,8 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     // Read from the bucket, through a store gateway. First check that a cross-site request cannot trigger the cut.
     for path in ["/api/v1/admin/cut", "/api/v1/cluster/ring/leave"] {
         let page = ["Sec-Fetch-Site: cross-site"];
-        let answer = request(all.http, "POST", path, &page, b"").unwrap();
-        assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+        let response = request(all.http, "POST", path, &page, b"").unwrap();
+        assert!(response.starts_with("HTTP/1.1 403"), "{response}");
     }
     let cut = request(all.http, "POST", "/api/v1/admin/cut", &[], b"").unwrap();
     assert!(cut.contains("\"ulid\""), "{cut}");
@@ -227,11 +227,11 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
 
     // A dead endpoint gives a warning, and fails a query that forbids partial responses.
     drop(store);
-    let question = format!("/api/v1/query?query=count(requests_total)&time={}", now / 1000);
-    let answer = get_json(&historian, &question);
-    assert_eq!(answer["data"]["result"][0]["value"][1], "50", "{answer}");
-    assert!(answer["warnings"].to_string().contains("failed"), "{answer}");
-    let strict = get_json(&historian, &format!("{question}&partial_response=false"));
+    let api_path = format!("/api/v1/query?query=count(requests_total)&time={}", now / 1000);
+    let response = get_json(&historian, &api_path);
+    assert_eq!(response["data"]["result"][0]["value"][1], "50", "{response}");
+    assert!(response["warnings"].to_string().contains("failed"), "{response}");
+    let strict = get_json(&historian, &format!("{api_path}&partial_response=false"));
     assert_eq!(strict["status"], "error", "{strict}");
 }
 
@@ -257,8 +257,8 @@ fn deletion_is_applied_on_all_replicas() {
     }
 
     let order = "/api/v1/admin/tsdb/delete_series?match[]=requests_total";
-    let answer = request(second.http, "POST", order, &[], b"").unwrap();
-    assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
+    let response = request(second.http, "POST", order, &[], b"").unwrap();
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
     for member in [&first, &second] {
         let left = get_json(
             member,
@@ -269,9 +269,9 @@ fn deletion_is_applied_on_all_replicas() {
 
     let lost = second.grpc.to_string();
     drop(second);
-    let answer = request(first.http, "POST", order, &[], b"").unwrap();
+    let response = request(first.http, "POST", order, &[], b"").unwrap();
     assert!(
-        answer.contains(&format!("member {lost} did not delete its copies")),
-        "{answer}"
+        response.contains(&format!("member {lost} did not delete its copies")),
+        "{response}"
     );
 }

@@ -63,8 +63,8 @@ async fn start(data: &Path, flags: &[&str], scheme: &'static str, client: Client
     };
     let begun = Instant::now();
     loop {
-        let answer = server.client.get(server.url("/-/ready")).send().await;
-        if answer.is_ok_and(|answer| answer.status().is_success()) {
+        let response = server.client.get(server.url("/-/ready")).send().await;
+        if response.is_ok_and(|response| response.status().is_success()) {
             return server;
         }
         assert!(
@@ -113,9 +113,9 @@ impl Server {
     async fn series(&self, tenant: &str, name: &str, credentials: impl Fn(RequestBuilder) -> RequestBuilder) -> String {
         let url = self.url(&format!("/api/v1/series?match[]={name}"));
         let request = credentials(self.client.get(url).header("x-scope-orgid", tenant));
-        let answer = request.send().await.unwrap();
-        let status = answer.status();
-        let text = answer.text().await.unwrap();
+        let response = request.send().await.unwrap();
+        let status = response.status();
+        let text = response.text().await.unwrap();
         assert_eq!(status, StatusCode::OK, "{text}");
         let (_, data) = text.split_once("\"data\":").unwrap();
         data.split_once(']').unwrap().0.trim_start_matches('[').to_owned()
@@ -329,8 +329,8 @@ async fn limits_and_relabel_rules_reload_without_a_restart() {
     }
     assert_eq!(status(server.write("c")).await, 204);
     let metrics = async || {
-        let answer = server.client.get(server.url("/metrics")).send().await.unwrap();
-        answer.text().await.unwrap()
+        let response = server.client.get(server.url("/metrics")).send().await.unwrap();
+        response.text().await.unwrap()
     };
     let shown = metrics().await;
     for line in [

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 /// Series that stay behind for this long, while others continue, have ended.
-const PATIENCE_MS: i64 = 5 * 60_000;
+const STALL_TIMEOUT_MS: i64 = 5 * 60_000;
 
 /// An attempt ends for a rule after this many failures, or gaps that still wait for samples.
 const SETBACKS_MAX: u32 = 3;
@@ -310,7 +310,7 @@ impl CatchUp {
                 silent.push(selector);
             }
         }
-        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < PATIENCE_MS {
+        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < STALL_TIMEOUT_MS {
             return Ok(false);
         }
         for selector in silent {
@@ -345,7 +345,7 @@ impl CatchUp {
             behind += (times.filter(|newest| (before - 2 * interval..=at - interval).contains(newest))).count();
         }
         // The wait for senders has the key `success`.
-        behind == 0 || attempt.rule.backlog.lock().stalled_ms(success + 1, behind as u64, now) >= 2 * PATIENCE_MS
+        behind == 0 || attempt.rule.backlog.lock().stalled_ms(success + 1, behind as u64, now) >= 2 * STALL_TIMEOUT_MS
     }
 
     /// Records `time`, with the stale markers at it and, at the end of a gap, after it. Returns whether the output has

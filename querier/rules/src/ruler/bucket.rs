@@ -116,7 +116,7 @@ impl Ruler {
     async fn read_all(self: Arc<Self>, tenant: Tenant) {
         let mut failures = 0;
         loop {
-            let _turn = self.readers.enter(&tenant).await;
+            let _permit = self.readers.enter(&tenant).await;
             let next = (self.cache.lock().await).next_job(&tenant, failures >= READ_FAILURES_MAX);
             let Some(job) = next else {
                 return self.cache_changed.notify_one();

@@ -386,12 +386,12 @@ async fn a_tenant_whose_groups_are_slow_to_load_delays_only_itself() {
     let other = store::path(&["b", "team", "h"]);
     bucket.put(&other, "{name: h, rules: []}".into()).await.unwrap();
     let (ruler, _running) = start(&site, &fs, Some(bucket)).await;
-    let turn = ruler.readers.enter(&tenant()).await;
+    let permit = ruler.readers.enter(&tenant()).await;
     pass(1).await;
     let of_other = ruler.own_listing(&Tenant::new("b").unwrap());
     assert_eq!((of_other.items.len(), of_other.warnings.len()), (1, 0));
     assert_eq!(listed(&ruler).await, (vec![], 1));
-    drop(turn);
+    drop(permit);
     pass(1).await;
     assert_eq!(listed(&ruler).await, (vec!["g".to_owned()], 0));
 }

@@ -79,7 +79,7 @@ pub(crate) struct Expansion<'a> {
     templates: Arc<Templates>,
     /// Those that the worker has not been given yet.
     samples: &'a [VectorSample],
-    /// `None` during a turn.
+    /// `None` during a time slice.
     worker: Option<Box<Worker>>,
     lease: Option<Arc<Lease>>,
     results_hold: Hold,
@@ -142,7 +142,7 @@ impl<'a> Expansion<'a> {
                 );
             }
             let pause;
-            (worker, pause) = self.turn(worker).await?;
+            (worker, pause) = self.run_slice(worker).await?;
             self.report(&mut worker);
             match pause {
                 Pause::Yield => {}
@@ -160,13 +160,13 @@ impl<'a> Expansion<'a> {
         }
     }
 
-    async fn turn(&self, mut worker: Box<Worker>) -> Result<(Box<Worker>, Pause), Failure> {
+    async fn run_slice(&self, mut worker: Box<Worker>) -> Result<(Box<Worker>, Pause), Failure> {
         let (Some(expander), Some(lease)) = (self.setting.expander, self.lease.clone()) else {
-            let pause = worker.turn(None);
+            let pause = worker.run_slice(None);
             return Ok((worker, pause));
         };
         if self.templates.pairs.iter().all(|(_, text)| is_literal(text)) {
-            let pause = lease.scope(async { worker.turn(None) }).await;
+            let pause = lease.scope(async { worker.run_slice(None) }).await;
             return Ok((worker, pause));
         }
         let permit = expander
@@ -176,7 +176,7 @@ impl<'a> Expansion<'a> {
             .map_err(|_| interrupted())?;
         let clock = expander.env.clock.clone();
         let work = move || {
-            let (_permit, pause) = (permit, worker.turn(Some(&*clock)));
+            let (_permit, pause) = (permit, worker.run_slice(Some(&*clock)));
             (worker, pause)
         };
         let done = lease.scope(quota::offload(&*expander.env.spawn, "template", work));

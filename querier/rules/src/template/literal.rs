@@ -31,11 +31,11 @@ fn normalized(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let radix = if text.starts_with("0x") { 16 } else { 10 };
     let is_digit = |c: char| c.is_digit(radix);
-    let is_placed = |(at, _): (usize, &str)| {
+    let is_well_placed = |(at, _): (usize, &str)| {
         let (before, after) = (&text[..at], &text[at + 1..]);
         (before.ends_with(is_digit) || matches!(before, "0x" | "0o" | "0b")) && after.starts_with(is_digit)
     };
-    text.match_indices('_').all(is_placed).then(|| text.replace('_', ""))
+    text.match_indices('_').all(is_well_placed).then(|| text.replace('_', ""))
 }
 
 fn integer(text: &str) -> Option<i128> {

@@ -28,15 +28,15 @@ const TEMPLATE_STEPS_MAX: u64 = 25 * STEPS_MAX;
 /// The time that the templates of a rule may compute per evaluation.
 const RULE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A turn counts as no longer than this, so that a paused process does not use up [`RULE_TIME_MAX`].
-const TURN_TIME_COUNTED_MAX: Duration = Duration::from_secs(3);
+/// A time slice counts as no longer than this, so that a paused process does not use up [`RULE_TIME_MAX`].
+const SLICE_TIME_COUNTED_MAX: Duration = Duration::from_secs(3);
 
-/// A turn ends with the template in which it reaches this.
-const TURN_STEPS: u64 = 100_000;
+/// A time slice ends with the template in which it reaches this.
+const SLICE_STEPS: u64 = 100_000;
 
 const ERROR_BYTES_MAX: usize = 1024;
 
-/// Why a turn ended.
+/// Why a time slice ended.
 pub(super) enum Pause {
     /// Its work is done.
     Yield,
@@ -62,7 +62,7 @@ struct Progress {
     steps: u64,
 }
 
-/// The state of one evaluation's templates. Its memory is charged to the lease under which a turn runs.
+/// The state of one evaluation's templates. Its memory is charged to the lease under which a time slice runs.
 pub(super) struct Worker {
     templates: Arc<Templates>,
     pub(super) environment: Environment,
@@ -96,19 +96,19 @@ impl Worker {
     }
 
     /// Moves samples from `pending` to `done` for a few milliseconds, or for as long as one template takes.
-    pub(super) fn turn(&mut self, clock: Option<&dyn Clock>) -> Pause {
+    pub(super) fn run_slice(&mut self, clock: Option<&dyn Clock>) -> Pause {
         let begun = clock.map(Clock::monotonic);
         let pause = self.work(clock);
         let time = clock
             .zip(begun)
             .map(|(clock, begun)| clock.monotonic().saturating_sub(begun));
-        self.time += time.unwrap_or_default().min(TURN_TIME_COUNTED_MAX);
+        self.time += time.unwrap_or_default().min(SLICE_TIME_COUNTED_MAX);
         pause
     }
 
     fn work(&mut self, clock: Option<&dyn Clock>) -> Pause {
         let mut steps = 0;
-        while let Some(sample) = self.pending.front().cloned().filter(|_| steps < TURN_STEPS) {
+        while let Some(sample) = self.pending.front().cloned().filter(|_| steps < SLICE_STEPS) {
             let index = self.texts.len();
             if index == self.progress.len() {
                 self.finish(&sample);

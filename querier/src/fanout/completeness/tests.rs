@@ -9,11 +9,11 @@ const OLDEST: Timestamp = 1000;
 /// States: `+` sound; `!` failed; `~` has no bucket and covers the range; `?` has no bucket and needs it.
 /// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it;
 /// `e` has found it empty.
-fn is_complete(sources: &str, spare: Spare, unqueried: usize) -> bool {
-    is_complete_after_loss(sources, spare, unqueried, None)
+fn is_complete(sources: &str, tolerance: FailureTolerance, unqueried: usize) -> bool {
+    is_complete_after_loss(sources, tolerance, unqueried, None)
 }
 
-fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zone: Option<&Zone>) -> bool {
+fn is_complete_after_loss(sources: &str, tolerance: FailureTolerance, unqueried: usize, lost_zone: Option<&Zone>) -> bool {
     let words = Vec::from_iter(sources.split(' ').map(str::as_bytes));
     let has = |word: &[u8], remark: u8| word[2..].contains(&remark);
     let zone = |word: &&[u8]| {
@@ -53,7 +53,7 @@ fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zo
     let sources = Vec::from_iter(words.iter().enumerate().map(report));
     let read = Read {
         oldest: OLDEST,
-        spare,
+        tolerance,
         lost_zone,
         unqueried,
         sources: &sources,
@@ -61,8 +61,8 @@ fn is_complete_after_loss(sources: &str, spare: Spare, unqueried: usize, lost_zo
     !read.lacks_members() && (0..sources.len()).all(|index| read.verdict(index) != Verdict::Gap)
 }
 
-fn spare(now: usize) -> Spare {
-    Spare { now, thin: None }
+fn tolerance(now: usize) -> FailureTolerance {
+    FailureTolerance { now, thin: None }
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
     ];
     for (sources, may_fail, expected) in table {
         assert_eq!(
-            is_complete(sources, spare(may_fail), 0),
+            is_complete(sources, tolerance(may_fail), 0),
             expected,
             "{sources}, {may_fail} spare"
         );
@@ -133,7 +133,7 @@ fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
 
 #[test]
 fn older_samples_with_fewer_copies_tolerate_fewer_failures() {
-    let thin_until = |until| Spare {
+    let thin_until = |until| FailureTolerance {
         now: 1,
         thin: Some((until, 0)),
     };
@@ -145,14 +145,14 @@ fn older_samples_with_fewer_copies_tolerate_fewer_failures() {
 
 #[test]
 fn members_that_were_not_queried_count_as_failed_in_a_zone_of_their_own() {
-    assert!(is_complete("a+ b+ c+", spare(1), 1));
-    assert!(!is_complete("a+ b+ c+", spare(1), 2));
-    assert!(!is_complete("a+ b+ c!", spare(1), 1));
+    assert!(is_complete("a+ b+ c+", tolerance(1), 1));
+    assert!(!is_complete("a+ b+ c+", tolerance(1), 2));
+    assert!(!is_complete("a+ b+ c!", tolerance(1), 1));
 }
 
 #[test]
 fn lost_disks_count_with_the_failed_members_of_their_zone() {
-    let thin = Spare {
+    let thin = FailureTolerance {
         now: 1,
         thin: Some((OLDEST + 1, 0)),
     };

@@ -37,7 +37,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             RESOLUTION,
             HISTOGRAM_LAYOUT,
         ],
-        answer: ResponseKind::Data(shapes::VALUE),
+        response: ResponseKind::Data(shapes::VALUE),
     },
     Call {
         path: "/api/v1/query_range",
@@ -69,7 +69,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
                 "1709247600000,3600000,1",
             ),
         ],
-        answer: ResponseKind::Data(shapes::RANGE),
+        response: ResponseKind::Data(shapes::RANGE),
     },
     Call {
         path: "/api/v1/query_explain",
@@ -88,7 +88,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             STORE_MATCH,
             RESOLUTION,
         ],
-        answer: ResponseKind::Data(shapes::EXPLANATION),
+        response: ResponseKind::Data(shapes::EXPLANATION),
     },
     Call {
         path: "/api/v1/query_range_explain",
@@ -109,7 +109,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             STORE_MATCH,
             RESOLUTION,
         ],
-        answer: ResponseKind::Data(shapes::EXPLANATION),
+        response: ResponseKind::Data(shapes::EXPLANATION),
     },
     Call {
         path: "/api/v1/query_exemplars",
@@ -128,7 +128,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
         ],
-        answer: ResponseKind::Data(shapes::EXEMPLARS),
+        response: ResponseKind::Data(shapes::EXEMPLARS),
     },
     Call {
         path: "/api/v1/format_query",
@@ -137,7 +137,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The expression, formatted.",
         body: BodyKind::Form,
         parameters: &[QUERY],
-        answer: ResponseKind::Data(Shape::Text),
+        response: ResponseKind::Data(Shape::Text),
     },
     Call {
         path: "/api/v1/parse_query",
@@ -146,7 +146,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The expression as a tree.",
         body: BodyKind::Form,
         parameters: &[QUERY],
-        answer: ResponseKind::Data(Shape::Map(&Shape::Any)),
+        response: ResponseKind::Data(Shape::Map(&Shape::Any)),
     },
     Call {
         path: "/api/v1/labels",
@@ -155,7 +155,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Label names.",
         body: BodyKind::Form,
         parameters: &[START, END, MATCH, LIMIT, PARTIAL, DEDUP, REPLICA_LABELS, STORE_MATCH],
-        answer: ResponseKind::Data(shapes::TEXTS),
+        response: ResponseKind::Data(shapes::TEXTS),
     },
     Call {
         path: "/api/v1/label/{name}/values",
@@ -179,7 +179,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             REPLICA_LABELS,
             STORE_MATCH,
         ],
-        answer: ResponseKind::Data(shapes::TEXTS),
+        response: ResponseKind::Data(shapes::TEXTS),
     },
     Call {
         path: "/api/v1/series",
@@ -197,7 +197,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             REPLICA_LABELS,
             STORE_MATCH,
         ],
-        answer: ResponseKind::Data(shapes::SERIES),
+        response: ResponseKind::Data(shapes::SERIES),
     },
     Call {
         path: "/api/v1/metadata",
@@ -218,7 +218,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
         ],
-        answer: ResponseKind::Data(shapes::METADATA),
+        response: ResponseKind::Data(shapes::METADATA),
     },
     search::METRIC_NAMES,
     search::LABEL_NAMES,
@@ -231,7 +231,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
              prometheus.ReadRequest. By default a possibly incomplete response is an error.",
         body: BodyKind::Message("application/x-protobuf"),
         parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
-        answer: ResponseKind::Raw("application/x-protobuf"),
+        response: ResponseKind::Raw("application/x-protobuf"),
     },
     Call {
         path: "/federate",
@@ -241,7 +241,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
              incomplete response is an error.",
         body: BodyKind::Form,
         parameters: &[MATCH, PARTIAL, DEDUP, REPLICA_LABELS],
-        answer: ResponseKind::Raw("text/plain"),
+        response: ResponseKind::Raw("text/plain"),
     },
     Call {
         path: "/api/v1/rules",
@@ -272,7 +272,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
         ],
-        answer: ResponseKind::Data(shapes::RULES),
+        response: ResponseKind::Data(shapes::RULES),
     },
     Call {
         path: "/api/v1/alerts",
@@ -281,7 +281,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Pending and firing alerts.",
         body: BodyKind::Form,
         parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
-        answer: ResponseKind::Data(shapes::ALERTS),
+        response: ResponseKind::Data(shapes::ALERTS),
     },
     Call {
         path: "/api/v1/alertmanagers",
@@ -290,7 +290,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The Alertmanagers that this process notifies.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::ALERTMANAGERS),
+        response: ResponseKind::Data(shapes::ALERTMANAGERS),
     },
     Call {
         path: "/api/v1/targets",
@@ -310,7 +310,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             DEDUP,
             REPLICA_LABELS,
         ],
-        answer: ResponseKind::Data(shapes::TARGETS),
+        response: ResponseKind::Data(shapes::TARGETS),
     },
     Call {
         path: "/api/v1/targets/metadata",
@@ -323,7 +323,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             METRIC,
             LIMIT,
         ],
-        answer: ResponseKind::Data(Shape::List(&Shape::Any)),
+        response: ResponseKind::Data(Shape::List(&Shape::Any)),
     },
     Call {
         path: "/api/v1/scrape_pools",
@@ -332,7 +332,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Names of the scrape pools that have active targets.",
         body: BodyKind::Form,
         parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
-        answer: ResponseKind::Data(shapes::POOLS),
+        response: ResponseKind::Data(shapes::POOLS),
     },
     Call {
         path: "/api/v1/status/buildinfo",
@@ -341,7 +341,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The Prometheus API version and the version of Narthex.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::BUILD),
+        response: ResponseKind::Data(shapes::BUILD),
     },
     Call {
         path: "/api/v1/status/runtimeinfo",
@@ -350,7 +350,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Runtime information.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::RUNTIME),
+        response: ResponseKind::Data(shapes::RUNTIME),
     },
     Call {
         path: "/api/v1/status/flags",
@@ -359,7 +359,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Settings, without secrets.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::FLAGS),
+        response: ResponseKind::Data(shapes::FLAGS),
     },
     Call {
         path: "/api/v1/status/config",
@@ -368,7 +368,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Settings as YAML, without secrets.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::CONFIG),
+        response: ResponseKind::Data(shapes::CONFIG),
     },
     Call {
         path: "/api/v1/status/tsdb",
@@ -382,7 +382,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             "Entries per list, 10 by default.",
             "10",
         )],
-        answer: ResponseKind::Data(shapes::TSDB),
+        response: ResponseKind::Data(shapes::TSDB),
     },
     Call {
         path: "/api/v1/status/tsdb/blocks",
@@ -391,7 +391,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The tenant's blocks on this node's disk.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::BLOCKS),
+        response: ResponseKind::Data(shapes::BLOCKS),
     },
     Call {
         path: "/api/v1/status/self_metrics",
@@ -400,7 +400,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "The metrics of /metrics as JSON. Prometheus has this route too, with another format.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::SELF_METRICS),
+        response: ResponseKind::Data(shapes::SELF_METRICS),
     },
     Call {
         path: "/api/v1/status/walreplay",
@@ -409,7 +409,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Progress of the WAL replay, which is complete when this route responds.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::REPLAY),
+        response: ResponseKind::Data(shapes::REPLAY),
     },
     Call {
         path: "/api/v1/features",
@@ -418,7 +418,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Supported features, by category.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::FEATURES),
+        response: ResponseKind::Data(shapes::FEATURES),
     },
     Call {
         path: "/api/v1/notifications",
@@ -427,7 +427,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Notifications for the web UI; there are none.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(Shape::List(&Shape::Any)),
+        response: ResponseKind::Data(Shape::List(&Shape::Any)),
     },
     Call {
         path: "/api/v1/notifications/live",
@@ -436,7 +436,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Live notifications. There are none, and the response tells browsers not to reconnect.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Nothing,
+        response: ResponseKind::Nothing,
     },
     Call {
         path: "/api/v1/openapi.yaml",
@@ -445,7 +445,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "This document.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Raw("application/yaml"),
+        response: ResponseKind::Raw("application/yaml"),
     },
     cluster::QUERY_VERSIONS,
     cluster::STORES,
@@ -476,7 +476,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
                 "false",
             ),
         ],
-        answer: ResponseKind::NothingOr(shapes::AFFECTED),
+        response: ResponseKind::NothingOr(shapes::AFFECTED),
     },
     Call {
         path: "/api/v1/admin/tsdb/cancel_deletion",
@@ -490,7 +490,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
             "The id of the deletion.",
             "01JGFJJZ000000000000000000",
         ))],
-        answer: ResponseKind::NothingOr(Shape::Object(&[])),
+        response: ResponseKind::NothingOr(Shape::Object(&[])),
     },
     Call {
         path: "/api/v1/admin/tsdb/deletions",
@@ -499,7 +499,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Lists the tenant's deletions and until when each can be cancelled. Served with --web.enable-admin-api.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Data(shapes::DELETIONS),
+        response: ResponseKind::Data(shapes::DELETIONS),
     },
     Call {
         path: "/api/v1/admin/tsdb/clean_tombstones",
@@ -508,7 +508,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Frees the space of deleted samples. Needs --web.enable-admin-api.",
         body: BodyKind::Form,
         parameters: &[],
-        answer: ResponseKind::Nothing,
+        response: ResponseKind::Nothing,
     },
     Call {
         path: "/api/v1/admin/tsdb/snapshot",
@@ -523,6 +523,6 @@ pub(in crate::http) const CALLS: &[Call] = &[
             "Whether to omit data that is only in the head.",
             "true",
         )],
-        answer: ResponseKind::Data(shapes::SNAPSHOT),
+        response: ResponseKind::Data(shapes::SNAPSHOT),
     },
 ];

@@ -30,7 +30,7 @@ pub(super) const TENANT_QUERIES: Call = Call {
     about: "The tenant's running and recent slow queries, on this node and on those that it reads from.",
     body: BodyKind::Form,
     parameters: &[],
-    answer: ResponseKind::Data(Shape::Object(&[always("active", QUERIES), always("slow", QUERIES)])),
+    response: ResponseKind::Data(Shape::Object(&[always("active", QUERIES), always("slow", QUERIES)])),
 };
 
 pub(super) const ALL_QUERIES: Call = Call {
@@ -51,7 +51,7 @@ pub(super) const CANCEL_QUERY: Call = Call {
         "The id of the query.",
         "5f0c2d9a41b7e386",
     ))],
-    answer: ResponseKind::Data(Shape::Object(&[always("canceled", Shape::Flag)])),
+    response: ResponseKind::Data(Shape::Object(&[always("canceled", Shape::Flag)])),
 };
 
 pub(super) const STORES: Call = Call {
@@ -61,7 +61,7 @@ pub(super) const STORES: Call = Call {
     about: "The endpoints and the other ring members, by component, with their labels and last error.",
     body: BodyKind::Form,
     parameters: &[],
-    answer: ResponseKind::Data(Shape::Map(&Shape::List(&Shape::Object(&[
+    response: ResponseKind::Data(Shape::Map(&Shape::List(&Shape::Object(&[
         always("name", Shape::Text),
         always("lastCheck", Shape::Text),
         always("lastError", Shape::OrNull(&Shape::Text)),
@@ -93,7 +93,7 @@ pub(super) const QUERY_VERSIONS: Call = Call {
         REPLICA_LABELS,
         RESOLUTION,
     ],
-    answer: ResponseKind::Data(Shape::Object(&[
+    response: ResponseKind::Data(Shape::Object(&[
         always(
             "state",
             Shape::Words(&["exact", "foreign", "unavailable", "unsplittable"]),

@@ -91,7 +91,7 @@ pub(super) const METRIC_NAMES: Call = Call {
         DEDUP,
         REPLICA_LABELS,
     ],
-    answer: ResponseKind::Raw("application/x-ndjson"),
+    response: ResponseKind::Raw("application/x-ndjson"),
 };
 
 pub(super) const LABEL_NAMES: Call = Call {

@@ -56,9 +56,9 @@ const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 /// Memory for each byte of a response while it is cut: the cells, and the positions of a series's points.
 const CUT_BYTES_PER_BYTE: usize = 2;
 
-pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, request: ApiRequest) -> Result<Response, ApiError> {
     let headers = |is_shared| {
-        let mut headers = proxy.forwarded(&asked.headers, is_shared);
+        let mut headers = proxy.forwarded(&request.headers, is_shared);
         // Only JSON can be merged, and the form is encoded anew.
         for name in [header::ACCEPT, header::CONTENT_TYPE, header::CONTENT_ENCODING] {
             headers.remove(name);
@@ -66,14 +66,14 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
         headers
     };
     // The downstream decides what is invalid, so such requests are passed on unchanged.
-    let given = range_of(&asked)
+    let given = range_of(&request)
         .ok()
-        .filter(|_| asked.step().is_ok_and(|step| step % NANOSECONDS == 0));
+        .filter(|_| request.step().is_ok_and(|step| step % NANOSECONDS == 0));
     let (start, end, step_ms) = given.unwrap_or((0, 0, 1));
     let aligned = proxy.frontend.align(start, end, step_ms);
     let mut remote = Remote {
         proxy: &proxy,
-        asked: &asked,
+        request: &request,
         method: if method == Method::POST { method } else { Method::GET },
         headers: headers(true),
         is_accepted: AtomicBool::new(false),
@@ -84,8 +84,8 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
         remote.headers = headers(false);
     }
     let work = async {
-        if let Ok((start, end, step_ms)) = range_of(&asked) {
-            proxy.check_span(&asked, Times::Range { start, end, step_ms }).await?;
+        if let Ok((start, end, step_ms)) = range_of(&request) {
+            proxy.check_span(&request, Times::Range { start, end, step_ms }).await?;
         }
         let served = match &query {
             Some(query) => proxy.frontend.serve(query, &remote).await,
@@ -99,10 +99,10 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
     let times = Times::Range { start, end, step_ms };
     let mut running = proxy
         .activity
-        .begin(&asked.tenants, asked.first("query"), times, &asked.headers);
-    let timeout = asked.timeout().ok().flatten().unwrap_or(Duration::MAX);
+        .begin(&request.tenants, request.first("query"), times, &request.headers);
+    let timeout = request.timeout().ok().flatten().unwrap_or(Duration::MAX);
     let response = proxy
-        .admitted(&asked.tenant, timeout.min(proxy.settings.timeout), work)
+        .admitted(&request.tenant, timeout.min(proxy.settings.timeout), work)
         .await?;
     running.read = response.status().is_success().then_some((0, 0));
     Ok(response)
@@ -110,7 +110,7 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, asked
 
 struct Remote<'a> {
     proxy: &'a Proxy,
-    asked: &'a ApiRequest,
+    request: &'a ApiRequest,
     method: Method,
     headers: HeaderMap,
     /// Whether the downstream has accepted a part of this request.
@@ -128,7 +128,7 @@ impl Remote<'_> {
     /// The client's parameters, encoded, without those named.
     fn form(&self, without: &[&str]) -> String {
         let pairs = self
-            .asked
+            .request
             .pairs()
             .iter()
             .filter(|(name, _)| !without.contains(&&**name));
@@ -152,21 +152,21 @@ impl Remote<'_> {
     }
 
     fn splittable(&self, (start, end): (Timestamp, Timestamp), step_ms: i64) -> Option<RangeQuery> {
-        let (asked, text) = (self.asked, self.asked.first("query"));
+        let (request, text) = (self.request, self.request.first("query"));
         // These describe one evaluation, or cut its result.
         let is_whole_only = |(name, value): &(String, String)| {
             ["stats", "limit", "analyze", "explain", "trace", CELLS_PARAMETER].contains(&&**name)
                 && !["", "0", "false"].contains(&&**value)
         };
-        if is_no_store(&asked.headers)
-            || asked.pairs().iter().any(is_whole_only)
+        if is_no_store(&request.headers)
+            || request.pairs().iter().any(is_whole_only)
             || !compiles_quickly(text)
-            || asked.limits.counts_data()
+            || request.limits.counts_data()
         {
             return None;
         }
         let _syntax = hold_syntax(text).ok()?;
-        let lookback_ms = asked.lookback().ok()?;
+        let lookback_ms = request.lookback().ok()?;
         let lookback_ms = lookback_ms.unwrap_or(self.proxy.settings.lookback.as_millis() as i64);
         let expr = promql::parse::parse(text, ParserOptions::ALL).ok()?;
         Some(RangeQuery {
@@ -361,7 +361,7 @@ impl Backend for Remote<'_> {
         if is_foreign && self.is_foreign() {
             return (self.evaluate(steps).await, vec![Some(String::new()); cells.len()]);
         }
-        let step_ms = range_of(self.asked).map_or(0, |(_, _, step_ms)| step_ms);
+        let step_ms = range_of(self.request).map_or(0, |(_, _, step_ms)| step_ms);
         let (first, width) = (cells[0].min, cells[0].max - cells[0].min + step_ms);
         let form = format!(
             "{}&{CELLS_PARAMETER}={first},{width},{}",
@@ -420,7 +420,7 @@ impl Backend for Remote<'_> {
         }
         // A query that reads nothing. After a failure the client's own query is sent, and gets the error.
         let kept = self.form(&["query", "start", "end"]);
-        let at = seconds(range_of(self.asked).map_or(0, |(_, end, _)| end));
+        let at = seconds(range_of(self.request).map_or(0, |(_, end, _)| end));
         let probe = format!("query=vector%281%29&start={at}&end={at}&{kept}");
         self.send(probe, false, VERSIONS_BYTES_MAX).await.is_ok() && is_accepted()
     }

@@ -178,15 +178,15 @@ mod tests {
             found(&all, &names),
             ["hot_httpreq", "http_requests_total", "h_t_t_p_r_e_q"]
         );
-        let near = terms(&["htpreq"], true, Some((Algorithm::Subsequence, 0.3)));
-        assert_eq!(found(&near, &names), ["hot_httpreq", "http_requests_total"]);
+        let strict = terms(&["htpreq"], true, Some((Algorithm::Subsequence, 0.3)));
+        assert_eq!(found(&strict, &names), ["hot_httpreq", "http_requests_total"]);
     }
 
     #[test]
     fn jaro_winkler_tolerates_typos() {
         let names = ["process_cpu_seconds", "go_goroutines", "node_load1"];
-        let near = terms(&["proces_cpu_secnods"], true, Some((Algorithm::JaroWinkler, 0.9)));
-        assert_eq!(found(&near, &names), ["process_cpu_seconds"]);
+        let strict = terms(&["proces_cpu_secnods"], true, Some((Algorithm::JaroWinkler, 0.9)));
+        assert_eq!(found(&strict, &names), ["process_cpu_seconds"]);
     }
 
     #[test]

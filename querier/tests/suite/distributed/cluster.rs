@@ -25,7 +25,7 @@ use proto::{
         session::{Command, Request, decode},
     },
 };
-use querier::{Endpoint, EndpointSettings, Fanout, Policy, Reading, Scans, Source, Spare, endpoint::selectors_of};
+use querier::{Endpoint, EndpointSettings, Fanout, Policy, ReadOptions, Scans, Source, FailureTolerance, endpoint::selectors_of};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -273,7 +273,7 @@ impl Cluster {
         let fanouts = [(Fanout::new(Vec::new()), direct), (distributed, remote)].map(|(fanout, remote)| {
             fanout.set_sources(local.clone(), 0);
             fanout.set_group("remote", remote);
-            fanout.set_replicas_spare(Spare { now: 1, thin: None });
+            fanout.set_failure_tolerance(FailureTolerance { now: 1, thin: None });
             fanout.with_policy(Policy::Partial)
         });
         Self {
@@ -287,7 +287,7 @@ impl Cluster {
         &self,
         engine: &Engine,
         query: &Query,
-        reading: &Reading,
+        reading: &ReadOptions,
         distributed: bool,
     ) -> Result<QueryResult, QueryError> {
         let source = reading.of(self.fanouts[usize::from(distributed)].tenant(&Tenant::default()));

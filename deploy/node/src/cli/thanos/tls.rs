@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 pub(super) struct Sections(BTreeMap<(&'static str, &'static str), Value>);
 
 impl Sections {
-    pub(super) fn set(&mut self, place: (&'static str, &'static str), key: &str, value: &str) -> Result<()> {
+    pub(super) fn set(&mut self, section: (&'static str, &'static str), key: &str, value: &str) -> Result<()> {
         let value = match key {
             "min_version" => format!("TLS{}", value.replace('.', "")),
             "server_name" => value.to_owned(),
             _ => std::path::absolute(value)?.to_string_lossy().into_owned(),
         };
-        self.0.entry(place).or_default()[key] = value.into();
+        self.0.entry(section).or_default()[key] = value.into();
         Ok(())
     }
 

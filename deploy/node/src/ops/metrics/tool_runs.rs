@@ -1,6 +1,6 @@
 //! The metrics of a bucket tool that runs as a service, which only a Thanos command line starts.
 
-use super::{Component, Shown, classic, register_process};
+use super::{Component, MetricsHandle, classic, register_process};
 use axum::{
     http::StatusCode,
     routing::{MethodRouter, get},
@@ -17,7 +17,7 @@ pub(crate) struct ToolRuns {
     succeeded: Counter,
     failed: Counter,
     seconds: Histogram,
-    shown: Shown,
+    shown: MetricsHandle,
 }
 
 impl ToolRuns {
@@ -30,7 +30,7 @@ impl ToolRuns {
             succeeded: counter("success"),
             failed: counter("error"),
             seconds: Histogram::new([0.1, 1.0, 5.0, 20.0, 60.0, 300.0, 1800.0]),
-            shown: Shown::default(),
+            shown: MetricsHandle::default(),
         };
         registry.register("narthex_tool_runs", "Runs of the bucket tool, by result", runs);
         registry.register(

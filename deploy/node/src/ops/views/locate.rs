@@ -25,7 +25,7 @@ use storage::gateway::Gateway;
 /// The newest blocks that are searched, on each node and in the bucket.
 const BLOCKS_MAX: usize = 200;
 
-/// Series that are shown of each place.
+/// The most series shown per location.
 const SERIES_MAX: usize = 3;
 
 const SELECTOR_BYTES_MAX: usize = 4096;
@@ -49,7 +49,7 @@ struct Location {
 
 impl Topic for Locate {
     const NAME: &'static str = "locate";
-    /// The places, and warnings.
+    /// The locations, and warnings.
     type Reply = (Vec<Location>, Vec<String>);
 }
 

@@ -3,7 +3,7 @@
 use super::{Views, success};
 use crate::ops::{
     health::{self, Monitor},
-    metrics::Shown,
+    metrics::MetricsHandle,
 };
 use axum::{Router, extract::State, response::Response, routing::get};
 use model::env::Env;
@@ -43,7 +43,7 @@ impl Nodes {
     pub(crate) fn alone(
         role: &'static str,
         address: SocketAddr,
-        metrics: &Shown,
+        metrics: &MetricsHandle,
         env: &Env,
         stop: &CancellationToken,
     ) -> Self {
@@ -54,7 +54,7 @@ impl Nodes {
     fn serve(
         self,
         role: &'static str,
-        metrics: &Shown,
+        metrics: &MetricsHandle,
         gateway: Option<Arc<Gateway>>,
         stop: &CancellationToken,
     ) -> Self {

@@ -23,7 +23,7 @@ use axum::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use config::Secret;
 use model::{env::Spawn, tenant::TENANT_HEADERS};
-use receiver::http::BoundTenant;
+use receiver::api::http::BoundTenant;
 use std::sync::Arc;
 
 /// The access control layer.
@@ -45,7 +45,7 @@ enum Credentials {
 
 impl Guard {
     /// The middleware function: runs `next` if the request is allowed, and responds with the denial otherwise.
-    pub async fn stand(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
+    pub async fn handle(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
         let (access, permission, mut grants) = (guard.web.access(), Permission::of(&request), Vec::new());
         let admitted = guard.admit(&mut request, &access, permission, &mut grants).await;
         let action = permission
@@ -277,6 +277,15 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     }
 }
 
+// Released names.
+impl Guard {
+    #[doc(hidden)]
+    #[inline]
+    pub async fn stand(guard: Arc<Self>, request: Request, next: Next) -> Response {
+        Self::handle(guard, request, next).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -295,7 +304,7 @@ mod tests {
             },
             spawn: crate::env::real(tokio::runtime::Handle::current()).spawn,
         });
-        let layer = middleware::from_fn(move |request, next| Guard::stand(guard.clone(), request, next));
+        let layer = middleware::from_fn(move |request, next| Guard::handle(guard.clone(), request, next));
         let router = Router::new()
             .route("/metrics", get(async || ""))
             .route("/new", get(async || ""))

@@ -53,8 +53,8 @@ pub(crate) fn is_browser(request: &Request) -> bool {
 
 /// Every route, as the router names it. The prefixes `/prometheus` and `/t/TENANT` do not change the permission.
 pub const ROUTES: &[(Permission, &[&str])] = &[
-    (Permission::Write, &receiver::http::PATHS),
-    (Permission::Write, &receiver::http::TENANT_PATHS),
+    (Permission::Write, &receiver::api::http::PATHS),
+    (Permission::Write, &receiver::api::http::TENANT_PATHS),
     (Permission::Write, &otlp::PATHS),
     (Permission::Write, &text::INFLUX_PATHS),
     (Permission::Write, &receiver::pushgateway::PUSH_PATHS),

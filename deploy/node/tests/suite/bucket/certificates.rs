@@ -147,7 +147,7 @@ async fn client_certificate_is_sent_to_a_store_that_requires_one() {
     assert!(is_refusal.contains(&true), "{refused}");
     assert_eq!(server.requests(), seen, "nobody else gets through");
     let mistake = |document: &str| {
-        let opened = node::objstore::open_document(document, &env());
+        let opened = node::settings::bucket::open_document(document, &env());
         format!("{:#}", opened.err().expect("it was opened"))
     };
     for (document, reason) in [

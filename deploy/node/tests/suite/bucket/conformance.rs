@@ -99,10 +99,10 @@ async fn blocks(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) -> 
     let second = gateway(store, &dir.join("cache-2"));
     let report = second.sync().await?;
     suite.check("which another believes", report.blocks == 1 && report.from_manifest);
-    let told = count_series(&second).await.unwrap_err().to_string();
+    let reported = count_series(&second).await.unwrap_err().to_string();
     suite.check(
         "and answers, and says so",
-        told.contains("has not been listed since start-up"),
+        reported.contains("has not been listed since start-up"),
     );
     let report = second.sync().await?;
     suite.check("and then looks itself", report.blocks == 1 && !report.from_manifest);

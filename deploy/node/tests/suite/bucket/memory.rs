@@ -63,7 +63,7 @@ impl Running {
             .get(&url)
             .send()
             .await
-            .is_ok_and(|answer| answer.status().is_success())
+            .is_ok_and(|response| response.status().is_success())
         {
             assert!(clock.monotonic() - begun < TIMEOUT, "{role} never got ready");
             clock.sleep(Duration::from_millis(5)).await;
@@ -101,9 +101,9 @@ struct Counts {
 /// Streams a Series response and counts its content without retaining it.
 async fn read_series(store: &StoreClient, matchers: &[Matcher]) -> Counts {
     let request = SelectRequest::new(matchers.to_vec(), TimeRange::ALL);
-    let mut answer = store.series(&Tenant::default(), &request, &[]).await.unwrap();
+    let mut response = store.series(&Tenant::default(), &request, &[]).await.unwrap();
     let (mut got, mut last) = (Counts::default(), None);
-    while let Some(batch) = answer.next().await {
+    while let Some(batch) = response.next().await {
         for series in batch.unwrap() {
             got.chunks += series.chunks.len();
             got.bytes += series.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
@@ -112,7 +112,7 @@ async fn read_series(store: &StoreClient, matchers: &[Matcher]) -> Counts {
             last = Some(series.labels);
         }
     }
-    got.warnings = answer.warnings().len();
+    got.warnings = response.warnings().len();
     got
 }
 
@@ -173,8 +173,8 @@ async fn stays_small(different: u128, everything: bool) {
     assert_eq!((got.series, got.chunks), (SERIES, chunks), "{got:?}");
 
     let queries = (0..CONCURRENT_QUERIES).map(|_| read_series(&client, &all));
-    let answers = futures::future::join_all(queries).await;
-    assert!(answers.iter().all(|answer| *answer == got), "{answers:?}");
+    let responses = futures::future::join_all(queries).await;
+    assert!(responses.iter().all(|response| *response == got), "{responses:?}");
     let after_many = store.peak();
     eprintln!("after {CONCURRENT_QUERIES} of those at once: {after_many} bytes");
 
@@ -197,8 +197,8 @@ async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     let after = querier.peak();
     eprintln!("a querier before it: {at_start} bytes at its start, {after} after the same question");
     // The querier holds all chunks of the response at once, within the query limits, so allow for them.
-    let answer = SERIES * SAMPLES * 16 * different as usize;
-    assert!(after <= PROCESS_BYTES + answer, "{after} bytes");
+    let response = SERIES * SAMPLES * 16 * different as usize;
+    assert!(after <= PROCESS_BYTES + response, "{after} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,34 +21,34 @@ const KEYS: &str = "insecure: true, access_key: me, secret_key: s, region: here"
 type RequestLog = Arc<Mutex<Vec<(Method, String, String, HeaderMap)>>>;
 
 pub(crate) fn listen(server: &S3) -> RequestLog {
-    let heard = RequestLog::default();
-    let kept = heard.clone();
+    let log = RequestLog::default();
+    let kept = log.clone();
     server.script(move |seen| {
         let (method, key) = (seen.method.clone(), seen.key.clone());
         let request = (method, key, seen.query.clone(), seen.headers.clone());
         kept.lock().unwrap().push(request);
         Fault::None
     });
-    heard
+    log
 }
 
 /// Returns the headers of the first request with this method.
-fn headers(heard: &RequestLog, method: &Method) -> HeaderMap {
-    let heard = heard.lock().unwrap();
-    let found = heard.iter().find(|(heard, ..)| heard == method);
+fn headers(log: &RequestLog, method: &Method) -> HeaderMap {
+    let log = log.lock().unwrap();
+    let found = log.iter().find(|(log, ..)| log == method);
     found.unwrap_or_else(|| panic!("no {method} was sent")).3.clone()
 }
 
 /// Puts an object, starts and aborts a multipart upload, and reads the object back. Returns the requests sent.
 pub(crate) async fn exchange(server: &S3, document: &str) -> RequestLog {
-    let heard = listen(server);
+    let log = listen(server);
     let store = open(document);
     let path = ObjectPath::from("object");
     store.put(&path, PutPayload::from_static(b"text")).await.unwrap();
     let mut large = store.put_multipart(&ObjectPath::from("large")).await.unwrap();
     large.abort().await.unwrap();
     assert_eq!(store.get(&path).await.unwrap().bytes().await.unwrap()[..], *b"text");
-    heard
+    log
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,9 +60,9 @@ async fn requests_carry_credentials_and_encryption_headers() {
     let encryption = "x-amz-server-side-encryption";
     let customer = |what: &str| format!("{encryption}-customer-{what}");
     let expect = async |fields: &str, writing: &[(&str, &str)], reading: &[(&str, &str)]| {
-        let heard = exchange(&server, &server.document_with(&format!("{KEYS}, {fields}"))).await;
+        let log = exchange(&server, &server.document_with(&format!("{KEYS}, {fields}"))).await;
         for (method, expected) in [(Method::PUT, writing), (Method::POST, writing), (Method::GET, reading)] {
-            let headers = headers(&heard, &method);
+            let headers = headers(&log, &method);
             let signed = headers["authorization"].to_str().unwrap();
             assert!(
                 signed.contains("Credential=me/") && signed.contains("/here/s3/aws4_request"),
@@ -99,7 +99,7 @@ async fn credentials_come_from_the_environment_when_not_configured() {
     let server = S3::start().await;
     let (narthex, _proxy) = confined().await;
     let list = |fields: &str| {
-        let heard = listen(&server);
+        let log = listen(&server);
         let ended = narthex()
             .args([
                 "tools",
@@ -115,7 +115,7 @@ async fn credentials_come_from_the_environment_when_not_configured() {
             .stdout(Stdio::null())
             .status();
         assert!(ended.unwrap().success());
-        headers(&heard, &Method::GET)
+        headers(&log, &Method::GET)
     };
     let says = |headers: &HeaderMap, text: &str| headers["authorization"].to_str().unwrap().contains(text);
     let taken = list("insecure: true");
@@ -193,9 +193,9 @@ async fn an_encryption_context_is_sent_and_signed() {
     let name = "x-amz-server-side-encryption-context";
     let fields = "sse_config: {type: SSE-KMS, kms_key_id: K1, kms_encryption_context: {team: a, b: c}}";
     for token in ["", ", session_token: visitor"] {
-        let heard = exchange(&server, &server.document_with(&format!("{KEYS}, {fields}{token}"))).await;
+        let log = exchange(&server, &server.document_with(&format!("{KEYS}, {fields}{token}"))).await;
         let mut with_context = 0;
-        for (method, key, query, headers) in heard.lock().unwrap().iter() {
+        for (method, key, query, headers) in log.lock().unwrap().iter() {
             let (expected, signed) = signature("s", method, &format!("/b/{key}"), query, headers);
             let authorization = headers["authorization"].to_str().unwrap();
             assert!(
@@ -214,7 +214,7 @@ async fn an_encryption_context_is_sent_and_signed() {
         assert!(with_context >= 2);
     }
     let odd = "sse_config: {type: SSE-S3, kms_encryption_context: {a: b}}";
-    let opened = node::objstore::open_document(
+    let opened = node::settings::bucket::open_document(
         &server.document_with(&format!("{KEYS}, {odd}")),
         &crate::bucket::world::env(),
     );
@@ -229,8 +229,8 @@ async fn azure_managed_identity_is_requested_by_its_client_id() {
     let token = r#"{"access_token": "t", "expires_on": "4102444800"}"#;
     machine.put("token", token.into());
     let (narthex, _proxy) = confined().await;
-    let ask = |fields: &str| {
-        let heard = listen(&machine);
+    let run_tool = |fields: &str| {
+        let log = listen(&machine);
         let account = format!("storage_account: a, container: c, endpoint: '{}'", store.url);
         let ended = narthex()
             .args(["tools", "bucket", "ls", "--objstore.config"])
@@ -242,12 +242,12 @@ async fn azure_managed_identity_is_requested_by_its_client_id() {
             .envs([("AZURE_CLIENT_ID", "other"), ("AZURE_STORAGE_ACCOUNT_KEY", "c2VjcmV0")])
             .stdout(Stdio::null())
             .output();
-        (heard, String::from_utf8(ended.unwrap().stderr).unwrap())
+        (log, String::from_utf8(ended.unwrap().stderr).unwrap())
     };
-    let (heard, said) = ask(", user_assigned_id: mine");
-    let requests = heard.lock().unwrap().clone();
+    let (log, stderr_text) = run_tool(", user_assigned_id: mine");
+    let requests = log.lock().unwrap().clone();
     let [(method, key, query, headers)] = &requests[..] else {
-        panic!("{requests:?} {said}")
+        panic!("{requests:?} {stderr_text}")
     };
     assert_eq!(
         (method, &**key, &headers["metadata"]),
@@ -258,13 +258,13 @@ async fn azure_managed_identity_is_requested_by_its_client_id() {
         "{query}"
     );
     // The tool got its token and went on to the store, which rejects the request.
-    assert!(said.contains("refused by the store"), "{said}");
+    assert!(stderr_text.contains("refused by the store"), "{stderr_text}");
     // Without an ID, the credentials in the environment are used.
-    let (heard, said) = ask("");
+    let (log, stderr_text) = run_tool("");
     assert!(
-        heard.lock().unwrap().is_empty() && said.contains("refused by the store"),
-        "{said}"
+        log.lock().unwrap().is_empty() && stderr_text.contains("refused by the store"),
+        "{stderr_text}"
     );
-    let (_, said) = ask(", user_assigned_id: mine, storage_account_key: c2VjcmV0");
-    assert!(said.contains("user_assigned_id goes with neither"), "{said}");
+    let (_, stderr_text) = run_tool(", user_assigned_id: mine, storage_account_key: c2VjcmV0");
+    assert!(stderr_text.contains("user_assigned_id goes with neither"), "{stderr_text}");
 }

@@ -194,20 +194,20 @@ async fn respond_as_scripted(shared: &Shared, request: Request) -> Response<Body
         _ => {}
     }
     let range = parts.headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let mut answer = shared.answer(&seen, range, body, fault == Fault::HideListing);
+    let mut response = shared.response(&seen, range, body, fault == Fault::HideListing);
     match fault {
         Fault::LoseResponse => broken(Bytes::new(), 1),
         Fault::Truncate => {
-            let whole = axum::body::to_bytes(answer.into_body(), 64 << 20)
+            let whole = axum::body::to_bytes(response.into_body(), 64 << 20)
                 .await
                 .unwrap_or_default();
             broken(whole.slice(..whole.len() / 2), whole.len())
         }
         Fault::WrongTag => {
-            answer.headers_mut().insert(header::ETAG, "\"0123\"".parse().unwrap());
-            answer
+            response.headers_mut().insert(header::ETAG, "\"0123\"".parse().unwrap());
+            response
         }
-        _ => answer,
+        _ => response,
     }
 }
 
@@ -246,7 +246,7 @@ fn parameter(query: &str, name: &str) -> Option<String> {
 }
 
 impl Shared {
-    fn answer(&self, seen: &Seen, range: Option<&str>, body: Bytes, hide: bool) -> Response<Body> {
+    fn response(&self, seen: &Seen, range: Option<&str>, body: Bytes, hide: bool) -> Response<Body> {
         let (key, query) = (&seen.key, seen.query.as_str());
         let upload = parameter(query, "uploadId");
         match (seen.method.as_str(), upload) {
@@ -297,14 +297,14 @@ impl Shared {
             return status(404);
         };
         let size = object.len();
-        let answer = Response::builder()
+        let response = Response::builder()
             .header(header::LAST_MODIFIED, "Thu, 01 Jan 2026 00:00:00 GMT")
             .header(header::ETAG, "\"1\"");
         let bounds = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
         let Some((from, to)) = bounds else {
-            let answer = answer.header(header::CONTENT_LENGTH, size);
+            let response = response.header(header::CONTENT_LENGTH, size);
             self.bytes.fetch_add(if bare { 0 } else { size }, Ordering::SeqCst);
-            return answer.body(if bare { Body::empty() } else { object.into() }).unwrap();
+            return response.body(if bare { Body::empty() } else { object.into() }).unwrap();
         };
         let (from, to) = match (from.parse::<usize>(), to.parse::<usize>()) {
             (Ok(from), Ok(to)) => (from, to.min(size.saturating_sub(1))),
@@ -316,7 +316,7 @@ impl Shared {
             return status(416);
         }
         self.bytes.fetch_add(to + 1 - from, Ordering::SeqCst);
-        answer
+        response
             .status(StatusCode::PARTIAL_CONTENT)
             .header(header::CONTENT_RANGE, format!("bytes {from}-{to}/{size}"))
             .body(object.slice(from..=to).into())

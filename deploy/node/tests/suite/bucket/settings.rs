@@ -30,12 +30,12 @@ async fn blank_values_parse_and_unused_keys_are_reported() {
     let server = S3::start().await;
     let fields = "insecure: yes, access_key: 0123, secret_key: 'a$(b-c)d', region: , sse_config: , part_size: 64MiB, \
                   http_config: {idle_conn_timeout: 1m30s, expect_continue_timeout: 1s, max_conns_per_host: 1}";
-    let heard = listen(&server);
+    let request_log = listen(&server);
     let log = bucket_ls(&(server.document_with(fields) + "prefix:\n"), &[])
         .await
         .unwrap();
     assert!(log.contains("expect_continue_timeout has no effect"), "{log}");
-    assert!(format!("{heard:?}").contains("Credential=0123/"));
+    assert!(format!("{request_log:?}").contains("Credential=0123/"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,10 +90,10 @@ async fn metadata_and_checksums_are_sent_and_signed() {
     let server = S3::start().await;
     let fields =
         format!("{KEYS}, put_user_metadata: {{X-Amz-Storage-Class: STANDARD_IA, X-Amz-Acl: private, Team: 7}}");
-    let heard = exchange(&server, &server.document_with(&fields)).await;
-    let heard = heard.lock().unwrap();
-    assert_eq!(heard[0].3["content-md5"], "HLJR7A1WjeapKbUgxK7Y0Q==");
-    for (method, key, query, headers) in heard.iter() {
+    let request_log = exchange(&server, &server.document_with(&fields)).await;
+    let request_log = request_log.lock().unwrap();
+    assert_eq!(request_log[0].3["content-md5"], "HLJR7A1WjeapKbUgxK7Y0Q==");
+    for (method, key, query, headers) in request_log.iter() {
         let (expected, signed) = signature("s", method, &format!("/b/{key}"), query, headers);
         assert!(headers["authorization"].to_str().unwrap().ends_with(&expected));
         for (name, value) in [
@@ -115,21 +115,21 @@ async fn parts_have_the_configured_size() {
         ("disable_multipart: true", &["12550000"]),
     ] {
         let server = S3::start().await;
-        let heard = listen(&server);
+        let request_log = listen(&server);
         let store = open(&server.document_with(&format!("{KEYS}, {fields}")));
         let mut upload = WriteMultipart::new(store.put_multipart(&"o".into()).await.unwrap());
         upload.write(&content);
         upload.finish().await.unwrap();
         assert!(server.objects()["o"] == content);
-        let heard = heard.lock().unwrap();
-        let mut sent: Vec<_> = heard
+        let request_log = request_log.lock().unwrap();
+        let mut sent: Vec<_> = request_log
             .iter()
             .filter(|request| request.0 == "PUT")
             .map(|put| put.3["content-length"].to_str().unwrap())
             .collect();
         sent.sort_unstable();
         assert_eq!(sent, sizes);
-        assert_eq!(heard.len() == 1, sizes.len() == 1);
+        assert_eq!(request_log.len() == 1, sizes.len() == 1);
     }
 }
 
@@ -213,7 +213,7 @@ async fn only_a_writer_creates_an_azure_container_and_only_once() {
     );
     list_blocks(&*open(&document)).await.unwrap_err();
     let matches = Settings::augment_args(clap::Command::new("")).get_matches_from(["", "--objstore.config", &document]);
-    let store = node::objstore::open(&Settings::from_arg_matches(&matches).unwrap(), &env())
+    let store = node::settings::bucket::open(&Settings::from_arg_matches(&matches).unwrap(), &env())
         .unwrap()
         .store;
     list_blocks(&*store).await.unwrap();

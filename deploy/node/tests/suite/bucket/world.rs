@@ -37,7 +37,7 @@ pub(crate) fn env() -> Env {
 /// Opens the bucket that an objstore configuration describes.
 pub(crate) fn open(document: &str) -> Arc<dyn ObjectStore> {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    node::objstore::open_document(document, &env()).unwrap().store
+    node::settings::bucket::open_document(document, &env()).unwrap().store
 }
 
 /// Writes a two-hour block into `folder` and returns its ID and directory.

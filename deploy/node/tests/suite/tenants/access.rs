@@ -1,7 +1,7 @@
 //! Roles, the audit log, cross-site requests, and reloads that must not open a listener.
 
 use super::{Server, body, certificate, client, file, start, status, web_config};
-use node::web::{Permission, ROUTES};
+use node::server::auth::{Permission, ROUTES};
 use reqwest::{Client, Method, RequestBuilder};
 use std::{path::Path, process::Command, time::Duration};
 
