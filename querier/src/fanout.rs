@@ -494,7 +494,7 @@ impl TenantFanout {
         calls: Vec<(usize, impl Future<Output = Result<T, SelectError>>)>,
     ) -> Result<Vec<Option<T>>, SelectError> {
         let mut all = Vec::from_iter(self.selects.iter().map(|_| None));
-        for (source, response) in answers(calls, Result::is_err, |missing| failures.grace_timer(missing)).await {
+        for (source, response) in answers(calls, Result::is_err, |missing| failures.patience(missing)).await {
             match response {
                 Some(Ok(response)) => {
                     failures.responded(source);

@@ -25,7 +25,7 @@ pub mod http;
 
 pub use dedup::ReadOptions;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
-pub use fanout::{Fanout, Policy, Scans, Source, FailureTolerance};
+pub use fanout::{FailureTolerance, Fanout, Policy, Scans, Source};
 pub use promql::engine::SAMPLE_BYTES;
 pub use service::Querier;
 pub use settings::{Dedup, QuerierSettings};

@@ -6,6 +6,7 @@ pub(crate) use storage::merge::stragglers;
 pub use storage::merge::{FailAlways, MergedSet, OnFailure};
 
 /// The released name of [`storage::merge::MergedSamples`].
+#[doc(hidden)]
 pub mod union {
     pub use storage::merge::MergedSamples as UnionSamples;
 }

@@ -1,6 +1,5 @@
 //! Sources that change the matchers of each read before they pass it on.
 
-use crate::merge::union::UnionSamples;
 use futures::future::BoxFuture;
 use model::{
     external::{TENANT_LABEL, rewrite_matchers},
@@ -15,6 +14,7 @@ use model::{
     time::TimeRange,
 };
 use std::sync::Arc;
+use storage::merge::MergedSamples;
 
 type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
@@ -151,7 +151,7 @@ impl Select for Narrowed {
                 limit: 0,
                 ..request.clone()
             };
-            let change = Regroup::without(&[TENANT_LABEL.to_owned()], request.sorted).joining(UnionSamples::join);
+            let change = Regroup::without(&[TENANT_LABEL.to_owned()], request.sorted).joining(MergedSamples::join);
             Ok(change.apply(self.inner.select(sorted).await?, &request))
         })
     }

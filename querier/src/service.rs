@@ -224,7 +224,12 @@ impl Querier {
     }
 
     /// The same for a request that may name several tenants.
-    pub(crate) fn select_for(&self, tenants: &TenantSet, read_options: &ReadOptions, limits: &Limits) -> Arc<dyn Select> {
+    pub(crate) fn select_for(
+        &self,
+        tenants: &TenantSet,
+        read_options: &ReadOptions,
+        limits: &Limits,
+    ) -> Arc<dyn Select> {
         limits.source(tenants.select(&*self.select, Resolution::RAW), |source| {
             read_options.of(source)
         })

@@ -96,11 +96,7 @@ fn purge_in_background() {
             unsafe { libmimalloc_sys::mi_collect(true) }
         }
     };
-    if thread::Builder::new()
-        .name("memory".to_owned())
-        .spawn(purge)
-        .is_err()
-    {
+    if thread::Builder::new().name("memory".to_owned()).spawn(purge).is_err() {
         // Fall back to mimalloc's own purging. A process that cannot start threads will soon fail with a clear error
         // anyway.
         set_purge_delay(PURGE_INTERVAL.as_millis() as _);

@@ -488,7 +488,8 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_clients_are_disconnected() {
-        let body = send_and_stall("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
+        let body =
+            send_and_stall("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
         let (silent, word, body) = tokio::join!(send_and_stall(""), send_and_stall("P"), body);
         assert!(!body.0.contains(" 200 "), "{body:?}");
         for (respond, waited) in [silent, word] {

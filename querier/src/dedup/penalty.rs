@@ -61,7 +61,9 @@ impl PenaltySamples {
         chunks.dedup();
         let mut virtual_replicas: Vec<Vec<Chunk>> = Vec::new();
         for chunk in chunks {
-            let fits = |virtual_replica: &&mut Vec<Chunk>| virtual_replica.last().is_none_or(|last| last.max_time < chunk.min_time);
+            let fits = |virtual_replica: &&mut Vec<Chunk>| {
+                virtual_replica.last().is_none_or(|last| last.max_time < chunk.min_time)
+            };
             match virtual_replicas.iter_mut().find(fits) {
                 Some(virtual_replica) => virtual_replica.push(chunk),
                 None => virtual_replicas.push(vec![chunk]),

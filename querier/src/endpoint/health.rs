@@ -208,7 +208,10 @@ mod tests {
         health.info_failed(&error, 1, at);
         assert!(!health.claim_recheck(at), "it was just probed");
         assert!(health.claim_recheck(at + RECHECK_INTERVAL));
-        assert!(!health.claim_recheck(at + RECHECK_INTERVAL), "another query has claimed it");
+        assert!(
+            !health.claim_recheck(at + RECHECK_INTERVAL),
+            "another query has claimed it"
+        );
         assert!(health.claim_recheck(at + RECHECK_INTERVAL * 2));
         // Reads may notice an outage before the next `Info` call does.
         let mut health = Health::default();
@@ -232,10 +235,7 @@ mod tests {
         };
         (0..20).for_each(|_| health.failed(&error, at));
         health.info_succeeded(info.clone(), 1);
-        assert!(
-            health.check(at).is_err(),
-            "Info succeeds, but reads still time out"
-        );
+        assert!(health.check(at).is_err(), "Info succeeds, but reads still time out");
         health.info_failed(&error, 2, at);
         health.info_succeeded(info, 3);
         assert_eq!(health.check(at), Ok(()));

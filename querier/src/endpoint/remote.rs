@@ -15,7 +15,6 @@ use super::{
     metrics::Calls,
     scope::{Scope, scope},
 };
-use crate::merge::union::UnionSamples;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
@@ -38,6 +37,7 @@ use proto::{
 use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::ChunkSamples;
+use storage::merge::MergedSamples;
 
 /// How long a query waits when it rechecks a failed endpoint.
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -348,7 +348,7 @@ impl RemoteSelect {
         };
         if strip_here {
             request.limit = limit;
-            let change = Regroup::without(&scope.without, request.sorted).joining(UnionSamples::join);
+            let change = Regroup::without(&scope.without, request.sorted).joining(MergedSamples::join);
             return Ok(change.apply(set, &request));
         }
         Ok(set)

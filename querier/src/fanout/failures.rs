@@ -221,7 +221,7 @@ impl OnFailure for Failures {
             .collect()
     }
 
-    fn grace_timer(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let grace_period = self.options.grace_period.as_ref().filter(|_| !self.is_sole)?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
         // A source that has already failed without a replacement is no reason to wait for the others.

@@ -47,7 +47,9 @@ impl GracePeriod {
         let (now, mut given_up) = (self.clock.monotonic(), self.given_up.lock());
         given_up.retain(|_, until| now < *until);
         // Do not extend the entry, so that a merely slow source eventually gets the full grace period again.
-        given_up.entry(name.clone()).or_insert(now.saturating_add(TIMEOUT_EXPIRY));
+        given_up
+            .entry(name.clone())
+            .or_insert(now.saturating_add(TIMEOUT_EXPIRY));
     }
 
     /// Records that a source responded in time.

@@ -166,9 +166,9 @@ impl OnFailure for ByInput {
         self.1.warnings()
     }
 
-    fn grace_timer(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
+    fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let sources = missing.iter().map(|input| self.0[*input]);
-        self.1.grace_timer(&sources.collect::<Option<Vec<_>>>()?)
+        self.1.patience(&sources.collect::<Option<Vec<_>>>()?)
     }
 
     fn given_up(&mut self, input: usize) -> Result<(), SelectError> {

@@ -2,7 +2,7 @@
 //! so they validate the request and return an empty result.
 
 use super::{
-    answer::{ApiResponse, ApiError},
+    answer::{ApiError, ApiResponse},
     params::{ApiRequest, atoi},
 };
 use ::http::StatusCode;

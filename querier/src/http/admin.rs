@@ -3,7 +3,7 @@
 mod dry_run;
 
 use super::{
-    answer::{ApiResponse, ApiError, ErrorKind},
+    answer::{ApiError, ApiResponse, ErrorKind},
     catalogue,
     lookup::selectors,
     params::{ApiRequest, FORM_BYTES_MAX, receive},
@@ -181,7 +181,10 @@ async fn count(
     Ok(response)
 }
 
-pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn cancel_deletion(
+    State(querier): State<Arc<Querier>>,
+    api_request: ApiRequest,
+) -> Result<Response, ApiError> {
     let admin = enabled(&querier)?;
     unknown_parameters(&api_request, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
     let id = api_request.first("id");
@@ -191,7 +194,11 @@ pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, api_req
     let current = querier.select_of(&api_request.tenant, &as_stored(&querier), &api_request.limits);
     match admin.cancel_deletion(&api_request.tenant, id, current).await? {
         Cancellation::Done(warnings) => {
-            tracing::info!(tenant = api_request.tenant.as_str(), deletion = id, "cancelled a deletion");
+            tracing::info!(
+                tenant = api_request.tenant.as_str(),
+                deletion = id,
+                "cancelled a deletion"
+            );
             Ok(empty_unless_warned(warnings))
         }
         Cancellation::Refused(reason) => Err(ApiError::new(ErrorKind::Execution, reason)),
@@ -202,7 +209,10 @@ pub(super) async fn cancel_deletion(State(querier): State<Arc<Querier>>, api_req
     }
 }
 
-pub(super) async fn deletions(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn deletions(
+    State(querier): State<Arc<Querier>>,
+    api_request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let reports = enabled(&querier)?.deletion_reports(&api_request.tenant).await?;
     let mut response = ApiResponse::new();
     let json = response.json.raw("[");
@@ -237,7 +247,10 @@ pub(super) async fn clean_tombstones(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn snapshot(
+    State(querier): State<Arc<Querier>>,
+    api_request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let admin = enabled(&querier)?;
     let skip_head = api_request.flag("skip_head", false).map_err(|_| {
         let text = quote(api_request.first("skip_head"));

@@ -65,7 +65,12 @@ pub(super) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    pub(super) fn new(querier: &'a Querier, api_request: &'a ApiRequest, times: Times, by_step: bool) -> Result<Self, ApiError> {
+    pub(super) fn new(
+        querier: &'a Querier,
+        api_request: &'a ApiRequest,
+        times: Times,
+        by_step: bool,
+    ) -> Result<Self, ApiError> {
         let settings = &querier.settings;
         let timeout = api_request.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
         let lookback_ms = api_request.lookback()?;
@@ -235,7 +240,9 @@ pub(super) struct Local<'a> {
 impl Local<'_> {
     /// The current versions. Adds the processes that have reported them to `continuity`.
     async fn gather(&self, steps: &[TimeRange], continuity: &mut u64) -> Versions {
-        let Evaluation { querier, api_request, .. } = self.evaluation;
+        let Evaluation {
+            querier, api_request, ..
+        } = self.evaluation;
         let clock = &querier.env.clock;
         if clock.monotonic() < *querier.versions_retry_at.lock() {
             return Versions::Unavailable;
@@ -343,7 +350,9 @@ impl Backend for Local<'_> {
     }
 
     fn account(&self) -> Option<Arc<dyn Account>> {
-        let Evaluation { querier, api_request, .. } = self.evaluation;
+        let Evaluation {
+            querier, api_request, ..
+        } = self.evaluation;
         Some(querier.evaluator.account(&api_request.tenant))
     }
 }

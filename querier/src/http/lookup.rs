@@ -1,7 +1,7 @@
 //! Lookups, the calls that evaluate no PromQL: label names and values, series, metadata and exemplars.
 
 use super::{
-    answer::{ApiResponse, ApiError, json_response},
+    answer::{ApiError, ApiResponse, json_response},
     json::Json,
     params::{ApiRequest, atoi, unescape_name},
     result::PIECE_BYTES,
@@ -131,7 +131,10 @@ impl Bound {
     }
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn label_names(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     list(&querier, &request, None).await
 }
 
@@ -314,7 +317,9 @@ impl SeriesWriter {
         let mut warnings = self.set.warnings();
         warnings.extend(self.bound.warning(self.found));
         let warned = !warnings.is_empty();
-        json.raw("]").out.extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
+        json.raw("]")
+            .out
+            .extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
         Ok(Written::All { warned })
     }
 }
@@ -360,7 +365,10 @@ async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn
     Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
-pub(super) async fn metadata(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn metadata(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let number = |name: &str| match request.first(name) {
         "" => Ok(usize::MAX),
         text => match atoi(text) {
@@ -403,7 +411,10 @@ fn write_metadata(response: &mut ApiResponse, entries: &[Metadata], entries_max:
     json.raw("]");
 }
 
-pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn exemplars(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let range = request.range()?;
     if range.is_empty() {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));

@@ -1,6 +1,6 @@
 //! The OpenAPI document, generated from the catalogue of calls.
 
-use super::catalogue::{ResponseKind, CALLS, Call, ERROR, Kind, Parameter, BodyKind, Shape, Verb};
+use super::catalogue::{BodyKind, CALLS, Call, ERROR, Kind, Parameter, ResponseKind, Shape, Verb};
 use crate::{service::Querier, status::OtherCall};
 use ::http::{StatusCode, header};
 use axum::{

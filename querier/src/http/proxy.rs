@@ -225,7 +225,10 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
     }
     let is_admin = call.is_some_and(|call| call.tag == "admin");
     if call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some() {
-        for bound in ApiRequest::with_body(parts.clone(), body.clone()).await?.defaulted_bounds() {
+        for bound in ApiRequest::with_body(parts.clone(), body.clone())
+            .await?
+            .defaulted_bounds()
+        {
             outgoing
                 .target
                 .push(if outgoing.target.contains('?') { '&' } else { '?' });

@@ -1,7 +1,7 @@
 //! `query` and `query_range`: PromQL over HTTP.
 
 use super::{
-    answer::{ApiResponse, ApiError, ErrorKind, json_response},
+    answer::{ApiError, ApiResponse, ErrorKind, json_response},
     evaluation::Evaluation,
     explain,
     json::Json,
@@ -52,12 +52,18 @@ pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiReque
     run(&querier, &request, Times::Range { start, end, step_ms }, limit).await
 }
 
-pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn explain_instant(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let at = request.time_or("time", querier.env.clock.now())?;
     plan_only(&querier, &request, Times::Instant(at)).await
 }
 
-pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn explain_range(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let (start, end, step_ms) = range_of(&request)?;
     plan_only(&querier, &request, Times::Range { start, end, step_ms }).await
 }
@@ -75,7 +81,10 @@ async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Res
 }
 
 /// `query_versions`: what a frontend in another process validates its cache with.
-pub(super) async fn versions(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn versions(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let range = |text: &str| {
         let (first, last) = text.split_once(',')?;
         Some(TimeRange::new(first.parse().ok()?, last.parse().ok()?))
@@ -221,7 +230,8 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
         tail.raw(",\"analysis\":").raw(&analysis.to_string());
     }
     tail.raw("}");
-    tail.out.extend(ApiResponse::tail(&mut result.warnings, &mut result.infos));
+    tail.out
+        .extend(ApiResponse::tail(&mut result.warnings, &mut result.infos));
     if !read.is_empty() {
         tail.out.pop();
         tail.raw(VERSIONS_MEMBER)

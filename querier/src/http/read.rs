@@ -91,7 +91,11 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
     let (requests, permit) = compiled.ok_or_else(timed_out)?.ok_or_else(panicked)?;
     let requests = requests?;
     check_limits(&requests, &api_request.limits)?;
-    let select = querier.select_for(&api_request.tenants, &read_options, &api_request.limits.counting_repeats());
+    let select = querier.select_for(
+        &api_request.tenants,
+        &read_options,
+        &api_request.limits.counting_repeats(),
+    );
     match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&api_request.tenant);

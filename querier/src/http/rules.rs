@@ -1,7 +1,7 @@
 //! `/api/v1/rules`, `/api/v1/alerts` and `/api/v1/alertmanagers`.
 
 use super::{
-    answer::{ApiResponse, ApiError},
+    answer::{ApiError, ApiResponse},
     json::Json,
     lookup::selectors,
     params::{ApiRequest, atoi},
@@ -27,7 +27,11 @@ async fn groups(querier: &Querier, request: &ApiRequest) -> Result<Listed<GroupS
     request.list(|tenants| groups_of(querier, request, tenants)).await
 }
 
-async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet) -> Result<Listed<GroupStatus>, ApiError> {
+async fn groups_of(
+    querier: &Querier,
+    request: &ApiRequest,
+    tenants: &TenantSet,
+) -> Result<Listed<GroupStatus>, ApiError> {
     let read_options = request.read_options(&querier.settings)?;
     let mut all = match querier.status.rules() {
         Some(source) => source.groups(&request.tenant).await?,

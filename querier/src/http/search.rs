@@ -9,7 +9,7 @@ mod best;
 mod score;
 
 use super::{
-    answer::{ApiResponse, ApiError, ErrorKind},
+    answer::{ApiError, ApiResponse, ErrorKind},
     json::Json,
     lookup::{list_names, selectors},
     params::{ApiRequest, atoi, unescape_name},
@@ -52,16 +52,25 @@ const COMPARED_AT_ONCE: usize = 100;
 /// The suffixes that a metric name may add to its family name.
 const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_count", "_sum", "_created", "_info"];
 
-pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn metric_names(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<Response, ApiError> {
     let with_metadata = request.flag("include_metadata", false)?;
     respond(&querier, &request, Some(METRIC_NAME.to_owned()), with_metadata).await
 }
 
-pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn label_names(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<Response, ApiError> {
     respond(&querier, &request, None, false).await
 }
 
-pub(super) async fn label_values(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn label_values(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<Response, ApiError> {
     let label = unescape_name(request.first("label"));
     respond(&querier, &request, Some(label), false).await
 }
@@ -295,7 +304,9 @@ impl Results {
             }
             json.raw("}");
         }
-        json.raw("]").out.extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
+        json.raw("]")
+            .out
+            .extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
         json.raw("\n");
         json.out
     }

@@ -1,7 +1,7 @@
 //! The status routes: build information, configuration and head statistics.
 
 use super::{
-    answer::{ApiResponse, ApiError},
+    answer::{ApiError, ApiResponse},
     exposition::{families, write_families},
     params::{ApiRequest, atoi},
     time::format_rfc3339,

@@ -1,7 +1,7 @@
 //! `/api/v1/targets` and `/api/v1/scrape_pools`: the targets of the Prometheus servers behind sidecars.
 
 use super::{
-    answer::{ApiResponse, ApiError},
+    answer::{ApiError, ApiResponse},
     json::Json,
     params::ApiRequest,
     rules::{allowed, seconds, time_or_never},
@@ -37,8 +37,9 @@ async fn fetch_of(
         list.items.extend(own.items);
         list.warnings.extend(own.warnings);
     }
-    let strip =
-        |labels: &mut Labels| *labels = labels.without(|name| read_options.replica_labels.iter().any(|label| label == name));
+    let strip = |labels: &mut Labels| {
+        *labels = labels.without(|name| read_options.replica_labels.iter().any(|label| label == name))
+    };
     for target in &mut list.items {
         strip(&mut target.discovered_labels);
         target.scrape.iter_mut().for_each(|scrape| strip(&mut scrape.labels));
@@ -134,7 +135,10 @@ fn write_active(json: &mut Json, discovered: &Labels, scrape: &Scrape) {
         .raw("}");
 }
 
-pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn scrape_pools(
+    State(querier): State<Arc<Querier>>,
+    request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let Listed { items, warnings } = fetch(&querier, &request, TargetState::Active).await?;
     let pools: BTreeSet<&str> = items.iter().map(pool).collect();
     let mut response = ApiResponse::new().warned(warnings);

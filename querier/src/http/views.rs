@@ -1,7 +1,7 @@
 //! Cluster-wide views: the stores, and running and slow queries.
 
 use super::{
-    answer::{ApiResponse, ApiError},
+    answer::{ApiError, ApiResponse},
     params::ApiRequest,
     time::format_rfc3339,
 };
@@ -60,7 +60,10 @@ async fn queries(querier: &Querier, tenants: Option<String>) -> ApiResponse {
     ApiResponse::of(&all).warned(warnings)
 }
 
-pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn cancel_query(
+    State(querier): State<Arc<Querier>>,
+    api_request: ApiRequest,
+) -> Result<ApiResponse, ApiError> {
     let request = CancelQuery {
         tenants: api_request.tenants.to_string(),
         id: api_request.first("id").to_owned(),

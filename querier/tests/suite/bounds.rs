@@ -266,7 +266,10 @@ async fn long_expression_holds_its_permit_until_parsed() {
             assert_eq!(send_query("1m").await.unwrap().status(), StatusCode::OK);
             let _reading = may_read.lock().await;
             // The client's timeout also applies during parsing.
-            assert_eq!(send_query("50ms").await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+            assert_eq!(
+                send_query("50ms").await.unwrap().status(),
+                StatusCode::SERVICE_UNAVAILABLE
+            );
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -192,7 +192,10 @@ async fn remote_source_returns_the_same_data_as_a_local_one() {
     let local_source = Chunked(plenty());
     let server = serve(one(plenty())).await;
     let remote = server.endpoint().tenant(&Tenant::default());
-    assert_eq!(read_all(&*remote, all()).await.unwrap(), read_all(&local_source, all()).await.unwrap());
+    assert_eq!(
+        read_all(&*remote, all()).await.unwrap(),
+        read_all(&local_source, all()).await.unwrap()
+    );
 
     // With a narrower range, samples outside it may be returned, and those inside must be.
     let range = TimeRange::new(NOW - 3_600_000, NOW - 3_000_000);

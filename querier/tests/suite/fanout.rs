@@ -13,12 +13,12 @@ use model::{
 };
 use proptest::prelude::*;
 use querier::{
-    Fanout, Policy, Source, FailureTolerance,
+    FailureTolerance, Fanout, Policy, Source,
     fanout::Unqueried,
     merge::{FailAlways, MergedSet},
-    union::UnionSamples,
 };
 use std::{collections::BTreeMap, sync::Arc};
+use storage::merge::MergedSamples;
 
 /// A sample as bits, so that NaN equals itself: a float's value and start timestamp, or a histogram's sum.
 #[derive(Debug, Clone, PartialEq)]
@@ -78,7 +78,7 @@ fn model_union(parts: &[SampleBuffer], range: TimeRange) -> Vec<(Timestamp, Bits
 }
 
 fn union_of(parts: &[SampleBuffer]) -> Box<dyn Samples> {
-    UnionSamples::join(
+    MergedSamples::join(
         parts
             .iter()
             .map(|part| Box::new(Held(part.clone())) as Box<dyn Samples>)
@@ -399,7 +399,9 @@ async fn source_that_fails_mid_stream_is_named() {
     };
     let sources = || vec![("a".into(), source("a").shared()), ("b".into(), broken().shared())];
     assert!(run_query(&Fanout::new(sources())).await.is_err());
-    let (series, warnings) = run_query(&Fanout::new(sources()).with_policy(Policy::Partial)).await.unwrap();
+    let (series, warnings) = run_query(&Fanout::new(sources()).with_policy(Policy::Partial))
+        .await
+        .unwrap();
     assert!((20..30).contains(&series), "{series}");
     assert_eq!(
         warnings,
@@ -523,7 +525,10 @@ async fn warnings_of_sources_are_passed_on() {
         ("a".into(), source("a").shared()),
         ("b".into(), doubtful.shared()),
     ]);
-    assert_eq!(run_query(&fanout).await.unwrap(), (30, vec!["block 7 is damaged".into()]));
+    assert_eq!(
+        run_query(&fanout).await.unwrap(),
+        (30, vec!["block 7 is damaged".into()])
+    );
 }
 
 #[tokio::test]

@@ -217,8 +217,7 @@ fn difference(expected: &Value, got: &Value, path: &str, tolerance: f64) -> Opti
             }
             let (expected, got) = (in_order(expected), in_order(got));
             let mut pairs = expected.iter().zip(&got).enumerate();
-            pairs
-                .find_map(|(index, (expected, got))| difference(expected, got, &format!("{path}[{index}]"), tolerance))
+            pairs.find_map(|(index, (expected, got))| difference(expected, got, &format!("{path}[{index}]"), tolerance))
         }
         (Value::Object(expected), Value::Object(got)) => {
             let mut keys: Vec<&String> = expected.keys().chain(got.keys()).collect();
@@ -275,7 +274,10 @@ async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f
     let mut raw = recorded.clone();
     raw["params"]["max_source_resolution"][0] = "0s".into();
     let gaps = |recorded| request_url(recorded).replace("dedup=penalty", "dedup=gaps");
-    let (expected, got) = (get_json(router, &gaps(&raw)).await, get_json(router, &gaps(recorded)).await);
+    let (expected, got) = (
+        get_json(router, &gaps(&raw)).await,
+        get_json(router, &gaps(recorded)).await,
+    );
     difference(&expected["data"], &got["data"], "data", tolerance)
 }
 
@@ -339,9 +341,15 @@ async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
                     true => difference(&expected["data"], &got["data"], "data", TOLERANCE),
                     false => None,
                 });
-            let mut reason = KNOWN_DIFFERENCES.iter().find(|(kept, _)| *kept == name).map(|(_, reason)| reason);
+            let mut reason = KNOWN_DIFFERENCES
+                .iter()
+                .find(|(kept, _)| *kept == name)
+                .map(|(_, reason)| reason);
             let is_named = |prefixes: &[&str]| !is_raw(entry) && prefixes.iter().any(|prefix| name.starts_with(prefix));
-            if let Some((_, tolerance, why)) = KNOWN_DOWNSAMPLED_DIFFERENCES.iter().find(|(prefixes, ..)| is_named(prefixes)) {
+            if let Some((_, tolerance, why)) = KNOWN_DOWNSAMPLED_DIFFERENCES
+                .iter()
+                .find(|(prefixes, ..)| is_named(prefixes))
+            {
                 reason = Some(why);
                 assert_eq!(got["status"], "success", "{name}");
                 if let Some(tolerance) = tolerance {

@@ -226,7 +226,9 @@ async fn every_documented_call_responds_as_documented() {
             complaints.push(format!("{name}: {code} is not documented: {}", reply.text()));
             continue;
         };
-        let Some((media_type, content)) = response["content"].as_object().and_then(|content| content.iter().next())
+        let Some((media_type, content)) = response["content"]
+            .as_object()
+            .and_then(|content| content.iter().next())
         else {
             assert!(reply.body.is_empty(), "{name} has a body");
             continue;

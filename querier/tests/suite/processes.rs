@@ -14,8 +14,9 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use proptest::prelude::*;
-use querier::{Fanout, Policy, Source, union::UnionSamples};
+use querier::{Fanout, Policy, Source};
 use std::{collections::BTreeMap, time::Duration};
+use storage::merge::MergedSamples;
 
 /// The samples of one process, as codes: 0 is a stale marker, up to `FLOATS` a float, and above that a histogram.
 type Holds = BTreeMap<Timestamp, u8>;
@@ -75,7 +76,7 @@ proptest! {
             let parts = processes.iter().map(samples_of).collect();
             let mut read = SampleBuffer::default();
             read.push_float(-5, 7.0);
-            UnionSamples::join_processes(parts, 1).read(TimeRange::ALL, &mut read).unwrap();
+            MergedSamples::join_processes(parts, 1).read(TimeRange::ALL, &mut read).unwrap();
             let mut read = bits_of(&read);
             prop_assert_eq!(read.remove(0).0, -5);
             prop_assert_eq!(&read, &expected);

@@ -107,7 +107,8 @@ mod tests {
 
     #[tokio::test]
     async fn headers_only_response_still_ends_the_stream() {
-        let response = request_through_middleware(Router::new().route("/", get(|| async { StatusCode::OK })), "/").await;
+        let response =
+            request_through_middleware(Router::new().route("/", get(|| async { StatusCode::OK })), "/").await;
         assert!(response.body().is_end_stream());
     }
 
@@ -136,7 +137,11 @@ mod tests {
             }
         };
         let pending_request = request_through_middleware(Router::new().route("/", get(lasts)), "/");
-        assert!(tokio::time::timeout(Duration::from_millis(20), pending_request).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(20), pending_request)
+                .await
+                .is_err()
+        );
         for _ in 0..1000 {
             if ended.load(Ordering::Relaxed) {
                 return;

@@ -121,7 +121,9 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
         return "Narthex is ready.\n".into_response();
     }
     let text = match (&admin.ingester, unavailable_reason) {
-        (Some(ingester), Some(unavailable_reason)) if ingester.is_ready() => format!("Narthex is not ready: {unavailable_reason}.\n"),
+        (Some(ingester), Some(unavailable_reason)) if ingester.is_ready() => {
+            format!("Narthex is not ready: {unavailable_reason}.\n")
+        }
         (Some(ingester), None) if ingester.is_ready() => "Narthex is not ready yet.\n".to_owned(),
         (Some(ingester), _) => {
             let progress = ingester.progress();

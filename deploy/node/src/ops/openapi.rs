@@ -338,7 +338,9 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
         )],
     }));
     if takes_samples {
-        let paths = receiver::api::http::PATHS.into_iter().chain(receiver::api::http::TENANT_PATHS);
+        let paths = receiver::api::http::PATHS
+            .into_iter()
+            .chain(receiver::api::http::TENANT_PATHS);
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));
         calls.extend(otlp::PATHS.map(|path| OtherCall { path, ..OTLP }));
         calls.extend(text::INFLUX_PATHS.map(|path| OtherCall { path, ..INFLUX }));

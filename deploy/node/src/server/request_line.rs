@@ -258,7 +258,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
             let from = buffer.filled().len();
             if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
                 let silence_timeout = self.silence_timeout.as_mut();
-                return match silence_timeout.is_some_and(|silence_timeout| silence_timeout.as_mut().poll(context).is_ready()) {
+                return match silence_timeout
+                    .is_some_and(|silence_timeout| silence_timeout.as_mut().poll(context).is_ready())
+                {
                     true => Poll::Ready(Err(ErrorKind::TimedOut.into())),
                     false => Poll::Pending,
                 };

@@ -85,7 +85,11 @@ pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_fr
 }
 
 /// Gives the receiver its relabel rules and tenant label, now and whenever the rules file changes.
-pub fn install_rewrite_rules(receiver: &Arc<Receiver>, settings: &TenancySettings, files: &SettingsFiles) -> anyhow::Result<()> {
+pub fn install_rewrite_rules(
+    receiver: &Arc<Receiver>,
+    settings: &TenancySettings,
+    files: &SettingsFiles,
+) -> anyhow::Result<()> {
     let receiver = Arc::clone(receiver);
     follow_rewrite_rules(settings, files, move |rules| receiver.set_rewrite_rules(rules))
 }

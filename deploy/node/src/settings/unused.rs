@@ -83,7 +83,8 @@ pub(crate) fn unknown_variables(command: &Command) -> Vec<String> {
     names
         .filter(|name| !known.contains(&name.as_str()) && !is_service_link(name))
         .map(|name| {
-            let hint = config::nearest(&name, &known).map(|nearest_name| format!("; did you mean {PREFIX}{nearest_name}?"));
+            let hint =
+                config::nearest(&name, &known).map(|nearest_name| format!("; did you mean {PREFIX}{nearest_name}?"));
             format!(
                 "variable {PREFIX}{} is not a setting{}",
                 name.escape_debug(),

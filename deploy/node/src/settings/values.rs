@@ -136,7 +136,10 @@ mod tests {
 
     #[test]
     fn zero_sizes_and_durations_are_rejected() {
-        assert_eq!((positive("7"), positive_duration("7s")), (Ok(7), Ok(Duration::from_secs(7))));
+        assert_eq!(
+            (positive("7"), positive_duration("7s")),
+            (Ok(7), Ok(Duration::from_secs(7)))
+        );
         for text in ["0", "-1", "x"] {
             assert!(
                 positive(text).is_err() && positive_duration(text).is_err(),

@@ -103,7 +103,9 @@ fn bootstrap_node_that_lost_its_disk_detects_the_surviving_ring() {
     let founder = start(dir, "founder", founder_grpc, None);
     let other = start(dir, "other", other_grpc, Some(founder_grpc));
     let _third = start(dir, "third", free_address(), Some(founder_grpc));
-    eventually("all decide on the ring", || count_in_ring(&other, "\"voter\":true") == 3);
+    eventually("all decide on the ring", || {
+        count_in_ring(&other, "\"voter\":true") == 3
+    });
     drop(founder);
     std::fs::remove_dir_all(dir.join("founder")).unwrap();
     let founder = launch(dir, "founder", founder_grpc, &[]);
@@ -145,7 +147,9 @@ fn bootstrap_node_that_lost_its_disk_rejoins_given_the_full_join_list() {
         .arg(format!("http://{}", others[0].http))
         .output();
     assert!(removed.unwrap().status.success());
-    eventually("it is back", || count_in_ring(&others[1], "\"ACTIVE\"") == 3 && first.is_ready());
+    eventually("it is back", || {
+        count_in_ring(&others[1], "\"ACTIVE\"") == 3 && first.is_ready()
+    });
 }
 
 #[test]

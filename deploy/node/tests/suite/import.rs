@@ -101,7 +101,11 @@ fn imported_prometheus_data_is_queryable() {
             "{version}: {}",
             String::from_utf8_lossy(&first.stderr)
         );
-        assert!(imported_samples(&first) > 1000, "{version}: {} samples", imported_samples(&first));
+        assert!(
+            imported_samples(&first) > 1000,
+            "{version}: {} samples",
+            imported_samples(&first)
+        );
         // Block IDs are deterministic, so a second import adds no duplicates.
         let again = import(&fixture(version), dir.path());
         assert_eq!(

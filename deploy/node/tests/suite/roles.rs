@@ -170,7 +170,10 @@ fn member_without_a_ring_warns_that_results_are_incomplete() {
     let nobody = free_address().to_string();
     let lost = start_until("503", &["receive"], dir.path(), &["--cluster.join", &nobody]);
     let response = get_json(&lost, "/api/v1/query?query=up");
-    assert!(response["warnings"].to_string().contains("not joined a ring"), "{response}");
+    assert!(
+        response["warnings"].to_string().contains("not joined a ring"),
+        "{response}"
+    );
     let strict = get_json(&lost, "/api/v1/query?query=up&partial_response=false");
     assert_eq!(strict["status"], "error", "{strict}");
 }

@@ -310,7 +310,8 @@ impl CatchUp {
                 silent.push(selector);
             }
         }
-        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < STALL_TIMEOUT_MS {
+        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < STALL_TIMEOUT_MS
+        {
             return Ok(false);
         }
         for selector in silent {

@@ -218,8 +218,10 @@ impl Queue {
         };
         let budget = self.charge.budget();
         (budget.check(budget.read_demand(count * ENTRY_BYTES), ENTRY_BYTES)).map_err(io::Error::other)?;
-        self.with_file(&tenant_queue, request, move |fs, path| storage::file::replace(fs, path, &body))
-            .await?;
+        self.with_file(&tenant_queue, request, move |fs, path| {
+            storage::file::replace(fs, path, &body)
+        })
+        .await?;
         self.push(&tenant_queue, request);
         Ok(())
     }
@@ -230,7 +232,10 @@ impl Queue {
         request: Request,
         work: impl FnOnce(&dyn Fs, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (fs, path) = (self.shared.env.fs.clone(), self.dir.join(request.name(&tenant_queue.tenant)));
+        let (fs, path) = (
+            self.shared.env.fs.clone(),
+            self.dir.join(request.name(&tenant_queue.tenant)),
+        );
         let done = offload(&*self.shared.env.spawn, "rule-queue", move || work(&*fs, &path)).await;
         done.unwrap_or_else(|| Err(io::Error::other("the operation panicked")))
     }
@@ -283,7 +288,9 @@ impl Queue {
                     if failures == 0 {
                         tracing::warn!(destination, %tenant, ?error, "cannot send rule output; retrying");
                     }
-                    tenant_queue.progress.send_modify(|progress| progress.error = Some(error));
+                    tenant_queue
+                        .progress
+                        .send_modify(|progress| progress.error = Some(error));
                     self.shared
                         .env
                         .clock
@@ -299,7 +306,9 @@ impl Queue {
                 (progress.bytes, progress.error) = (progress.bytes - request.bytes, None);
             });
             // A file that stays is sent again after a restart, which is harmless.
-            let _ = self.with_file(&tenant_queue, request, |fs, path| fs.remove_file(path)).await;
+            let _ = self
+                .with_file(&tenant_queue, request, |fs, path| fs.remove_file(path))
+                .await;
             self.state.lock().bytes -= request.bytes;
             self.shared.bytes.dec_by(request.bytes as i64);
             self.charge.shrink(ENTRY_BYTES);
@@ -310,11 +319,15 @@ impl Queue {
         let _slot = self.slots.enter(&tenant_queue.tenant).await;
         let body = self.with_file(tenant_queue, request, |fs, path| fs.read(path)).await;
         let body = body.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Failure::Permanent(format!("{} was removed", request.name(&tenant_queue.tenant))),
+            io::ErrorKind::NotFound => {
+                Failure::Permanent(format!("{} was removed", request.name(&tenant_queue.tenant)))
+            }
             _ => Failure::Temporary(format!("read {}: {error}", request.name(&tenant_queue.tenant))),
         })?;
         let default = &self.shared.tenancy.default_tenant;
-        self.destination.send(body, request.is_v2, &tenant_queue.tenant, default).await
+        self.destination
+            .send(body, request.is_v2, &tenant_queue.tenant, default)
+            .await
     }
 }
 

@@ -1,4 +1,4 @@
-//! Schedules the turns of a [`Worker`] fairly between tenants, runs its queries and reports its failures.
+//! Schedules the time slices of a [`Worker`] fairly between tenants, runs its queries and reports its failures.
 
 use super::{
     Templates,

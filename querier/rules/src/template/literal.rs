@@ -35,7 +35,9 @@ fn normalized(text: &str) -> Option<String> {
         let (before, after) = (&text[..at], &text[at + 1..]);
         (before.ends_with(is_digit) || matches!(before, "0x" | "0o" | "0b")) && after.starts_with(is_digit)
     };
-    text.match_indices('_').all(is_well_placed).then(|| text.replace('_', ""))
+    text.match_indices('_')
+        .all(is_well_placed)
+        .then(|| text.replace('_', ""))
 }
 
 fn integer(text: &str) -> Option<i128> {

@@ -1,4 +1,4 @@
-//! Expands the templates of a rule for sample after sample, in short turns.
+//! Expands the templates of a rule for sample after sample, in short time slices.
 
 use super::{
     Templates, abbreviated,

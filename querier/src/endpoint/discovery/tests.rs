@@ -57,7 +57,8 @@ async fn failed_lookups_keep_the_last_result_and_files_are_reread() {
     };
     write("- c:3\n- targets: ['d:4', 'dnssrv+_s']\n");
     let dns_records = Arc::new(FakeDns::default());
-    dns_records.hosts
+    dns_records
+        .hosts
         .lock()
         .insert("h".into(), vec!["10.0.0.1".into(), "::2".into()]);
     let spec = |text| Spec::parse(text).unwrap();

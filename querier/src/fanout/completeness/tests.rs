@@ -13,7 +13,12 @@ fn is_complete(sources: &str, tolerance: FailureTolerance, unqueried: usize) -> 
     is_complete_after_loss(sources, tolerance, unqueried, None)
 }
 
-fn is_complete_after_loss(sources: &str, tolerance: FailureTolerance, unqueried: usize, lost_zone: Option<&Zone>) -> bool {
+fn is_complete_after_loss(
+    sources: &str,
+    tolerance: FailureTolerance,
+    unqueried: usize,
+    lost_zone: Option<&Zone>,
+) -> bool {
     let words = Vec::from_iter(sources.split(' ').map(str::as_bytes));
     let has = |word: &[u8], remark: u8| word[2..].contains(&remark);
     let zone = |word: &&[u8]| {

@@ -1,7 +1,7 @@
 //! The table of API calls.
 
 use super::{
-    ResponseKind, Call, Kind, Parameter, BodyKind,
+    BodyKind, Call, Kind, Parameter, ResponseKind,
     Verb::{Get, Post, Put},
     cluster,
     parameters::{

@@ -1,7 +1,7 @@
 //! The rows of the cluster-wide views and of cache validation.
 
 use super::{
-    ResponseKind, Call, Kind, BodyKind,
+    BodyKind, Call, Kind, ResponseKind,
     Verb::{Get, Post, Put},
     parameters::{
         DEDUP, LOOKBACK, PARTIAL, QUERY, REPLICA_LABELS, RESOLUTION, STEP, TIMEOUT, parameter, repeated, required,

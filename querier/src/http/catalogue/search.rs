@@ -1,7 +1,7 @@
 //! The catalogue entries of the search API. It is experimental in Prometheus, and may change with it.
 
 use super::{
-    ResponseKind, Call, Kind, Parameter, BodyKind,
+    BodyKind, Call, Kind, Parameter, ResponseKind,
     Verb::{Get, Post},
     parameters::{DEDUP, END, MATCH, PARTIAL, REPLICA_LABELS, START, parameter, repeated, required},
 };

@@ -56,7 +56,11 @@ const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 /// Memory for each byte of a response while it is cut: the cells, and the positions of a series's points.
 const CUT_BYTES_PER_BYTE: usize = 2;
 
-pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn serve(
+    State(proxy): State<Arc<Proxy>>,
+    method: Method,
+    request: ApiRequest,
+) -> Result<Response, ApiError> {
     let headers = |is_shared| {
         let mut headers = proxy.forwarded(&request.headers, is_shared);
         // Only JSON can be merged, and the form is encoded anew.

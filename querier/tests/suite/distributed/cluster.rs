@@ -25,7 +25,9 @@ use proto::{
         session::{Command, Request, decode},
     },
 };
-use querier::{Endpoint, EndpointSettings, Fanout, Policy, ReadOptions, Scans, Source, FailureTolerance, endpoint::selectors_of};
+use querier::{
+    Endpoint, EndpointSettings, FailureTolerance, Fanout, Policy, ReadOptions, Scans, Source, endpoint::selectors_of,
+};
 use std::{
     collections::BTreeMap,
     sync::{

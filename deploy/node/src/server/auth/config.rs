@@ -100,7 +100,8 @@ impl Web {
             read_all(env, text, &file, named)
         };
         let apply = move |text: &str| {
-            let access = access(without_digest(text), &path, &reload_env).with_context(|| path.display().to_string())?;
+            let access =
+                access(without_digest(text), &path, &reload_env).with_context(|| path.display().to_string())?;
             let previous = target.access();
             access.protections.ensure_keeps(previous.protections)?;
             access.users.ensure_keeps_restrictions(&previous.users)?;

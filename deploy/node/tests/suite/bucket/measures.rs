@@ -5,7 +5,7 @@
 
 use crate::bucket::{
     server::{Fault, S3, Seen},
-    world::{env, uncached_gateway, gateway, open, put_thousand_blocks},
+    world::{env, gateway, open, put_thousand_blocks, uncached_gateway},
 };
 use model::{
     env::Fs,

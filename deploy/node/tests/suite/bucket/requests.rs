@@ -266,5 +266,8 @@ async fn azure_managed_identity_is_requested_by_its_client_id() {
         "{stderr_text}"
     );
     let (_, stderr_text) = run_tool(", user_assigned_id: mine, storage_account_key: c2VjcmV0");
-    assert!(stderr_text.contains("user_assigned_id goes with neither"), "{stderr_text}");
+    assert!(
+        stderr_text.contains("user_assigned_id goes with neither"),
+        "{stderr_text}"
+    );
 }

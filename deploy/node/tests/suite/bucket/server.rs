@@ -152,7 +152,11 @@ async fn serve(State(shared): State<Arc<Shared>>, request: Request) -> Response<
     let range = request.headers().get(header::RANGE);
     let range = range.and_then(|range| range.to_str().ok()).unwrap_or("").to_owned();
     // A hedged request is a repeat. On a busy machine it may arrive after the original has finished.
-    let is_new = shared.seen_requests.lock().unwrap().insert((request.uri().to_string(), range));
+    let is_new = shared
+        .seen_requests
+        .lock()
+        .unwrap()
+        .insert((request.uri().to_string(), range));
     if shared.in_flight.fetch_add(1, Ordering::SeqCst) == 0 && is_new {
         shared.rounds.fetch_add(1, Ordering::SeqCst);
     }
