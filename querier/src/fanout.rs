@@ -22,7 +22,7 @@ pub use completeness::{FailureTolerance, Zone};
 pub use pushdown::Scans;
 
 use crate::{
-    merge::{OnFailure as _, stragglers::answers},
+    merge::{OnFailure as _, stragglers::await_responses},
     metrics::SourceMetrics,
 };
 use assignment::{Peer, Topology};
@@ -494,7 +494,7 @@ impl TenantFanout {
         calls: Vec<(usize, impl Future<Output = Result<T, SelectError>>)>,
     ) -> Result<Vec<Option<T>>, SelectError> {
         let mut all = Vec::from_iter(self.selects.iter().map(|_| None));
-        for (source, response) in answers(calls, Result::is_err, |missing| failures.patience(missing)).await {
+        for (source, response) in await_responses(calls, Result::is_err, |missing| failures.patience(missing)).await {
             match response {
                 Some(Ok(response)) => {
                     failures.responded(source);

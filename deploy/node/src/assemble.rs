@@ -74,7 +74,7 @@ pub struct Assembly {
     /// What `--remote-write.address` serves.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
     /// Handles writes from Thanos receivers.
-    pub(crate) write_handler: Option<proto::grpc::thanos_write::TakeWrite>,
+    pub(crate) write_handler: Option<proto::grpc::thanos_write::WriteHandler>,
 }
 
 /// The listening addresses of a process.

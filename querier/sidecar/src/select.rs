@@ -119,7 +119,7 @@ impl PrometheusSelect {
     }
 
     async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let Some(range) = self.clamp(request.range).filter(|_| request.asks_block("")) else {
+        let Some(range) = self.clamp(request.range).filter(|_| request.includes_block("")) else {
             return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())));
         };
         if !request.labels_only {

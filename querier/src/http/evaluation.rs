@@ -17,7 +17,7 @@ use crate::{
     settings::Dedup,
 };
 use model::{
-    cpu::give_way,
+    cpu::yield_if_due,
     matcher::{Matcher, compiles_quickly},
     quota::Hold,
     select::{Account, Resolution, SelectError},
@@ -358,7 +358,7 @@ impl Backend for Local<'_> {
 }
 
 fn cut_series(series: &MatrixSeries, json: &mut Json, cutter: &mut Cutter) -> Option<()> {
-    give_way();
+    yield_if_due();
     for (at, value) in &series.floats {
         json.out.clear();
         write_float(json, *at, *value);

@@ -5,7 +5,7 @@
 
 use super::json::Json;
 use model::{
-    cpu::{give_way, give_way_at_times},
+    cpu::{yield_if_due, yield_in_loop},
     histogram::Histogram,
     time::Timestamp,
 };
@@ -102,7 +102,7 @@ impl ValueWriter {
 }
 
 fn write_sample(json: &mut Json, sample: &VectorSample, has_layout: bool) {
-    give_way_at_times();
+    yield_in_loop();
     json.raw("{\"metric\":").labels(&sample.labels);
     match &sample.value {
         Point::Float(value) => {
@@ -165,7 +165,7 @@ impl Steps {
 }
 
 fn write_series(json: &mut Json, series: &MatrixSeries, steps: &mut Steps) {
-    give_way();
+    yield_if_due();
     json.raw("{\"metric\":").labels(&series.labels);
     if !series.floats.is_empty() {
         json.raw(",\"values\":[");

@@ -132,17 +132,20 @@ impl Part {
         let (head, is_local) = (node.head.lock(), *origin == Origin::Local);
         let is_missed = node.has(Fault::MissesBlocks) && request.origin().is_some();
         let blocks = if is_local { &node.local } else { &node.bucket };
-        let is_asked = |id: &str| {
+        let is_requested = |id: &str| {
             if is_local {
-                request.asks_block(id)
+                request.includes_block(id)
             } else {
-                request.asks_bucket_block(id)
+                request.includes_bucket_block(id)
             }
         };
-        let blocks: Vec<_> = blocks.iter().filter(|block| is_asked(&block.0) && !is_missed).collect();
+        let blocks: Vec<_> = blocks
+            .iter()
+            .filter(|block| is_requested(&block.0) && !is_missed)
+            .collect();
         let ids: Vec<_> = blocks.iter().map(|block| block.0.clone()).collect();
         node.block_reads.lock().extend(ids.clone());
-        let head = head.iter().filter(|_| is_local && request.asks_block(""));
+        let head = head.iter().filter(|_| is_local && request.includes_block(""));
         let mut found: BTreeMap<&Labels, Vec<_>> = BTreeMap::new();
         for (labels, samples) in head.chain(blocks.iter().flat_map(|block| &block.2)) {
             let matches = |matcher: &Matcher| matcher.matches(labels.get(&matcher.name).unwrap_or(""));
