@@ -7,7 +7,7 @@ mod thanos {
     pub(crate) mod series;
     mod message;
 }
-#[path = "../../querier/src/scan/packed.rs"]
+#[path = "../../querier/src/fanout/pushdown/worker/packed.rs"]
 mod packed;
 #[path = "../samples.rs"]
 mod samples;

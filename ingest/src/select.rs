@@ -100,7 +100,7 @@ impl TenantSelect {
         self.check_range(request.range)?;
         request.range = self.core.retained(&self.tenant, request.range);
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
-        blocks.retain(|local| request.asks_block(&local.bucket_id().to_string()));
+        blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
         if !blocks.is_empty() && !request.sorted {
             let joined = self.join(&request, self.core.env.rng.next_u64(), &blocks, &pin).await?;
             if joined.table_max() <= JOINED_SERIES_MAX {
@@ -286,7 +286,7 @@ impl Select for TenantSelect {
         Some(Box::pin(async move {
             self.check_range(request.range)?;
             let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
-            blocks.retain(|local| request.asks_block(&local.bucket_id().to_string()));
+            blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
             Ok(Box::new(self.join(&request, key, &blocks, &pin).await?) as Box<dyn IdentifiedSet>)
         }))
     }

@@ -35,7 +35,7 @@ use model::{
 };
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
-use proto::grpc::batch_pool::Spares;
+use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
 use std::{
@@ -80,7 +80,7 @@ impl Replicator {
             env,
             local,
             metrics: ReplicationMetrics::new(registry),
-            batch_pool: Spares::default(),
+            batch_pool: BatchPool::default(),
             local_samples: AtomicUsize::new(0),
             process,
             has_missed: AtomicBool::new(false),

@@ -120,7 +120,7 @@ fn peak_memory_of_hostile_bodies_is_bounded() {
         ..ReceiverSettings::default()
     };
     let baseline = memory_bytes("VmRSS").unwrap();
-    let sink = Arc::new(model::push::memory::MemoryTaker::new());
+    let sink = Arc::new(model::push::memory::MemorySink::new());
     for (name, version, make) in cases {
         let body = make();
         let wire = snappy(&body);

@@ -41,7 +41,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
                 marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
             }
             lost = Some(summary);
-            write(core, &old.bearing_damage(), meta).map_err(failed)?
+            write(core, &old.tolerating_damage(), meta).map_err(failed)?
         }
         written => written.map_err(failed)?,
     };

@@ -180,7 +180,7 @@ impl<'a> Copier<'a> {
                     chunk.and_then(|chunk| decode(chunk.encoding, &chunk.data, span, &mut samples).map_err(text));
                 if let Err(error) = read {
                     // Queries cannot read it either.
-                    block.suspect(&error);
+                    block.mark_damaged(&error);
                 }
             }
             let mut intervals = tombstones.of(series.id).to_vec();

@@ -19,7 +19,7 @@ use crate::{
 };
 use bytes::Bytes;
 use model::{
-    cpu::give_way,
+    cpu::yield_if_due,
     identity::Identity,
     quota::Hold,
     sample::SampleBuffer,
@@ -61,7 +61,7 @@ impl HeadScan {
                 return Vec::new();
             }
             let count = rest.len().min(most);
-            give_way();
+            yield_if_due();
             let found = self
                 .selection
                 .resolve(&self.core.head, &rest[..count], &mut self.projection);
@@ -171,7 +171,7 @@ impl HeadSeries {
         projection: Projection,
     ) -> Result<Self, SelectError> {
         // The empty block id stands for the head.
-        let selection = match request.asks_block("") {
+        let selection = match request.includes_block("") {
             true => core.head.search_bounded(tenant, &request.matchers).await?,
             false => Selection::default(),
         };
@@ -276,7 +276,7 @@ impl Wanted {
             if group.is_empty() {
                 return;
             }
-            give_way();
+            yield_if_due();
             let shard = shard.lock_fair();
             group.retain(|found: &Found| shard.series(row_of(found.slot), found.number).is_some());
             let ranges = self.prefetch_ranges(&shard, &group);

@@ -132,7 +132,7 @@ impl LocalBlock {
     pub(crate) fn readable(&self) -> LazyBlock {
         match self.state.lock().verified && !self.block.is_damaged() {
             true => self.block.clone(),
-            false => self.block.bearing_damage(),
+            false => self.block.tolerating_damage(),
         }
     }
 
@@ -174,7 +174,7 @@ impl LocalBlock {
             Err(error) => Err(error.to_string()),
             Ok(block) => Self::verify_chunks(&block),
         };
-        Ok(result.inspect_err(|reason| self.block.suspect(reason)))
+        Ok(result.inspect_err(|reason| self.block.mark_damaged(reason)))
     }
 
     fn verify_chunks(block: &Block) -> Result<(), String> {

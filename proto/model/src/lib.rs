@@ -1,8 +1,8 @@
-//! The nouns and seams of Narthex, in plain Rust: no input or output, no wire format.
+//! The core types and traits of Narthex, without I/O or wire formats.
 //!
-//! Everything that takes samples implements [`push::Push`], everything that gives them back implements
-//! [`select::Select`], what takes them away again implements [`admin::Administer`]. What differs between production, tests and
-//! simulation is injected through [`env`].
+//! Whatever accepts samples implements [`push::Push`], whatever returns them implements [`select::Select`], and deletions
+//! go through [`admin::Administer`]. The clock, files, randomness and tasks are injected through [`mod@env`], so that
+//! tests and the simulation can replace them.
 //!
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]
@@ -35,5 +35,7 @@ pub mod limits;
 pub mod admission;
 
 // Released module paths.
+#[doc(hidden)]
 pub use cpu as processor;
+#[doc(hidden)]
 pub use cpu::prefetch as near;

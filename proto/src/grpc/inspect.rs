@@ -4,7 +4,7 @@
 use super::{
     identity::Verified,
     raw::{Raw, RawResponse, unary},
-    unary::{Answerer, UnaryClient},
+    unary::{UnaryClient, UnaryHandler},
 };
 use axum::{Router, routing::post};
 use bytes::Bytes;
@@ -27,12 +27,12 @@ pub enum InspectError {
 }
 
 /// The route that passes each payload to `handler`.
-pub fn routes(handler: Answerer) -> Router {
+pub fn routes(handler: UnaryHandler) -> Router {
     route(PATH, handler)
 }
 
 /// The same for another method, which [`UnaryClient::call`](super::unary::UnaryClient::call) reaches.
-pub fn route(path: &'static str, handler: Answerer) -> Router {
+pub fn route(path: &'static str, handler: UnaryHandler) -> Router {
     let serve = async move |request: http::Request<axum::body::Body>| {
         let handle = Box::new(move |payload| -> RawResponse {
             let response = handler(payload);

@@ -42,7 +42,7 @@ use crate::{
     query::{Cancel, QueryError, SAMPLE_BYTES},
 };
 use model::{
-    cpu::{give_way_at_times, on_this},
+    cpu::{with_cpu_features, yield_in_loop},
     histogram::{Histogram, ResetHint},
     label::Labels,
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
@@ -70,7 +70,7 @@ pub(crate) struct Selected {
 impl Drop for Selected {
     /// Yields the CPU periodically, because freeing 100,000 series takes about 10 ms.
     fn drop(&mut self) {
-        self.series.drain(..).for_each(|_| give_way_at_times());
+        self.series.drain(..).for_each(|_| yield_in_loop());
     }
 }
 
@@ -355,7 +355,7 @@ impl Shared<'_> {
 /// Prepares decoded samples for evaluation. Returns whether there may be stale markers among them.
 #[inline]
 fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
-    let any_nan = on_this(
+    let any_nan = with_cpu_features(
         #[inline(always)]
         || any_nan(&buffer.values),
     );
@@ -429,7 +429,7 @@ fn retain<T>(items: &mut Vec<T>, keep: &[bool]) {
 /// Returns whether all series have the same name, type and unit.
 pub(crate) fn is_one_metric(series: &[Series]) -> bool {
     let same = |pair: &[Series]| column::metadata(&pair[0].labels).eq(column::metadata(&pair[1].labels));
-    series.windows(2).inspect(|_| give_way_at_times()).all(same)
+    series.windows(2).inspect(|_| yield_in_loop()).all(same)
 }
 
 /// Returns the metric name of a series, or the empty string.

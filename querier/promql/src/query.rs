@@ -2,7 +2,7 @@
 
 use crate::{ast::ParserOptions, value::Value};
 use model::{
-    cpu::give_way,
+    cpu::yield_if_due,
     matcher::TooCostly,
     memory,
     quota::{self, Lease, Refusal},
@@ -335,7 +335,7 @@ impl Cancel {
     /// Fails if the query was canceled or has timed out. Also offers the CPU to other threads, since any cancellation
     /// point is a safe place to pause.
     pub fn check(&self) -> Result<(), QueryError> {
-        give_way();
+        yield_if_due();
         if self.canceled.load(Ordering::Relaxed) {
             return Err(QueryError::Canceled("expression evaluation".into()));
         }

@@ -12,7 +12,7 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::grpc::unary::{Answerer, Topic, UnaryClient};
+use proto::grpc::unary::{Topic, UnaryClient, UnaryHandler};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -91,9 +91,9 @@ impl ForwardedDeletion {
 pub(crate) fn handler(
     own: Arc<dyn Administer>,
     with_bucket: Arc<OnceLock<Arc<dyn Administer>>>,
-    with_id: Arc<OnceLock<Answerer>>,
+    with_id: Arc<OnceLock<UnaryHandler>>,
     allowed: bool,
-) -> Answerer {
+) -> UnaryHandler {
     Arc::new(move |request| {
         if let Some(respond) = with_id.get()
             && serde_json::from_slice::<Tagged>(&request).is_ok_and(|tagged| tagged.action.is_some())
@@ -140,7 +140,7 @@ pub struct ForwardingAdmin {
 impl ForwardingAdmin {
     /// Sends an encoded deletion to the member at `address` and returns its response.
     async fn forward(&self, address: &str, deletion: Vec<u8>) -> Result<DeletionResult, String> {
-        let pending = self.asker.ask(address, Topic::Deletion, deletion.into());
+        let pending = self.asker.request(address, Topic::Deletion, deletion.into());
         let response = peer::with_timeout(&self.env, RESPONSE_TIMEOUT, pending).await?;
         serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }

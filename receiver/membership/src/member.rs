@@ -69,7 +69,7 @@ use proto::grpc::{
     Routes,
     push_server::PushService,
     security::Security,
-    unary::{Answerer, AskService, Topic},
+    unary::{MembersService, Topic, UnaryHandler},
 };
 use receiver::{
     replicate::Replicator,
@@ -163,13 +163,13 @@ pub struct Membership {
     /// Requests of other components that share the ring's gRPC method, and their responses.
     served: Arc<Mutex<Vec<Served>>>,
     /// Handles requests about Pushgateway groups.
-    groups: Arc<OnceLock<Answerer>>,
+    groups: Arc<OnceLock<UnaryHandler>>,
     /// Handles deletions forwarded by other members.
-    deleter: Answerer,
+    deleter: UnaryHandler,
     /// Deletes from this node and then from its bucket.
     bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
     /// Handles deletions that have an id.
-    deletion_handler: Arc<OnceLock<Answerer>>,
+    deletion_handler: Arc<OnceLock<UnaryHandler>>,
     /// Whether this data directory has been in a ring with other members.
     had_peers: bool,
     env: Env,
@@ -395,7 +395,7 @@ impl Membership {
         let served = self.served.clone();
         let (gate, process) = (self.gate.clone(), self.replicator.process());
         let groups = self.groups.clone();
-        let handler: Answerer = Arc::new(move |request| {
+        let handler: UnaryHandler = Arc::new(move |request| {
             if let Some(respond) = groups.get().filter(|_| request.starts_with(GROUPS_PREFIX)) {
                 return respond(request.slice(GROUPS_PREFIX.len()..));
             }
@@ -420,7 +420,7 @@ impl Membership {
             })
         });
         let handlers = [(Topic::Ring, handler), (Topic::Deletion, self.deleter.clone())];
-        routes.add_service(AskService::new(handlers, MESSAGE_BYTES_MAX))
+        routes.add_service(MembersService::new(handlers, MESSAGE_BYTES_MAX))
     }
 
     /// Starts the background tasks that follow the ring and drive this node's lifecycle, until `stop` is cancelled.
@@ -464,11 +464,11 @@ impl Membership {
         self.bucket_deleter.get_or_init(|| deleter);
     }
 
-    pub(crate) fn serve_deletions(&self, handler: Answerer) {
+    pub(crate) fn serve_deletions(&self, handler: UnaryHandler) {
         self.deletion_handler.get_or_init(|| handler);
     }
 
-    pub(crate) fn serve_groups(&self, handler: Answerer) {
+    pub(crate) fn serve_groups(&self, handler: UnaryHandler) {
         self.groups.get_or_init(|| handler);
     }
 

@@ -70,7 +70,7 @@ impl Members for Ring {
         let request = [crate::member::GROUPS_PREFIX, &request].concat().into();
         Box::pin(async move {
             client
-                .ask(&address, Topic::Ring, request)
+                .request(&address, Topic::Ring, request)
                 .await
                 .map_err(|error| error.to_string())
         })

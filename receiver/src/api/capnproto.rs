@@ -25,7 +25,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
-use proto::grpc::thanos_write::{TakeWrite, WriteRefusal};
+use proto::grpc::thanos_write::{WriteHandler, WriteRefusal};
 use std::{ops::Deref, panic::AssertUnwindSafe, pin::pin, rc::Rc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -67,7 +67,7 @@ impl Metrics {
 
 /// Serves until it is dropped. The RPC library is single-threaded, so this future needs a thread of its own; the
 /// writes run as tasks of `env`.
-pub async fn serve(listener: TcpListener, take: TakeWrite, metrics: Metrics, env: Env) {
+pub async fn serve(listener: TcpListener, take: WriteHandler, metrics: Metrics, env: Env) {
     let writer = Rc::new(Writer { take, metrics, env });
     let mut connections = FuturesUnordered::new();
     loop {
@@ -109,7 +109,7 @@ async fn serve_connection(
 }
 
 struct Writer {
-    take: TakeWrite,
+    take: WriteHandler,
     metrics: Metrics,
     env: Env,
 }

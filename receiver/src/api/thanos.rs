@@ -7,11 +7,11 @@ use crate::write::{Receiver, WriteRequest};
 use futures::future::join_all;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use model::tenant::TENANT_HEADERS;
-use proto::grpc::thanos_write::{RemoteWrite, TakeWrite, WriteRefusal};
+use proto::grpc::thanos_write::{RemoteWrite, WriteHandler, WriteRefusal};
 use std::sync::Arc;
 
 /// Returns a write handler that sends already replicated writes to `local` and all others to `ring`.
-pub fn write_handler(ring: Arc<Receiver>, local: Arc<Receiver>) -> TakeWrite {
+pub fn write_handler(ring: Arc<Receiver>, local: Arc<Receiver>) -> WriteHandler {
     Arc::new(move |write| {
         let receiver = if write.replica == 0 { &ring } else { &local };
         let receiver = Arc::clone(receiver);

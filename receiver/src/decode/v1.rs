@@ -8,7 +8,7 @@ use crate::{
         validate::{Refusal, admit, admit_exemplar, show},
     },
 };
-use model::{cpu::on_this, label::Labels};
+use model::{cpu::with_cpu_features, label::Labels};
 use proto::protobuf::WireError;
 use proto::remote_write::{
     plain::PlainSamples,
@@ -29,14 +29,14 @@ pub(crate) fn fill<'a>(
     // Number of upcoming series to decode individually rather than by batched lookup.
     let mut individually = 0;
     while more && !slice.is_full() {
-        on_this(
+        with_cpu_features(
             #[inline(always)]
             || take_expected(entries, request, &mut samples, &mut cache, slice),
         );
         if individually > 0 {
             individually -= 1;
         } else if cache.is_mispredicting() {
-            individually = on_this(
+            individually = with_cpu_features(
                 #[inline(always)]
                 || take_scattered(entries, request, &mut samples, &mut cache, slice),
             );

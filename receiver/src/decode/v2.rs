@@ -18,7 +18,7 @@ use crate::{
     },
     settings::LabelLimits,
 };
-use model::cpu::on_this;
+use model::cpu::with_cpu_features;
 use model::label::Labels;
 use model::metadata::{Metadata, MetricType};
 use model::verdict::Reason;
@@ -53,7 +53,7 @@ pub(crate) fn fill<'a>(
     let hasher = table.map(|table| request.hasher.references(table));
     while !slice.is_full() {
         if let Some(hasher) = hasher {
-            on_this(
+            with_cpu_features(
                 #[inline(always)]
                 || take_expected(entries, request, hasher, &mut samples, &mut cache, slice),
             );

@@ -8,7 +8,7 @@ use model::{
     push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
-use proto::grpc::batch_pool::Spares;
+use proto::grpc::batch_pool::BatchPool;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -27,7 +27,7 @@ pub(super) struct Shared {
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: ReplicationMetrics,
     /// Reusable batches for the local ingester's parts.
-    pub(super) batch_pool: Spares,
+    pub(super) batch_pool: BatchPool,
     /// Number of samples in flight to the local ingester.
     pub(super) local_samples: AtomicUsize,
     /// The replicas' explanations for refused series.

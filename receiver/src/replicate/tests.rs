@@ -6,7 +6,7 @@ use cluster::document::Document;
 use model::{
     env::{Clock, Rng, Spawn, memory::MemoryFs},
     label::Labels,
-    push::{SeriesId, SeriesRef, conformance, memory::MemoryTaker},
+    push::{SeriesId, SeriesRef, conformance, memory::MemorySink},
     sample::FloatSample,
     verdict::Verdict,
 };
@@ -69,7 +69,7 @@ impl Spawn for TestEnv {
 
 /// An in-memory node. Its references carry a session epoch in the upper bits, like those of a real session.
 struct Node {
-    replica: MemoryTaker,
+    replica: MemorySink,
     epoch: AtomicU32,
     up: AtomicBool,
     /// Whether pushes never complete.
@@ -210,7 +210,7 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
     let (world, env) = world();
     let node = |number: usize| {
         Arc::new(Node {
-            replica: MemoryTaker::new(),
+            replica: MemorySink::new(),
             // The local node's references belong to no session.
             epoch: AtomicU32::new(if number == 1 { 0 } else { number as u32 }),
             up: AtomicBool::new(true),

@@ -20,9 +20,9 @@ use prometheus_client::{
 };
 use proto::grpc::{
     identity::Verifier,
-    push_client::{Lives, PushClient, PushClientSettings},
+    push_client::{PushClient, PushClientSettings, SessionEpochs},
     security::Security,
-    unary::{AskError, Topic, UnaryClient},
+    unary::{Topic, UnaryClient, UnaryError},
 };
 use std::{
     fmt,
@@ -57,11 +57,11 @@ impl Peers for GrpcPeers {
         let client = Arc::clone(&self.client);
         Box::pin(async move {
             client
-                .ask(&to.address, Topic::Ring, request)
+                .request(&to.address, Topic::Ring, request)
                 .await
                 .map_err(|error| match error {
-                    AskError::Unreachable(reason) => PeerError::Unreachable(reason),
-                    AskError::Refused(reason) => PeerError::Refused(reason),
+                    UnaryError::Unreachable(reason) => PeerError::Unreachable(reason),
+                    UnaryError::Refused(reason) => PeerError::Refused(reason),
                 })
         })
     }
@@ -72,7 +72,7 @@ pub struct GrpcConnect {
     env: Env,
     /// The current placement.
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
-    session_epochs: Arc<Lives>,
+    session_epochs: Arc<SessionEpochs>,
     settings: PushClientSettings,
     verifier: Option<Arc<dyn Verifier>>,
     clients: Arc<Clients>,

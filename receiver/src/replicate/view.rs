@@ -66,15 +66,15 @@ impl Peer for PushClient {
     }
 
     fn life(&self) -> u32 {
-        PushClient::life(self)
+        PushClient::epoch(self)
     }
 
     fn patience(&self) -> Duration {
-        PushClient::patience(self)
+        PushClient::hedge_delay(self)
     }
 
     fn is_late(&self) -> bool {
-        PushClient::is_late(self)
+        PushClient::is_slow(self)
     }
 
     fn process(&self) -> Option<u64> {

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::env::testing::{Sleep, TestClock};
 use model::env::{Entry, Env, File, Fs, Mapped, Rng, Spawn};
 use model::label::Labels;
-use model::push::memory::MemoryTaker;
+use model::push::memory::MemorySink;
 use model::sample::FloatSample;
 use model::tenant::Tenant;
 use model::time::Timestamp;
@@ -114,18 +114,18 @@ impl Spawn for TestEnv {
 /// A receiver with its in-memory sink and its metrics.
 pub(crate) struct Fixture {
     pub(crate) receiver: Arc<Receiver>,
-    pub(crate) sink: Arc<MemoryTaker>,
+    pub(crate) sink: Arc<MemorySink>,
     pub(crate) registry: Registry,
 }
 
 impl Default for Fixture {
     fn default() -> Self {
-        Self::new(ReceiverSettings::default(), MemoryTaker::new())
+        Self::new(ReceiverSettings::default(), MemorySink::new())
     }
 }
 
 impl Fixture {
-    pub(crate) fn new(settings: ReceiverSettings, sink: MemoryTaker) -> Self {
+    pub(crate) fn new(settings: ReceiverSettings, sink: MemorySink) -> Self {
         let sink = Arc::new(sink);
         let mut registry = Registry::default();
         let receiver = Receiver::new(env(), settings, sink.clone(), &mut registry);

@@ -3,7 +3,7 @@
 
 use crate::common::*;
 use model::label::Labels;
-use model::push::memory::MemoryTaker;
+use model::push::memory::MemorySink;
 use model::sample::Exemplar;
 use proptest::prelude::*;
 use proto::compression::snappy;
@@ -88,7 +88,7 @@ fn decompression_bombs_stop_at_the_size_limit() {
         decoded_bytes_max: 1 << 20,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let zeros = vec![0u8; 64 << 20];
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&zeros).unwrap();
@@ -264,7 +264,7 @@ fn label_count_limit_is_configurable() {
             labels,
             ..ReceiverSettings::default()
         },
-        MemoryTaker::new(),
+        MemorySink::new(),
     );
     let three: &[(&str, &str)] = &[("__name__", "up"), ("a", "1"), ("b", "2")];
     let four: &[(&str, &str)] = &[("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
@@ -294,7 +294,7 @@ fn request_over_the_symbol_limit_is_rejected() {
         symbols_max: 10,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let mut message = Vec::new();
     (0..11).for_each(|_| put_bytes(&mut message, 4, b""));
     refused(&fixture.v2(&message), 400, "limit of 10 symbols");
@@ -319,7 +319,7 @@ fn request_over_the_in_flight_memory_limit_is_503() {
         in_flight_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let labels: &[(&str, &str)] = &[("__name__", "up"), ("long", &"x".repeat(2_000))];
     for version in [V1, V2] {
         let response = fixture.write(request(

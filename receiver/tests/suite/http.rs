@@ -8,7 +8,7 @@ use futures::{StreamExt, future::BoxFuture, stream};
 use http::StatusCode;
 use http_body_util::BodyExt;
 use model::{
-    push::{Push, PushError, WriteBatch, WriteOutcome, memory::MemoryTaker},
+    push::{Push, PushError, WriteBatch, WriteOutcome, memory::MemorySink},
     time::Timestamp,
 };
 use prometheus_client::registry::Registry;
@@ -132,7 +132,7 @@ async fn oversized_body_is_400_with_or_without_content_length() {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let pieces = stream::repeat_with(|| Ok::<_, io::Error>(Bytes::from(vec![0u8; 100]))).take(11);
     let mut v2 = post("/api/v1/write", Body::from_stream(pieces));
     v2.headers_mut().insert("content-type", V2.parse().unwrap());
@@ -160,7 +160,7 @@ async fn stalled_body_times_out_with_503() {
         body_timeout: Duration::from_millis(50),
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let piece = Ok::<_, io::Error>(Bytes::from_static(b"\x10"));
     let endless = Body::from_stream(stream::iter([piece]).chain(stream::pending()));
     let response = send(&fixture, post("/api/v1/write", endless)).await;
@@ -191,7 +191,7 @@ async fn concurrent_bodies_share_the_in_flight_limit() {
         in_flight_bytes_max: 10_000,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let router = receiver::api::http::routes(fixture.receiver.clone());
     let piece = Ok::<_, io::Error>(Bytes::from(vec![0u8; 9_950]));
     let waiting = post(
@@ -288,7 +288,7 @@ async fn oversized_body_gets_a_response_instead_of_a_reset() {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let large = vec![0u8; 8 << 20];
     let head = format!(
         "POST /api/v1/write HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-encoding: snappy\r\ncontent-length: {}\r\n\r\n",

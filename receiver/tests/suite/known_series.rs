@@ -4,7 +4,7 @@ use crate::common::*;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use model::label::Labels;
-use model::push::memory::MemoryTaker;
+use model::push::memory::MemorySink;
 use model::push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
@@ -283,7 +283,7 @@ fn all_samples_are_stored_when_the_cache_is_too_small() {
         spellings_max: 20,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     for round in 0..6 {
         assert_eq!(fixture.v1(&scrape(0..50, NOW + round)).status, 204);
         assert_eq!(fixture.v1(&scrape(0..5, NOW + 100 + round)).status, 204);
@@ -294,14 +294,14 @@ fn all_samples_are_stored_when_the_cache_is_too_small() {
 
 #[test]
 fn large_request_is_pushed_in_bounded_slices() {
-    struct SizeRecorder(MemoryTaker, Mutex<Vec<usize>>);
+    struct SizeRecorder(MemorySink, Mutex<Vec<usize>>);
     impl Push for SizeRecorder {
         fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             self.1.lock().push(batch.floats.len());
             self.0.push(batch, at)
         }
     }
-    let sink = Arc::new(SizeRecorder(MemoryTaker::new(), Mutex::default()));
+    let sink = Arc::new(SizeRecorder(MemorySink::new(), Mutex::default()));
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
@@ -320,7 +320,7 @@ fn large_request_is_pushed_in_bounded_slices() {
 
 #[test]
 fn only_the_first_push_of_a_series_carries_labels() {
-    struct LabelRecorder(MemoryTaker, Mutex<Vec<bool>>);
+    struct LabelRecorder(MemorySink, Mutex<Vec<bool>>);
     impl Push for LabelRecorder {
         fn push<'a>(&'a self, batch: &'a WriteBatch, at: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
             self.1
@@ -329,7 +329,7 @@ fn only_the_first_push_of_a_series_carries_labels() {
             self.0.push(batch, at)
         }
     }
-    let sink = Arc::new(LabelRecorder(MemoryTaker::new(), Mutex::default()));
+    let sink = Arc::new(LabelRecorder(MemorySink::new(), Mutex::default()));
     let receiver = Receiver::new(
         env(),
         ReceiverSettings::default(),
@@ -371,7 +371,7 @@ fn concurrent_senders_lose_and_misroute_no_samples() {
         spellings_max: 150,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     std::thread::scope(|scope| {
         for sender in 0..4 {
             let fixture = &fixture;
@@ -427,7 +427,7 @@ proptest! {
     /// Holds for any order, protocol version and label encoding, and across sink restarts and cache eviction.
     #[test]
     fn every_sample_lands_in_its_own_series(requests in prop::collection::vec(sent(), 1..12), spellings_max in 2usize..100) {
-        let fixture = Fixture::new(ReceiverSettings { spellings_max, ..ReceiverSettings::default() }, MemoryTaker::new());
+        let fixture = Fixture::new(ReceiverSettings { spellings_max, ..ReceiverSettings::default() }, MemorySink::new());
         let mut expected: BTreeMap<usize, BTreeMap<Timestamp, f64>> = BTreeMap::new();
         let mut at = NOW - 1_000_000;
         for sent in requests {

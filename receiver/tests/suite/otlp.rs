@@ -8,7 +8,7 @@ use http_body_util::BodyExt as _;
 use model::{
     push::{
         PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome,
-        memory::{MemoryTaker, Stored},
+        memory::{MemorySink, Stored},
     },
     sample::FloatSample,
     tenant::Tenant,
@@ -27,7 +27,7 @@ use std::{
 use tower::ServiceExt as _;
 
 /// Nodes that share one store and each coordinate everything, as after a failover.
-struct Shared(Arc<MemoryTaker>, Weak<Receiver>);
+struct Shared(Arc<MemorySink>, Weak<Receiver>);
 
 impl DeltaRing for Shared {
     fn generation(&self) -> (u64, bool) {
@@ -77,7 +77,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 fn fixture() -> Fixture {
     let fixture = Fixture::new(
         ReceiverSettings::default(),
-        MemoryTaker::new().with_out_of_order_window(3_600_000),
+        MemorySink::new().with_out_of_order_window(3_600_000),
     );
     let mut options = Options::default();
     options.delta = Delta::Cumulative;
@@ -309,7 +309,7 @@ fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::new());
+    let fixture = Fixture::new(settings, MemorySink::new());
     let grpc = |body| {
         block_on(post(&fixture, receiver::api::otlp::GRPC_PATH, "application/grpc", body))
             .0

@@ -6,7 +6,7 @@ use cluster::limits::Limits;
 use futures::{executor::block_on, future::BoxFuture};
 use model::{
     label::Labels,
-    push::{Push, PushError, WriteBatch, WriteOutcome, memory::MemoryTaker},
+    push::{Push, PushError, WriteBatch, WriteOutcome, memory::MemorySink},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -25,17 +25,17 @@ use std::sync::Arc;
 const SERIES: usize = 80_000;
 
 /// An action to run during a push.
-type Event = Box<dyn FnOnce(&MemoryTaker) + Send>;
+type Event = Box<dyn FnOnce(&MemorySink) + Send>;
 
 /// A sink that runs the action given to [`HookedSink::during_next`] during its next push.
 #[derive(Default)]
 struct HookedSink {
-    sink: MemoryTaker,
+    sink: MemorySink,
     event: Mutex<Option<Event>>,
 }
 
 impl HookedSink {
-    fn during_next(&self, event: impl FnOnce(&MemoryTaker) + Send + 'static) {
+    fn during_next(&self, event: impl FnOnce(&MemorySink) + Send + 'static) {
         *self.event.lock() = Some(Box::new(event));
     }
 }
@@ -76,7 +76,7 @@ fn send(receiver: &Receiver, at: Timestamp) -> WriteResponse {
 }
 
 /// Returns the sample counts of the first and the last series, with or without the `pod` label.
-fn first_and_last(sink: &MemoryTaker, with_pod: bool) -> [usize; 2] {
+fn first_and_last(sink: &MemorySink, with_pod: bool) -> [usize; 2] {
     [0, SERIES - 1].map(|number| {
         let name = format!("m{number}");
         let mut pairs = vec![("__name__", name.as_str())];

@@ -8,7 +8,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span};
 use model::label::Labels;
 use model::metadata::{Metadata, MetricType};
 use model::push::PushError;
-use model::push::memory::{MemoryTaker, Stored};
+use model::push::memory::{MemorySink, Stored};
 use model::sample::{Exemplar, HistogramSample, STALE_NAN_BITS};
 use model::tenant::Tenant;
 use proto::compression::snappy;
@@ -282,7 +282,7 @@ fn conflicting_value_is_400_with_the_prometheus_error_text() {
 fn out_of_order_sample_is_400_and_the_rest_stored() {
     let fixture = Fixture::new(
         ReceiverSettings::default(),
-        MemoryTaker::new().with_out_of_order_window(0),
+        MemorySink::new().with_out_of_order_window(0),
     );
     let response = fixture.v1(&v1_floats(&[
         (UP, &[(NOW, 1.0), (NOW - 1, 2.0), (NOW + 1, 3.0)]),

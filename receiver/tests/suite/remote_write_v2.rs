@@ -8,7 +8,7 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span};
 use model::label::Labels;
 use model::metadata::{Metadata, MetricType};
 use model::push::PushError;
-use model::push::memory::{MemoryTaker, Stored};
+use model::push::memory::{MemorySink, Stored};
 use model::sample::{Exemplar, FloatSample, HistogramSample, STALE_NAN_BITS};
 use model::tenant::Tenant;
 use proto::compression::snappy;
@@ -130,7 +130,7 @@ fn a_duplicate_counts_as_written() {
 fn a_partial_write_is_400_with_the_counts_of_what_was_stored() {
     let fixture = Fixture::new(
         ReceiverSettings::default(),
-        MemoryTaker::new().with_out_of_order_window(0),
+        MemorySink::new().with_out_of_order_window(0),
     );
     check(&fixture.v2(&floats(&[(UP, &[(NOW, 1.0)])])), 204, [1, 0, 0]);
     let message = floats(&[

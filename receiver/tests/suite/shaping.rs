@@ -2,7 +2,7 @@
 
 use crate::common::{Fixture, NOW, V1, float, request, v1_floats};
 use cluster::limits::Limits;
-use model::{metadata::Metadata, push::memory::MemoryTaker, sample::FloatSample, tenant::Tenant};
+use model::{metadata::Metadata, push::memory::MemorySink, sample::FloatSample, tenant::Tenant};
 use proto::{
     compression::snappy,
     remote_write::encode::{Points, V2Encoder},
@@ -210,7 +210,7 @@ fn request_over_the_series_limit_is_rejected() {
 
 #[test]
 fn rate_limited_tenant_does_not_block_others_in_the_same_request() {
-    let fixture = Fixture::new(ReceiverSettings::default(), MemoryTaker::new());
+    let fixture = Fixture::new(ReceiverSettings::default(), MemorySink::new());
     fixture.receiver.set_rewrite_rules(RewriteRules {
         tenant_label: Some("team".to_owned()),
         ..RewriteRules::default()

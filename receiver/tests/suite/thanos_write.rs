@@ -10,7 +10,7 @@ use model::env::testing::{TestClock, TestSpawn};
 use model::{
     env::Env,
     label::Labels,
-    push::{Push, PushError, SeriesId, WriteBatch, memory::MemoryTaker},
+    push::{Push, PushError, SeriesId, WriteBatch, memory::MemorySink},
     sample::FloatSample,
     tenant::Tenant,
     time::Timestamp,
@@ -34,13 +34,13 @@ use wire::{TenantSeries, Thanos, WriteRequest, send, send_snappy, series};
 /// A Narthex node. Already replicated writes go to `local`, all others to `ring`.
 struct NarthexNode {
     address: SocketAddr,
-    local: Arc<MemoryTaker>,
+    local: Arc<MemorySink>,
     ring: Fixture,
 }
 
 async fn narthex() -> NarthexNode {
     let ring = Fixture::default();
-    let local = Arc::new(MemoryTaker::new());
+    let local = Arc::new(MemorySink::new());
     let for_replicas = ring.receiver.for_replicas(local.clone());
     let take = receiver::api::thanos::write_handler(ring.receiver.clone(), for_replicas);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -56,7 +56,7 @@ async fn narthex() -> NarthexNode {
     NarthexNode { address, local, ring }
 }
 
-fn stored(sink: &MemoryTaker, tenant: &str, name: &str) -> usize {
+fn stored(sink: &MemorySink, tenant: &str, name: &str) -> usize {
     let labels = Labels::new([("__name__", name), ("job", "x")]).unwrap();
     let series = sink.series(&Tenant::new(tenant).unwrap(), &labels);
     series.map_or(0, |series| series.samples.len())
@@ -185,7 +185,7 @@ async fn fleet(copies: usize, with_us: bool) -> Fleet {
     };
     let mut registry = Registry::default();
     let connect = Arc::new(GrpcConnect::new(env.clone(), Security::default(), &mut registry));
-    let local = Arc::new(MemoryTaker::new());
+    let local = Arc::new(MemorySink::new());
     let replicator = Replicator::new(env, local, connect, 10_000, &mut registry);
     replicator.follow(Arc::clone(&placement), own.map(|own| own as u16));
     Fleet {

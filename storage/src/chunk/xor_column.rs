@@ -12,7 +12,7 @@ use super::{
 };
 use crate::cursor::Cursor;
 use model::{
-    cpu::on_this,
+    cpu::with_cpu_features,
     sample::SampleBuffer,
     time::{TimeRange, Timestamp},
 };
@@ -192,7 +192,7 @@ fn decode_into(
         }
         let slots = (&mut timestamps[taken..], &mut values[taken..]);
         let (left, over);
-        (state, left, over) = on_this(
+        (state, left, over) = with_cpu_features(
             #[inline(always)]
             || match copied == PAGE_BYTES {
                 true => decode_page::<false>(state, page, slots, newest),

@@ -295,6 +295,6 @@ mod tests {
             (skipped_by(&request, "A"), skipped_by(&request, "C")),
             (spans.to_vec(), vec![])
         );
-        assert!(request.asks_bucket_block("A") && request.asks_block(""));
+        assert!(request.includes_bucket_block("A") && request.includes_block(""));
     }
 }

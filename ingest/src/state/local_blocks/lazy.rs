@@ -133,7 +133,7 @@ impl OpenBlocks {
 #[derive(Clone)]
 pub(crate) struct LazyBlock {
     shared: Arc<Shared>,
-    /// See [`Block::bearing_damage`].
+    /// See [`Block::tolerating_damage`].
     bears_damage: bool,
 }
 
@@ -212,13 +212,13 @@ impl LazyBlock {
             .open()
             .map_err(|error| SelectError::Unavailable(format!("open local block {}: {error}", self.meta().ulid)))?;
         Ok(match self.bears_damage {
-            true => block.bearing_damage(),
+            true => block.tolerating_damage(),
             false => block,
         })
     }
 
-    /// See [`Block::bearing_damage`].
-    pub(super) fn bearing_damage(&self) -> Self {
+    /// See [`Block::tolerating_damage`].
+    pub(super) fn tolerating_damage(&self) -> Self {
         Self {
             bears_damage: true,
             ..self.clone()
@@ -233,7 +233,11 @@ impl LazyBlock {
 
     /// Records damage.
     pub(super) fn suspect(&self, reason: &str) {
-        self.shared.open.lock().iter().for_each(|block| block.suspect(&reason));
+        self.shared
+            .open
+            .lock()
+            .iter()
+            .for_each(|block| block.mark_damaged(&reason));
         self.shared.damaged.store(true, Relaxed);
     }
 

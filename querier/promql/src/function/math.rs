@@ -1,7 +1,7 @@
 //! Mathematical functions on floats, matching Go's `math` package where results could differ.
 
 use crate::ast::Function;
-use model::{cpu::on_this, time::Date};
+use model::{cpu::with_cpu_features, time::Date};
 
 /// Returns the implementation of `function` if it maps one float to another.
 pub(crate) fn unary_function(function: Function) -> Option<fn(f64) -> f64> {
@@ -152,7 +152,7 @@ fn flipped(bits: i64) -> i64 {
 
 /// Returns the sort keys of `values` at two equal or adjacent positions in sorted order.
 fn keys_at(values: &[f64], [lower, upper]: [usize; 2]) -> [i64; 2] {
-    on_this(
+    with_cpu_features(
         #[inline(always)]
         || match values.len() {
             ..=8 => keys_by_rank::<8>(values, [lower, upper]),

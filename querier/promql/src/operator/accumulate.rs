@@ -13,7 +13,7 @@ use crate::{
 };
 use hashbrown::{HashMap, hash_map::Entry};
 use model::{
-    cpu::on_this,
+    cpu::with_cpu_features,
     histogram::{Histogram, arithmetic::IncompatibleSchemas, compensated::kahan_add},
     label::Labels,
 };
@@ -95,7 +95,7 @@ impl Accumulator {
     /// Adds the floats of a series.
     pub(super) fn add_floats(&mut self, cells: &Cells) {
         match self {
-            Self::Sum(totals, sums) => on_this(
+            Self::Sum(totals, sums) => with_cpu_features(
                 #[inline(always)]
                 || sums.add(cells, &mut totals.seen),
             ),
@@ -109,7 +109,7 @@ impl Accumulator {
                     }
                 }
             }
-            Self::Count(counts, _) => on_this(
+            Self::Count(counts, _) => with_cpu_features(
                 #[inline(always)]
                 || cells.count_into(counts),
             ),
@@ -139,7 +139,7 @@ impl Accumulator {
         match (self, other) {
             (Self::Sum(totals, sums), Self::Sum(others, more)) => {
                 totals.merge_seen(others);
-                on_this(
+                with_cpu_features(
                     #[inline(always)]
                     || sums.join(more),
                 );

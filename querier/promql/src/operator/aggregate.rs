@@ -24,7 +24,7 @@ use crate::{
     plan::{Aggregate, Grid, Instant, Kind, Yield},
     query::{QueryError, SAMPLE_BYTES},
 };
-use model::{cpu::give_way_at_times, label::Labels, select::Series};
+use model::{cpu::yield_in_loop, label::Labels, select::Series};
 use std::sync::Arc;
 
 /// Returns how many series to evaluate per batch. Small batches do not pay for waking threads, and large ones fall out
@@ -234,7 +234,7 @@ impl Evaluator<'_> {
 /// metric, so none collide.
 fn names_do_not_matter<'l>(aggregate: &Aggregate, labels: impl Iterator<Item = &'l Labels> + Clone) -> bool {
     let by_name = !aggregate.without && aggregate.grouping.iter().any(|name| is_metadata(name));
-    let pairs = labels.clone().zip(labels.skip(1)).inspect(|_| give_way_at_times());
+    let pairs = labels.clone().zip(labels.skip(1)).inspect(|_| yield_in_loop());
     !by_name && pairs.into_iter().all(|(one, other)| metadata(one).eq(metadata(other)))
 }
 
@@ -342,7 +342,7 @@ impl Accumulation {
     /// Merges in a thread's partial result.
     fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
         for (group_index, share) in part.take_shares() {
-            give_way_at_times();
+            yield_in_loop();
             match (share, &mut self.groups[group_index].total) {
                 (Share::Series(cells), _) => self.total(group_index)?.add_floats(&cells),
                 (Share::Several(several), Some(total)) => total.join(&several),
@@ -422,7 +422,7 @@ impl Accumulation {
             ..
         } = self;
         let column = |(labels, group): (Labels, Group)| {
-            give_way_at_times();
+            yield_in_loop();
             let cells = group.total?.finish(&mut |note| notes.add(note, span));
             (!cells.is_empty()).then_some(Column {
                 labels,

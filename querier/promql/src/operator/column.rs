@@ -8,7 +8,7 @@
 use crate::{operator::budget::Charge, query::QueryError, value::Point};
 use hashbrown::{HashMap, hash_map::Entry};
 use model::{
-    cpu::on_this,
+    cpu::with_cpu_features,
     histogram::Histogram,
     label::{Labels, METRIC_NAME},
     quota::Hold,
@@ -249,7 +249,7 @@ impl Cells {
     /// Keeps the floats for which `keep` returns true. The cells must contain no histograms.
     pub(crate) fn retain_floats(&mut self, keep: impl Fn(usize, f64) -> bool) {
         let absent = f64::from_bits(ABSENT);
-        on_this(
+        with_cpu_features(
             #[inline(always)]
             || {
                 for (step, value) in (self.first..).zip(&mut self.values) {
@@ -302,7 +302,7 @@ impl Cells {
     /// Returns the number of samples that the cells count as; see [`histogram_samples`].
     pub(crate) fn samples(&self) -> usize {
         if self.histograms.is_empty() {
-            return on_this(
+            return with_cpu_features(
                 #[inline(always)]
                 || self.values.iter().filter(|value| value.to_bits() != ABSENT).count(),
             );

@@ -17,7 +17,7 @@ use crate::{
     value::{MatrixSeries, Point, Value, VectorSample},
 };
 use hashbrown::HashSet;
-use model::{cpu::give_way_at_times, histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
+use model::{cpu::yield_in_loop, histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
 use std::sync::Arc;
 
 type TimedHistogram = (Timestamp, Arc<Histogram>);
@@ -125,7 +125,7 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     let mut series: Vec<MatrixSeries> = columns
         .into_iter()
         .map(|column| {
-            give_way_at_times();
+            yield_in_loop();
             let mut series = MatrixSeries {
                 labels: column.labels,
                 ..MatrixSeries::default()

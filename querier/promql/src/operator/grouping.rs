@@ -7,7 +7,7 @@ use crate::{
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 use model::{
-    cpu::give_way_at_times,
+    cpu::yield_in_loop,
     label::{Labels, METRIC_NAME},
 };
 use smallvec::SmallVec;
@@ -101,7 +101,7 @@ impl GroupFinder {
             }
             return 0;
         }
-        give_way_at_times();
+        yield_in_loop();
         let key_labels = || {
             labels
                 .iter()

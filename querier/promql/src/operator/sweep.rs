@@ -14,7 +14,7 @@ use crate::{
     operator::column::Cells,
     plan::{Grid, Shift},
 };
-use model::{cpu::on_this, time::Timestamp};
+use model::{cpu::with_cpu_features, time::Timestamp};
 use std::ops::Range;
 
 /// Maximum number of timestamps cached for comparison with the next series.
@@ -163,7 +163,7 @@ impl WindowCache {
         };
         let mut cells = Cells::with_capacity(windows);
         match spec.sweep {
-            Sweep::Extrapolated(rate_kind) => on_this(
+            Sweep::Extrapolated(rate_kind) => with_cpu_features(
                 #[inline(always)]
                 || self.extrapolate(series, rate_kind, spec, &mut cells),
             ),
@@ -291,7 +291,7 @@ impl WindowCache {
             return cells;
         };
         let resets = match rate_kind.counter {
-            true => on_this(
+            true => with_cpu_features(
                 #[inline(always)]
                 || resets(values),
             ),

@@ -79,7 +79,7 @@ pub(super) fn serve(deletions: &Arc<Deletions>) {
 impl Deletions {
     pub(super) async fn send(&self, address: &str, message: &Message, timeout: Duration) -> Result<Outcome, String> {
         let bytes = message.encode()?.into();
-        let call = async { self.client.ask(address, Topic::Deletion, bytes).await.map_err(text) };
+        let call = async { self.client.request(address, Topic::Deletion, bytes).await.map_err(text) };
         match self.within(timeout, call).await {
             Ok(response) => serde_json::from_slice(&response).map_err(text),
             Err(reason) if reason.starts_with("missing field `tenant`") => Err("it runs an earlier release".to_owned()),

@@ -22,7 +22,7 @@ use model::{
 use parking_lot::{Mutex, RwLock};
 use proto::{
     grpc::{
-        push_client::{Lives, PushClient},
+        push_client::{PushClient, SessionEpochs},
         security::Security,
         thanos_write::{WriteClient, WriteRefusal, write_request},
     },
@@ -100,19 +100,19 @@ impl Peer for MixedPeer {
     fn life(&self) -> u32 {
         match self.client.is_foreign() {
             true => self.thanos.labels.lock().epoch,
-            false => self.client.life(),
+            false => self.client.epoch(),
         }
     }
 
     fn patience(&self) -> Duration {
         match self.client.is_foreign() {
             true => HEDGE_DELAY,
-            false => self.client.patience(),
+            false => self.client.hedge_delay(),
         }
     }
 
     fn is_late(&self) -> bool {
-        !self.client.is_foreign() && self.client.is_late()
+        !self.client.is_foreign() && self.client.is_slow()
     }
 
     fn process(&self) -> Option<u64> {
@@ -134,7 +134,7 @@ pub(super) struct ThanosPeer {
     address: String,
     client: WriteClient,
     clock: Arc<dyn Clock>,
-    session_epochs: Arc<Lives>,
+    session_epochs: Arc<SessionEpochs>,
     placement: Arc<RwLock<Option<Arc<Placement>>>>,
     labels: Mutex<StoredLabels>,
     /// The memory charged for `labels`.
@@ -158,7 +158,7 @@ impl ThanosPeer {
         address: &str,
         security: &Security,
         env: &Env,
-        session_epochs: &Arc<Lives>,
+        session_epochs: &Arc<SessionEpochs>,
         placement: &Arc<RwLock<Option<Arc<Placement>>>>,
     ) -> Result<Self, String> {
         let labels = StoredLabels {
@@ -226,7 +226,7 @@ impl ThanosPeer {
                     Some(Labels::clone(labels))
                 }
                 SeriesId::Known(number) => {
-                    let is_current = PushClient::life_of(*number) == known.epoch;
+                    let is_current = PushClient::epoch_of(*number) == known.epoch;
                     let entry = known.series.get(number.0 as u32 as usize).filter(|_| is_current);
                     let labels = entry
                         .filter(|(tenant, _)| *tenant == batch.tenant)

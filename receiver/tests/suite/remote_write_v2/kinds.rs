@@ -328,7 +328,7 @@ fn type_and_unit_become_labels_when_enabled() {
         type_and_unit_labels: true,
         ..ReceiverSettings::default()
     };
-    let fixture = Fixture::new(settings, MemoryTaker::default());
+    let fixture = Fixture::new(settings, MemorySink::default());
     let send = |kind, unit: &str, at| {
         let metadata = Metadata {
             kind,

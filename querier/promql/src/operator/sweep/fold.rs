@@ -6,7 +6,7 @@
 
 use super::Run;
 use crate::{function::over_time::Mean, operator::column::Cells};
-use model::{cpu::on_this, histogram::compensated::kahan_add};
+use model::{cpu::with_cpu_features, histogram::compensated::kahan_add};
 
 /// The aggregate to compute for each window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,12 +81,12 @@ impl Samples<'_> {
     /// Adds each window's samples from index `first` on to its sum. Returns the Kahan compensation terms.
     fn accumulate(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
         if self.stride > 1 && self.count >= GROUP && self.width >= 4 * GROUP {
-            return on_this(
+            return with_cpu_features(
                 #[inline(always)]
                 || self.accumulate_wide(first, sums),
             );
         }
-        on_this(
+        with_cpu_features(
             #[inline(always)]
             || {
                 let (mut errors, mut gathered) = ([0.0; TILE], [0.0; TILE]);
