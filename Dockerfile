@@ -1,6 +1,6 @@
-# The image of narthex: the binary, the libraries it is linked to, certificates, and nothing else; no shell, not root.
+# The Narthex image: the binary, its libraries and root certificates. It has no shell and does not run as root.
 #   docker build -t narthex --build-arg NARTHEX_COMMIT=$(git rev-parse --short=10 HEAD) .
-# The build needs 2 GB of memory and some minutes.
+# The build needs 2 GB of memory, and about 20 minutes on two cores.
 FROM node:20-bookworm-slim AS ui
 WORKDIR /ui
 COPY querier/ui .
@@ -24,7 +24,7 @@ FROM scratch
 COPY --from=build --chown=65532:65532 /image /
 USER 65532:65532
 WORKDIR /data
-# In a container loopback is nobody: it listens on all addresses. Publish its ports only where you trust the network.
+# Loopback is unreachable from outside a container, so Narthex listens on all addresses. Publish the ports only to a trusted network.
 ENV NARTHEX_DATA_DIR=/data \
     NARTHEX_HTTP_ADDRESS=0.0.0.0:10902 \
     NARTHEX_GRPC_ADDRESS=0.0.0.0:10901

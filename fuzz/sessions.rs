@@ -1,6 +1,7 @@
 //! Fuzzes the messages of read sessions, decoding them as far as the querier and the serving process do.
 
-use crate::{packed, samples};
+use super::packed;
+use crate::samples;
 use bytes::Bytes;
 use futures::{executor::block_on, future::BoxFuture};
 use model::{

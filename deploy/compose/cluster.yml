@@ -14,7 +14,7 @@ x-narthex: &narthex
 x-receive: &receive-environment
   NARTHEX_OBJSTORE_CONFIG_FILE: /etc/narthex/bucket.yml
   NARTHEX_CLUSTER_REPLICATION_FACTOR: "3"
-  # The same for all: the first founds the ring when none of the others has one, and joins like them if it ever loses its disk.
+  # The first receiver bootstraps the ring if no other has one. After losing its disk, it joins like the others.
   NARTHEX_CLUSTER_JOIN: receive-1:10901,receive-2:10901,receive-3:10901
   # The receivers share the rule groups.
   NARTHEX_RULE_FILE: /etc/narthex/rules.yml

@@ -7,15 +7,21 @@ mod thanos {
     pub(crate) mod series;
     mod message;
 }
-#[path = "../../querier/src/fanout/pushdown/worker/packed.rs"]
-mod packed;
+// The items of `packed` are visible only within `crate::fanout`.
+#[path = "../.."]
+mod fanout {
+    #[allow(dead_code, reason = "the querier uses more of it")]
+    #[path = "querier/src/fanout/pushdown/worker/packed.rs"]
+    mod packed;
+    #[path = "fuzz/sessions.rs"]
+    pub(crate) mod sessions;
+}
 #[path = "../samples.rs"]
 mod samples;
 #[path = "../seeds.rs"]
 mod seeds;
-#[path = "../sessions.rs"]
-mod sessions;
 
+use fanout::sessions;
 use model::push::{WriteBatch, WriteOutcome};
 use proto::{
     grpc::thanos_write::{RemoteWrite, write_request},

@@ -1,4 +1,4 @@
-# One of a pair: both scrape the same, and the querier shows their series once, without the label replica.
+# One of an HA pair: both scrape the same targets, and the querier returns each series once, without the label `replica`.
 global:
   scrape_interval: 5s
   external_labels: {cluster: demo, replica: a}
@@ -16,7 +16,7 @@ scrape_configs:
   - job_name: node
     static_configs: [{targets: ["node-exporter:9100"]}]
 
-# Any receiver takes any sample. Here each Prometheus has its own; with a load balancer before all three neither waits for one of them.
+# Any receiver accepts any sample. Each Prometheus uses a fixed one here; a load balancer over all three avoids waiting for a failed one.
 remote_write:
   - name: narthex
     url: http://receive-1:10902/api/v1/write
