@@ -18,7 +18,7 @@ use model::{
 };
 use parking_lot::RwLock;
 use proto::thanos::ROSTER_KEY;
-use querier::{EndpointSet, Fanout, Spare, fanout::Unqueried};
+use querier::{EndpointSet, FailureTolerance, Fanout, fanout::Unqueried};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -121,7 +121,7 @@ impl SelectTenants for Served {
             return self.own.tenant_at(tenant, resolution);
         };
         let failing = Fanout::new(Vec::new());
-        failing.set_lack(Some(reason));
+        failing.set_incomplete_reason(Some(reason));
         failing.tenant(tenant)
     }
 
@@ -131,7 +131,11 @@ impl SelectTenants for Served {
 }
 
 /// Returns how many members of a consensus ring may fail while every sample stays readable.
-fn tolerance_of(document: &Document, is_under_replication_repaired: bool, restored_until: Option<Timestamp>) -> Spare {
+fn tolerance_of(
+    document: &Document,
+    is_under_replication_repaired: bool,
+    restored_until: Option<Timestamp>,
+) -> FailureTolerance {
     let thin = document.thin.filter(|_| !is_under_replication_repaired);
     let thin = thin.map(|thin| (thin.until_ms, document.tolerated_failures_since(i64::MIN) as usize));
     let restored = restored_until.map(|until| {
@@ -140,7 +144,7 @@ fn tolerance_of(document: &Document, is_under_replication_repaired: bool, restor
             0,
         )
     });
-    Spare {
+    FailureTolerance {
         now: document.tolerated_failures_since(i64::MAX) as usize,
         thin: restored.or(thin),
     }
@@ -148,10 +152,10 @@ fn tolerance_of(document: &Document, is_under_replication_repaired: bool, restor
 
 /// Returns how many members of a file-defined ring may fail. Samples before `under_replicated_until` may be on one
 /// member only.
-fn tolerance_of_file(members: usize, factor: usize, under_replicated_until: Timestamp) -> Spare {
+fn tolerance_of_file(members: usize, factor: usize, under_replicated_until: Timestamp) -> FailureTolerance {
     // With fewer members than the replication factor, any member may hold the only copy of a sample.
     let now = if members < factor { 0 } else { factor - (factor / 2 + 1) };
-    Spare {
+    FailureTolerance {
         now,
         thin: Some((under_replicated_until, 0)),
     }
@@ -171,10 +175,10 @@ impl Ring {
         // Read first and cleared last, so that no query runs without both the members and the warning.
         let unknown_ring_warning = self.unknown_ring_warning();
         let (others, tolerance) = self.members(fetched);
-        fanout.set_replicas_spare(tolerance);
+        fanout.set_failure_tolerance(tolerance);
         self.set_zones(fanout, fetched);
         set.update(&others);
-        fanout.set_lack(unknown_ring_warning);
+        fanout.set_incomplete_reason(unknown_ring_warning);
         others.len() + usize::from(matches!(self, Ring::Own(_)))
     }
 
@@ -271,7 +275,7 @@ impl Ring {
     }
 
     /// Returns the addresses of the other readable members, and how many of all members may fail.
-    fn members(&self, fetched: &Fetched) -> (BTreeSet<String>, Spare) {
+    fn members(&self, fetched: &Fetched) -> (BTreeSet<String>, FailureTolerance) {
         let membership = match self {
             Ring::Own(membership) => membership,
             Ring::Other(follower) => {
