@@ -32,15 +32,15 @@ use clap::{Parser, ValueEnum};
 use indicatif::ProgressBar;
 use std::{net::SocketAddr, path::PathBuf, sync::atomic::AtomicBool, time::Duration};
 
-/// Writes samples to a remote write endpoint, measures the server, and proves what it kept.
+/// Writes samples to a remote write endpoint, measures the server, and verifies what it stored.
 #[derive(Parser)]
 #[command(name = "loadtest", version)]
 pub enum Command {
-    /// Write a population of series, scrape after scrape.
+    /// Write generated series, one scrape at a time.
     Write(Box<WriteArguments>),
-    /// Run dashboard queries over such a population and measure their cost, or their latency at a fixed rate.
+    /// Run dashboard queries over those series and measure their cost, or their latency at a fixed rate.
     Query(QueryArguments),
-    /// Read everything in a ledger back and compare.
+    /// Read back every sample in a ledger and compare.
     Verify(VerifyArguments),
     /// Measure Narthex and its installed peers side by side.
     Compare(Box<CompareArguments>),
@@ -49,7 +49,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command; `false` when it ran and found the server wanting.
+    /// Runs the command. Returns `false` if the server rejected, lost or altered samples.
     pub fn run(self) -> anyhow::Result<bool> {
         match self {
             Command::Write(arguments) => arguments.run(),
@@ -61,7 +61,7 @@ impl Command {
     }
 }
 
-/// What is written, and how it travels.
+/// Options for the generated series and the requests that carry them.
 #[derive(clap::Args)]
 struct LoadArguments {
     /// Number of series.
@@ -79,7 +79,7 @@ struct LoadArguments {
     /// Percentage of each host's scrapes that is 3 to 8 ms late.
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     jitter: f64,
-    /// Senders that scrape the same targets, as a pair of Prometheus does; the series get a label `replica`.
+    /// Number of HA replicas that scrape the same targets; their series get a `replica` label.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     replicas: usize,
     /// Tenants that share the series.
@@ -88,10 +88,10 @@ struct LoadArguments {
     /// Header that carries the tenant.
     #[arg(long, value_name = "NAME", default_value = "THANOS-TENANT")]
     tenant_header: String,
-    /// Percentage of the series that has one more sample in each scrape, which arrives late.
+    /// Percentage of the series that gets an extra, out-of-order sample in each scrape.
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     late: f64,
-    /// Age of the oldest late samples.
+    /// Maximum age of out-of-order samples.
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = parse_duration)]
     late_by: Duration,
     /// Samples per request.
@@ -109,8 +109,8 @@ struct LoadArguments {
     /// Remote write version.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     protocol: u8,
-    /// Compress each body anew as senders do, or once and patch it, which costs the generator little and the server about
-    /// the same.
+    /// Compress every request (standard), or compress once and patch in new samples (patched), which is cheaper for the
+    /// generator and costs the server about the same.
     #[arg(long, value_enum, default_value = "standard")]
     snappy: SnappyArgument,
     /// How long to wait after the last response before measuring the server again.
@@ -135,7 +135,7 @@ pub struct WriteArguments {
     labels: Vec<String>,
     #[command(flatten)]
     load: LoadArguments,
-    /// Timestamp of the first scrape in milliseconds [default: such that the last is now].
+    /// Timestamp of the first scrape in milliseconds [default: chosen so that the last scrape is now].
     #[arg(long)]
     start: Option<i64>,
     /// Samples per second over all connections.
@@ -150,20 +150,20 @@ pub struct WriteArguments {
     /// Maximum retries of a request after a temporary failure.
     #[arg(long, default_value_t = 10)]
     retries: u32,
-    /// Write recognisable samples and record the fate of each in this file, for `loadtest verify`.
+    /// Write verifiable samples and record their acknowledgements in this file, for `loadtest verify`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["churn", "jitter", "replicas", "tenants", "late"])]
     ledger: Option<PathBuf>,
-    /// Process id of the server, to measure what it uses.
+    /// Process id of the server, to measure its resource usage.
     #[arg(long)]
     pid: Option<u32>,
 }
 
-/// A run that ended.
+/// The result of a completed write run.
 struct Driven {
     outcome: Outcome,
-    /// What the server had used before the first request.
+    /// The server's resource usage before the first request.
     server_before: Option<Usage>,
-    /// CPU seconds of this process from then on.
+    /// CPU seconds used by this process since the first request.
     generator_cpu_seconds: f64,
 }
 
@@ -182,7 +182,7 @@ enum OrderArgument {
 /// Arguments of `loadtest query`.
 #[derive(clap::Args)]
 pub struct QueryArguments {
-    /// The server's address; the query API is expected below it.
+    /// Base URL of the server's query API.
     #[arg(long, default_value = "http://127.0.0.1:10902")]
     url: String,
     /// Header on every request, as "NAME: VALUE" (repeatable).
@@ -211,13 +211,13 @@ pub struct QueryArguments {
 /// Arguments of `loadtest verify`.
 #[derive(clap::Args)]
 pub struct VerifyArguments {
-    /// The server's address; the query API is expected below it.
+    /// Base URL of the server's query API.
     #[arg(long, default_value = "http://127.0.0.1:10902")]
     url: String,
     /// Header on every request, as "NAME: VALUE" (repeatable).
     #[arg(long = "header", value_name = "HEADER")]
     headers: Vec<String>,
-    /// The ledger that `loadtest write` made.
+    /// The ledger file written by `loadtest write`.
     #[arg(long, value_name = "FILE")]
     ledger: PathBuf,
     /// Write the result to this file.
@@ -237,7 +237,7 @@ pub struct FloorArguments {
 }
 
 impl LoadArguments {
-    /// A plan that leaves where to and when to the caller.
+    /// Builds a plan for `url` whose scrapes end at `now`.
     fn plan(&self, url: Url, now: i64) -> anyhow::Result<Plan> {
         let step = self.step.as_millis() as i64;
         ensure!(step > 0, "the step between scrapes must be at least 1 ms");
@@ -263,7 +263,7 @@ impl LoadArguments {
         })
     }
 
-    /// Who sends, with `step` between scrapes.
+    /// Builds the simulated fleet, with `step` milliseconds between scrapes.
     fn fleet(&self, step: i64, labels: Vec<(String, String)>) -> anyhow::Result<Fleet> {
         Fleet::new(Shape {
             series: self.series,
@@ -276,13 +276,13 @@ impl LoadArguments {
         .with_jitter(self.jitter / 100.0)
     }
 
-    /// Samples of a whole run, for a progress bar.
+    /// Returns the estimated number of samples in the run, for the progress bar.
     fn samples(&self) -> u64 {
         let scrapes = (self.series * self.replicas) as u64 * self.scrapes;
         scrapes + (scrapes as f64 * self.late / 100.0) as u64
     }
 
-    /// The shape in words.
+    /// Returns a one-line description of the load.
     fn describe(&self) -> String {
         let mut text = format!(
             "{} series × {} scrapes, {} samples per request, {} of each series, {} connections, remote write {}.0",
@@ -468,7 +468,7 @@ fn parse_labels(labels: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     labels.iter().map(pair).collect()
 }
 
-/// Reads `500ms`, `15s`, `5m` or `2h`.
+/// Parses a duration such as `500ms`, `15s`, `5m` or `2h`.
 pub fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     let milliseconds = model::time::parse_duration_setting(text).ok();
     let milliseconds = milliseconds.with_context(|| format!("invalid duration {text:?}; examples: 250ms, 15s, 1h"))?;
@@ -480,7 +480,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_units() {
+    fn durations_require_a_unit() {
         assert_eq!(parse_duration("15s").unwrap(), Duration::from_secs(15));
         assert_eq!(parse_duration("250ms").unwrap(), Duration::from_millis(250));
         assert_eq!(parse_duration("1d").unwrap(), Duration::from_secs(86_400));
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         use clap::CommandFactory;
         Command::command().debug_assert();
     }

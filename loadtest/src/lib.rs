@@ -1,11 +1,11 @@
 //! Load generator, write ledger and side-by-side benchmarks.
 //!
-//! Everything here speaks to servers as their users do: over public HTTP, to processes it starts by their binaries. So
-//! the same code drives Narthex, Prometheus and VictoriaMetrics.
+//! This crate starts servers as processes and uses only their public HTTP APIs, so the same code drives Narthex,
+//! Prometheus and VictoriaMetrics.
 //!
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]
-// A load generator and the tests built on it live in real time with real sockets, threads and processes.
+// The load generator and its tests use real time, sockets, threads and processes.
 #![expect(clippy::disallowed_methods, reason = "this crate measures real servers from outside")]
 
 pub mod workload;

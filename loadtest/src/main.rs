@@ -1,5 +1,5 @@
-//! The command `loadtest`; see [`loadtest::command`]. It exits with 1 when a server broke a promise or a run could not be
-//! done.
+//! The `loadtest` binary; see [`loadtest::command`]. Exits with 1 if the server failed a check or the run could not
+//! complete.
 
 use clap::Parser;
 use loadtest::command::Command;

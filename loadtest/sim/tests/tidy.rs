@@ -1,14 +1,14 @@
-//! Holds the shape of the house: which crate may import which, in what order modules stand, who may know protobuf and files.
+//! Checks the code structure: dependencies between crates, module order, and which crates may use certain libraries.
 //!
-//! The rules are read off manifests and `crate::` paths. Each rule is a function from text to a list of faults, so that it is also
-//! tested on text that breaks it.
+//! The checks read manifests and `crate::` paths. Each maps text to a list of violations, so it can be tested on bad
+//! input.
 
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
 
-/// Our crates: folder, name, and which of ours it may depend on. Doors open downwards only.
+/// The workspace's crates: directory, name, and the workspace crates that each may depend on.
 const HOUSE: &[(&str, &str, &[&str])] = &[
     ("proto/model", "model", &[]),
     ("proto", "proto", &["model"]),
@@ -62,7 +62,7 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
     ("loadtest/sim", "sim", &["model", "node"]),
 ];
 
-/// Libraries that only some crates may know, and why.
+/// Restricted libraries: name, the crates that may use it, and the reason.
 const RESERVED: &[(&str, &[&str], &str)] = &[
     ("prost", &["proto", "formats"], "only the wire formats know protobuf"),
     (
@@ -81,7 +81,7 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ("clap", &["node", "loadtest"], "only binaries read the command line"),
 ];
 
-/// Names that become a drawer for everything.
+/// Forbidden crate names, which attract unrelated code.
 const DRAWERS: &[&str] = &["common", "util", "utils", "core", "base", "helpers", "misc", "shared"];
 
 fn root() -> PathBuf {
@@ -92,7 +92,7 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
 }
 
-/// Names below `[dependencies]` in a manifest; those of tests do not count.
+/// Returns the names under `[dependencies]` in a manifest; dev-dependencies are ignored.
 fn dependencies(manifest: &str) -> Vec<&str> {
     let inside = manifest
         .split("\n[")
@@ -134,7 +134,7 @@ fn crates_depend_downwards_only() {
 }
 
 #[test]
-fn the_list_of_crates_is_complete() {
+fn crate_list_matches_workspace_members() {
     let manifest = read(&root().join("Cargo.toml"));
     let members = manifest
         .split_once("members = [")
@@ -155,7 +155,7 @@ fn the_list_of_crates_is_complete() {
     }
 }
 
-/// Modules that `lib.rs` declares, in its order.
+/// Returns the modules that `lib.rs` declares, in order.
 fn modules(lib: &str) -> Vec<&str> {
     let declared = lib.lines().filter_map(|line| {
         line.trim_start_matches("pub(crate) ")
@@ -165,7 +165,7 @@ fn modules(lib: &str) -> Vec<&str> {
     declared.filter_map(|rest| rest.strip_suffix(';')).collect()
 }
 
-/// Top-level modules that a file of `module` names by `crate::…` although they stand below it in `lib.rs`.
+/// Returns a violation for each `crate::` path in `text` to a module that `lib.rs` declares after `module`.
 fn order_faults(order: &[&str], module: &str, text: &str) -> Vec<String> {
     let place = |name: &str| order.iter().position(|module| *module == name);
     let Some(own) = place(module) else { return Vec::new() };
@@ -188,7 +188,7 @@ fn order_faults(order: &[&str], module: &str, text: &str) -> Vec<String> {
     faults
 }
 
-/// The words behind each `crate::` of a line, those of `crate::{a::…, b}` included.
+/// Returns the first segment of each `crate::` path in a line, including those in `crate::{a::x, b}`.
 fn used_modules(line: &str) -> Vec<&str> {
     let word = |text: &'_ str| text.len() - text.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_').len();
     let mut used = Vec::new();
@@ -217,7 +217,7 @@ fn used_modules(line: &str) -> Vec<&str> {
     used
 }
 
-/// Rust files below `folder`, inner crates left out, with the top-level module that each belongs to.
+/// Collects the Rust files under `folder`, except `lib.rs` and `tests.rs`, each with its top-level module.
 fn files_by_module(folder: &Path, top: Option<&str>, found: &mut Vec<(String, PathBuf)>) {
     let mut entries: Vec<PathBuf> = std::fs::read_dir(folder)
         .unwrap()
@@ -247,7 +247,7 @@ fn modules_import_only_from_above() {
         let mut files = Vec::new();
         files_by_module(&src, None, &mut files);
         for (module, path) in files {
-            // Multi-line `use crate::{…}` lists are joined, so that the check can go by lines.
+            // Join multi-line `use crate::{…}` lists, because the check works line by line.
             let text = joined_lists(&read(&path));
             faults.extend(
                 order_faults(&order, &module, &text)
@@ -260,7 +260,7 @@ fn modules_import_only_from_above() {
     assert!(seen["model"] >= 5, "the check saw no modules: {seen:?}");
 }
 
-/// Puts each `use crate::{` list on one line; the others keep their line breaks.
+/// Joins each `use crate::{` list into one line and leaves other lines unchanged.
 fn joined_lists(text: &str) -> String {
     let mut joined = String::with_capacity(text.len());
     let mut depth: usize = 0;
@@ -278,7 +278,7 @@ fn joined_lists(text: &str) -> String {
 }
 
 #[test]
-fn every_crate_opens_with_its_purpose() {
+fn every_crate_starts_with_a_doc_comment() {
     for (folder, name, _) in HOUSE {
         let lib = read(&root().join(folder).join("src/lib.rs"));
         assert!(
@@ -289,7 +289,7 @@ fn every_crate_opens_with_its_purpose() {
 }
 
 #[test]
-fn the_rules_notice_what_breaks_them() {
+fn checks_detect_violations() {
     let manifest = "[package]\nname = \"promql\"\n\n[dependencies]\nmodel.workspace = true\nstorage.workspace = true\nprost = \"1\"\n\n[dev-dependencies]\nnode.workspace = true\n";
     let faults = edge_faults("promql", &["model"], manifest);
     assert_eq!(faults.len(), 2, "{faults:?}");

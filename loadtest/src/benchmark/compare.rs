@@ -1,5 +1,5 @@
-//! The side-by-side benchmark: the same bytes to Narthex and to each peer that is installed, one server at a time, each
-//! in a fresh folder. CPU seconds decide; wall times depend on what else the machine does.
+//! The side-by-side benchmark: sends the same bytes to Narthex and to each installed peer, one server at a time, each
+//! in a new directory. The main figure is CPU time, since wall time depends on other load on the machine.
 
 use crate::{
     benchmark::target::{Binaries, Contestant},
@@ -28,44 +28,44 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The metric whose samples are counted afterwards, to see that a server kept what it was sent.
+/// The metric whose samples are counted after a run, to check that the server stored everything.
 const COUNTED_METRIC: &str = "node_cpu_seconds_total";
 
-/// What one server did.
+/// The measurements of one server.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
     /// Name and version.
     pub server: String,
-    /// How it was started.
+    /// The server's command line.
     pub command_line: String,
-    /// What the generator saw.
+    /// The result as seen by the load generator.
     pub outcome: Outcome,
     /// CPU seconds per million samples in user mode, until the last acknowledgement.
     pub user_per_million: f64,
-    /// The same in the kernel.
+    /// CPU seconds per million samples in kernel mode, until the last acknowledgement.
     pub system_per_million: f64,
-    /// Both, from when every series had been seen once; `None` for a load that ends there or always has new ones.
+    /// Total CPU seconds per million samples once every series exists; `None` if the load ends there or has churn.
     pub known_per_million: Option<f64>,
-    /// Both, with the work of the seconds after the last acknowledgement.
+    /// Total CPU seconds per million samples, including the settling time after the last acknowledgement.
     pub settled_per_million: f64,
     /// Resident memory after the load, in bytes.
     pub resident: u64,
-    /// Most resident memory, in bytes, before the flush.
+    /// Peak resident memory before the flush, in bytes.
     pub resident_peak: u64,
-    /// Resident memory, in bytes, when that process has flushed and settled; measured where series were replaced.
+    /// Resident memory in bytes after flushing and settling; measured only for loads with churn.
     pub resident_flushed: Option<u64>,
     /// Bytes written to storage per sample until settled.
     pub written_per_sample: f64,
-    /// What each question cost after the load, if questions were asked.
+    /// The cost of each query after the load; empty if no queries were run.
     pub questions: Vec<Cost>,
-    /// What reading and writing do to each other, if that was measured.
+    /// Latencies under concurrent reads and writes, if measured.
     pub mixed: Option<Mixed>,
-    /// What it did after its end; `None` for one that keeps nothing.
+    /// Restart and flush measurements; `None` for a server that cannot be queried.
     #[serde(flatten)]
     pub kept: Option<Kept>,
     /// CPU seconds of the generator per million samples.
     pub generator_per_million: f64,
-    /// Load of the machine over one minute, before and after.
+    /// The one-minute load average before and after the run.
     pub load: (f64, f64),
 }
 
@@ -76,22 +76,22 @@ impl Row {
     }
 }
 
-/// What a server did with what it had when it was started again.
+/// Measurements of restarting a server and flushing its data.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Kept {
-    /// Seconds from the start after SIGKILL until the server is ready again.
+    /// Seconds from the restart until the server is ready.
     pub restart_seconds: f64,
-    /// CPU seconds of that.
+    /// CPU seconds of the restart.
     pub restart_cpu_seconds: f64,
-    /// Most resident memory of the server that was started again, in bytes, through the flush.
+    /// Peak resident memory of the restarted server up to the end of the flush, in bytes.
     pub flush_peak: u64,
-    /// CPU seconds of writing everything into a block and nothing else; `None` for a server without blocks.
+    /// CPU seconds to write all data into a block, without the rest of a flush; `None` for a server without blocks.
     pub block_cpu_seconds: Option<f64>,
-    /// CPU seconds of bringing everything into the lasting format.
+    /// CPU seconds to flush all data to the long-term format.
     pub flush_cpu_seconds: f64,
-    /// Bytes per sample in the lasting format, index included.
+    /// Bytes per sample in the long-term format, including the index.
     pub stored_per_sample: f64,
-    /// Samples of one metric that were found afterwards, and how many there should be.
+    /// The found and the expected number of samples of one metric.
     pub counted: (f64, u64),
 }
 
@@ -102,18 +102,18 @@ impl Kept {
     }
 }
 
-/// What is measured beside the load itself.
+/// Options for the measurements that follow the write load.
 #[derive(Debug, Clone, Copy)]
 pub struct Extent {
-    /// How long to wait after the last answer before a server is measured a second time.
+    /// How long to wait after the last response before measuring the server again.
     pub settle: Duration,
-    /// How often each question is asked; 0 for not at all.
+    /// How often to run each query; 0 skips the queries.
     pub questions: u32,
-    /// How long each part of reading while writing takes; `None` leaves it out.
+    /// Duration of each phase of the mixed read/write measurement; `None` skips it.
     pub mixed: Option<Duration>,
 }
 
-/// Runs one contestant in a new folder below `dir`.
+/// Benchmarks one server in a new directory under `dir`.
 pub fn contest(
     contestant: Contestant,
     binaries: &Binaries,
@@ -201,7 +201,7 @@ fn measure(
     })
 }
 
-/// Figures per sample need some.
+/// Fails if no sample was acknowledged, since per-sample figures would be undefined.
 fn took_some(launch: &Launch, outcome: &Outcome) -> anyhow::Result<()> {
     ensure!(
         outcome.samples > 0,
@@ -213,7 +213,7 @@ fn took_some(launch: &Launch, outcome: &Outcome) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Bytes that a server holds when it has brought everything into its lasting format and had time to settle.
+/// Flushes the server, waits for `settle`, and returns its resident memory in bytes.
 fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duration) -> anyhow::Result<u64> {
     let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(600));
     contestant.flush(server, &mut client)?;
@@ -221,14 +221,14 @@ fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duratio
     Ok(server.usage()?.resident)
 }
 
-/// Tells what a server used for series when it saw them first from what it uses for them ever after.
+/// Separates the CPU time spent creating series from the time spent appending to existing ones.
 struct FirstSight {
-    /// Samples in the first request of each series. Connections go on in step, but not exactly, so the last of the new series come a
-    /// little later and count as known.
+    /// Samples sent until every series exists. Connections are only roughly in step, so the last few new series arrive
+    /// slightly later and count as existing.
     samples: u64,
-    /// Samples whose request has ended.
+    /// Samples in completed requests.
     ended: AtomicU64,
-    /// How many they were when all series had been seen, and the CPU seconds of the server up to then.
+    /// The completed samples and the server's CPU seconds at the moment when all series existed.
     reached: OnceLock<(u64, f64)>,
 }
 
@@ -247,12 +247,12 @@ impl FirstSight {
             && ended - samples < self.samples
             && let Ok(usage) = server.usage()
         {
-            // Only one request is the one that reaches it.
+            // Exactly one request crosses the threshold.
             let _ = self.reached.set((ended, usage.cpu()));
         }
     }
 
-    /// CPU seconds per million samples of those that came afterwards.
+    /// Returns CPU seconds per million samples since all series existed, or `None` if too few samples followed.
     fn cost_since(&self, cpu: f64) -> Option<f64> {
         let (ended_before, cpu_before) = self.reached.get()?;
         let since = self.ended.load(Ordering::Relaxed) - ended_before;
@@ -260,7 +260,7 @@ impl FirstSight {
     }
 }
 
-/// Starts a server again on what it has, and has it bring everything into its lasting format.
+/// Restarts a server on its data, flushes it to the long-term format, and measures both steps.
 fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, samples: f64) -> anyhow::Result<Kept> {
     let started = Instant::now();
     let server = launch.start()?;
@@ -271,7 +271,7 @@ fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, sam
     if contestant == Contestant::Narthex && fleet.tenants() == 1 {
         Contestant::snapshot(&mut client)?;
         block_cpu_seconds = Some(server.usage()?.cpu() - restarted.cpu());
-        // A snapshot leaves some of its work for the next one, so the flush has a process of its own.
+        // A snapshot defers some work to the next one, so measure the flush in a new process.
         contestant.end(server)?;
         server = launch.start()?;
         restarted = server.usage()?;
@@ -280,7 +280,7 @@ fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, sam
     let folders = contestant.flush(&server, &mut client)?;
     let flushed = server.usage()?;
     let flush_cpu_seconds = flushed.cpu() - restarted.cpu();
-    // Only Narthex keeps tenants apart.
+    // Only Narthex separates tenants.
     let tenants = match contestant {
         Contestant::Narthex => fleet.tenants(),
         Contestant::VictoriaMetrics | Contestant::Prometheus | Contestant::Floor => 1,
@@ -303,7 +303,7 @@ fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, sam
     })
 }
 
-/// Asks about the time of the run.
+/// Measures the cost of queries over the run's time range and, if enabled, mixed reads and writes.
 fn ask(
     contestant: Contestant,
     server: &Server,
@@ -338,7 +338,7 @@ fn ask(
     Ok((questions, mixed))
 }
 
-/// Samples of the counted metric in a run.
+/// Returns how many samples of `COUNTED_METRIC` a run sends.
 fn expected_samples(fleet: &Fleet, plan: &Plan) -> u64 {
     let is_counted = |labels: Vec<(String, String)>| {
         labels
@@ -357,9 +357,9 @@ fn expected_samples(fleet: &Fleet, plan: &Plan) -> u64 {
         .sum()
 }
 
-/// Asks the server how many samples of one metric it has in the time of the plan, all tenants together.
+/// Queries the number of samples of `COUNTED_METRIC` in the plan's time range, summed over all tenants.
 fn count_samples(client: &mut Client, plan: &Plan, tenants: usize) -> anyhow::Result<f64> {
-    // One step more than the run, so that late samples before the first scrape and shifted ones after the last are in.
+    // One extra step covers out-of-order samples before the first scrape and delayed ones after the last.
     let span = (plan.scrapes as i64 + 1) * plan.step;
     let end = crate::harness::api::seconds(plan.start + plan.scrapes as i64 * plan.step - 1);
     let query = format!("sum(count_over_time({COUNTED_METRIC}[{span}ms]))");
@@ -377,7 +377,7 @@ fn count_samples(client: &mut Client, plan: &Plan, tenants: usize) -> anyhow::Re
     Ok(total)
 }
 
-/// Bytes of all files below a folder; a file that goes away meanwhile counts as gone. Links to the same file count once.
+/// Returns the total size of the files under a directory. Hard links count once; files deleted meanwhile are skipped.
 fn bytes_below(folder: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let (mut total, mut folders) = (0, vec![folder.to_owned()]);
@@ -405,7 +405,7 @@ fn load_average() -> f64 {
         .unwrap_or(f64::NAN)
 }
 
-/// The rows as a table, and under it how the CPU seconds relate to those of the first row.
+/// Formats the rows as a table, with each row's CPU time relative to the first.
 pub fn table(rows: &[Row]) -> String {
     let mib = |bytes: u64| format!("{:.0}", bytes as f64 / f64::from(1 << 20));
     let mut cells: Vec<Vec<String>> = vec![
@@ -471,7 +471,7 @@ pub fn table(rows: &[Row]) -> String {
     aligned(&cells)
 }
 
-/// The questions as a table: a line for each, and for each server the fastest answer and the CPU time, in milliseconds.
+/// Formats a table with each server's best latency and CPU time per query, in milliseconds.
 pub fn questions_table(rows: &[Row]) -> String {
     let mut cells = vec![vec!["query: best ms / CPU ms".to_owned()]];
     cells[0].extend(rows.iter().map(|row| row.server.clone()));
@@ -487,7 +487,7 @@ pub fn questions_table(rows: &[Row]) -> String {
     aligned(&cells)
 }
 
-/// Cells under each other, the first column to the left.
+/// Formats cells as aligned columns: the first left-aligned, the others right-aligned.
 pub(super) fn aligned(cells: &[Vec<String>]) -> String {
     let columns = cells[0].len();
     let width = |column: usize| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
@@ -507,7 +507,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::driver::outcome::Latency;
 
-    /// What a server might have done.
+    /// Returns a row with made-up measurements.
     pub(crate) fn row(server: &str, cpu: f64) -> Row {
         Row {
             server: server.to_owned(),
@@ -554,7 +554,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn bytes_of_a_folder_are_counted_once() {
+    fn directory_size_counts_hard_links_once() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("a")).unwrap();
         std::fs::write(dir.path().join("a/x"), [0; 100]).unwrap();

@@ -1,10 +1,10 @@
-//! The floor: a bare receiver, which does only what each receiver has to do before it may acknowledge samples.
+//! A minimal receiver that does only the work required before acknowledging samples: a lower bound on ingestion cost.
 //!
-//! It takes remote write 1.0, decompresses it, finds the series by their label bytes, appends each sample to its chunk in Prometheus's XOR
-//! code, and writes all of them into a log, which is on the disk before the answer goes. There are no readers, limits, tenants or late
-//! samples, nothing is read back after a restart, and each connection has series of its own, so that nothing waits for a lock.
+//! It accepts remote write 1.0, decompresses it, looks up series by their label bytes, appends each sample to a
+//! Prometheus XOR chunk, and fsyncs a log before responding. It has no reads, limits, tenants, out-of-order handling or
+//! replay. Each connection has its own series, so there are no locks.
 //!
-//! What a server costs beside it on the same machine says more than CPU seconds, which are other ones on each processor.
+//! A server's cost relative to this floor is more comparable across processors than absolute CPU time.
 
 mod log;
 mod series;
@@ -18,11 +18,11 @@ use std::{
     thread,
 };
 
-/// Bytes that the head of a request may have, and its body before and after decompression.
+/// Size limits for the request header, and for the body before and after decompression.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const BODY_BYTES_MAX: usize = 32 << 20;
 
-/// Listens for senders until the process ends. Each has a log in `dir`.
+/// Serves connections until the process exits. Each connection gets its own log in `dir`.
 pub fn serve(address: SocketAddr, dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
     let listener = TcpListener::bind(address).with_context(|| format!("listen on {address}"))?;
@@ -37,14 +37,14 @@ pub fn serve(address: SocketAddr, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection and what came over it.
+/// A connection and its read buffer.
 struct Connection {
     stream: TcpStream,
-    /// The request at hand, and perhaps the beginning of the next.
+    /// The current request, possibly followed by the start of the next.
     input: Vec<u8>,
 }
 
-/// Where the parts of a request lie in the input.
+/// A parsed request, with the offsets of its body in the read buffer.
 struct Request {
     is_write: bool,
     body: usize,
@@ -74,7 +74,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads a whole request; `None` when the other side has closed the connection.
+    /// Reads a complete request. Returns `None` if the client closed the connection.
     fn next_request(&mut self) -> io::Result<Option<Request>> {
         let body = loop {
             if let Some(end) = self.input.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -110,13 +110,13 @@ impl Connection {
     }
 }
 
-/// What is known of a sender.
+/// The ingestion state of one connection.
 struct Sender {
     decoder: snap::raw::Decoder,
     message: Vec<u8>,
     table: Table,
     path: PathBuf,
-    /// Begun with the first samples.
+    /// Created on the first write.
     log: Option<Log>,
 }
 
@@ -131,7 +131,7 @@ impl Sender {
         }
     }
 
-    /// Stores a request; `None` when it is none of remote write 1.0.
+    /// Stores a request's samples. Returns `None` if the body is not valid remote write 1.0.
     fn take(&mut self, body: &[u8]) -> io::Result<Option<()>> {
         let len = snap::raw::decompress_len(body)
             .ok()
@@ -165,7 +165,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     #[test]
-    fn it_takes_what_senders_send() {
+    fn accepts_and_logs_all_samples() {
         let dir = tempfile::tempdir().unwrap();
         let port = crate::harness::process::free_port().unwrap();
         let (address, logs) = (SocketAddr::from(([127, 0, 0, 1], port)), dir.path().join("logs"));

@@ -6,19 +6,19 @@ use crate::{
 };
 use std::fmt::Write;
 
-/// A chart: what it shows, its unit, and how to read it off a row.
+/// A chart's labels and the function that extracts its value from a row.
 struct Chart {
     title: &'static str,
     unit: &'static str,
     note: &'static str,
     figure: fn(&Row) -> Option<f64>,
-    /// Whether it is drawn for each part of the suite, and not only where more was measured than taking samples.
+    /// Whether the chart is drawn for every part of the suite, rather than only for parts that run queries.
     of_each_part: bool,
 }
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// Less is better in all of them but those whose note says otherwise.
+/// Lower is better unless a chart's note says otherwise.
 const CHARTS: &[Chart] = &[
     Chart {
         title: "CPU",
@@ -106,7 +106,7 @@ i { display: block; height: .9rem; min-width: 2px; border-radius: .2rem; backgro
 code { font-size: .85rem; overflow-wrap: anywhere } table { border-collapse: collapse } td { padding: .2rem .8rem .2rem 0; vertical-align: top }
 ";
 
-/// The page: what was run in words, a chart for each figure, and how each server was started.
+/// Renders a page with the description of the run, one chart per figure, and each server's command line.
 pub fn page(run: &str, rows: &[Row]) -> String {
     let rows: Vec<&Row> = rows.iter().collect();
     let charts: String = CHARTS.iter().map(|chart| draw(chart, &rows)).collect();
@@ -114,7 +114,7 @@ pub fn page(run: &str, rows: &[Row]) -> String {
     whole("Side by side", run, &charts, &rows)
 }
 
-/// The page of a suite: for each part, by its name, the charts of what was measured in it.
+/// Renders the page of a suite, with a section of charts for each named part.
 pub fn suite_page(run: &str, parts: &[(String, Vec<&Row>)]) -> String {
     let mut charts = String::new();
     for (name, rows) in parts {
@@ -129,7 +129,7 @@ pub fn suite_page(run: &str, parts: &[(String, Vec<&Row>)]) -> String {
     whole("The suite, side by side", run, &charts, &rows)
 }
 
-/// Head, charts, and how each server was started.
+/// Assembles the document: header, charts and command lines.
 fn whole(title: &str, run: &str, charts: &str, rows: &[&Row]) -> String {
     let mut html = format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\n\
@@ -157,14 +157,14 @@ fn whole(title: &str, run: &str, charts: &str, rows: &[&Row]) -> String {
     html + "</table></html>\n"
 }
 
-/// What reading and writing did to each other, in words.
+/// Renders the results of the mixed read/write measurement as paragraphs.
 fn together(rows: &[&Row]) -> String {
     let told = rows.iter().filter_map(|row| Some((&row.server, row.mixed.as_ref()?)));
     told.map(|(server, mixed)| format!("<p>{}: {}</p>\n", escape(server), escape(&mixed.to_string())))
         .collect()
 }
 
-/// A chart of the CPU time of each question, if any was asked.
+/// Renders one chart of CPU time for each query that was run.
 fn questions(rows: &[&Row]) -> String {
     let asked = rows.iter().map(|row| row.questions.len()).max().unwrap_or(0);
     let mut html = String::new();
@@ -194,7 +194,7 @@ fn draw(chart: &Chart, rows: &[&Row]) -> String {
     bars(chart.title, chart.unit, &escape(chart.note), &figures)
 }
 
-/// One chart; `note` is HTML.
+/// Renders one bar chart; `note` is HTML.
 fn bars(title: &str, unit: &str, note: &str, figures: &[(&str, f64)]) -> String {
     let most = figures.iter().map(|(_, figure)| *figure).fold(0.0, f64::max);
     let mut html = format!("<section><h2>{}</h2><p>{unit}. {note}</p><dl>\n", escape(title));
@@ -215,7 +215,7 @@ fn bars(title: &str, unit: &str, note: &str, figures: &[(&str, f64)]) -> String 
     html + "</dl></section>\n"
 }
 
-/// Three digits that say something, thousands apart.
+/// Formats a number with at least three significant digits, and thousands separators from 10,000.
 fn readable(figure: f64) -> String {
     if figure >= 10_000.0 {
         let digits = format!("{figure:.0}");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_suite_has_charts_for_each_part() {
+    fn suite_page_has_charts_for_each_part() {
         let (own, peer) = (row("narthex 1", 0.3), row("prometheus 3", 6.0));
         let parts = [
             ("steady & long".to_owned(), vec![&own, &peer]),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_readable() {
+    fn numbers_are_rounded_and_grouped() {
         let check = |figure, text| assert_eq!(readable(figure), text);
         check(1_234_567.0, "1 234 567");
         check(12_345.6, "12 346");

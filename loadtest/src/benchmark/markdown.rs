@@ -38,7 +38,7 @@ Compare bytes per sample only within this page.
 freed memory is reported to it. Only Narthex and the floor wait for the disk before they respond.
 - Everything runs on loopback, without TLS and with default settings.";
 
-/// The whole file.
+/// Renders the complete Markdown document.
 pub fn benchmarks(date: &str, measured: &[Measured]) -> String {
     let rounds = match measured.iter().any(|one| !one.others.is_empty()) {
         true => ROUNDS,
@@ -56,7 +56,8 @@ pub fn benchmarks(date: &str, measured: &[Measured]) -> String {
     text + &format!("\n## What is not comparable\n\n{DOUBTS}\n")
 }
 
-/// A heading, a sentence, and a table with the lines that `lines` makes of each of the `measured`; nothing without lines.
+/// Renders a heading, a note and a table with the rows that `lines` returns for each measurement. Returns an empty
+/// string if there are no rows.
 fn section<L: IntoIterator<Item = Vec<String>>>(
     title: &str,
     note: &str,
@@ -270,7 +271,8 @@ fn lasting(measured: &[Measured]) -> String {
                 format!("{:.2}", kept.restart_cpu_seconds),
                 kept.block_cpu_seconds.map_or("–".to_owned(), |cpu| format!("{cpu:.2}")),
                 format!("{:.2}", kept.flush_cpu_seconds),
-                // Where questions were asked meanwhile there are samples that the load does not count.
+                // The mixed measurement writes extra samples that the load does not count, which would skew this
+                // figure.
                 row.mixed
                     .map_or(format!("{:.2}", kept.stored_per_sample), |_| "–".to_owned()),
                 found,
@@ -279,7 +281,7 @@ fn lasting(measured: &[Measured]) -> String {
     )
 }
 
-/// A line for each question and a column for each server that was asked.
+/// Renders a table with a row per query and a column per queried server.
 fn questions(measured: &[Measured]) -> String {
     let asked: Vec<&Measured> = measured.iter().filter(|one| !one.row.questions.is_empty()).collect();
     if asked.is_empty() {
@@ -378,7 +380,7 @@ fn machine(date: &str, measured: &[Measured]) -> String {
     )
 }
 
-/// Each server once, as it was started.
+/// Lists each server's command line once.
 fn servers(measured: &[Measured]) -> String {
     let mut text = "\n## Programs and flags\n\nDirectories and ports vary between runs.\n".to_owned();
     let mut seen = Vec::new();
@@ -402,7 +404,7 @@ fn thousands(figure: f64) -> String {
     groups.join(",")
 }
 
-/// The shapes, for a message that says what is to come.
+/// Returns the names of the suite's parts, for a progress message.
 pub fn contents() -> String {
     let names: Vec<&str> = PARTS.iter().map(|part| part.name).collect();
     names.join("; ")
@@ -426,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn every_server_has_a_line_where_it_took_part() {
+    fn each_server_has_a_row_per_measured_part() {
         let measured = [
             one(0, "narthex 1", 0.25),
             one(0, "prometheus 3", 6.0),
@@ -445,13 +447,13 @@ mod tests {
     }
 
     #[test]
-    fn replaced_series_are_told_with_and_without_their_later_samples() {
+    fn churn_cost_is_shown_with_and_without_later_samples() {
         let text = new_series(&[one(0, "narthex 1", 0.2), one(6, "narthex 1", 0.5)]);
         assert!(text.contains("| 100,000 | 5.0 | 15.0 | 3.2 |"), "{text}");
     }
 
     #[test]
-    fn tables_are_even() {
+    fn table_rows_have_equal_column_counts() {
         let text = benchmarks("today", &[one(0, "narthex 1", 0.25)]);
         for table in text.split("\n\n").filter(|block| block.starts_with('|')) {
             let mut columns = table.lines().map(|line| line.matches('|').count());
@@ -461,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn every_round_of_reading_while_writing_is_told() {
+    fn mixed_table_has_a_row_per_round() {
         let ms = |p99| Latency {
             p50: 1.0,
             p99,

@@ -1,7 +1,8 @@
-//! The suite of `make bench`: a fixed set of loads, run one after the other.
+//! The suite of `make bench`: a fixed set of loads, run sequentially.
 //!
-//! `loadtest compare --suite` runs it and [`crate::benchmark::markdown`] makes the file of it. Sizes are chosen so that all of it takes a quarter of
-//! an hour on two cores, and that 10 ms, the unit in which the kernel counts CPU time, are below one per cent of what Narthex uses.
+//! `loadtest compare --suite` runs it and [`crate::benchmark::markdown`] renders the results. The sizes are chosen so
+//! that a round takes about 15 minutes on two cores, and the kernel's 10 ms CPU tick is below 1 % of Narthex's CPU
+//! time.
 
 use crate::{
     benchmark::{
@@ -24,25 +25,25 @@ use std::{path::Path, time::Duration};
 
 use Contestant::{Floor, Narthex, Prometheus, VictoriaMetrics};
 
-/// One shape of load, and who gets it.
+/// One load of the suite, and the servers that receive it.
 pub struct Part {
-    /// What it is called in tables.
+    /// The name shown in tables.
     pub name: &'static str,
-    /// Series.
+    /// Number of series.
     pub series: usize,
-    /// Scrapes of them.
+    /// Number of scrapes.
     pub scrapes: u64,
-    /// Scrapes that Prometheus gets, whose CPU time would take most of the suite's otherwise.
+    /// Number of scrapes for Prometheus, which would otherwise take most of the suite's time.
     pub scrapes_of_prometheus: u64,
     /// Share of the series that is replaced in each scrape.
     pub churn: f64,
-    /// What is unusual about the requests.
+    /// Adjusts the default plan for this load.
     pub requests: fn(Plan) -> Plan,
-    /// In this order.
+    /// The servers to measure, in order.
     pub servers: &'static [Contestant],
-    /// How often each question is asked after the load.
+    /// How often to run each query after the load.
     pub questions: u32,
-    /// How long each part of reading while writing takes, if that is measured.
+    /// Duration of each phase of the mixed read/write measurement, if any.
     pub mixed: Option<Duration>,
 }
 
@@ -58,7 +59,7 @@ const PART: Part = Part {
     mixed: None,
 };
 
-/// All shapes, the most important first.
+/// All loads, the most important first.
 pub const PARTS: &[Part] = &[
     Part {
         name: "steady",
@@ -95,7 +96,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "remote write 2.0",
-        // As long as the steady load, which it is to be compared with.
+        // The same length as the steady load, for comparison.
         scrapes: 200,
         scrapes_of_prometheus: 60,
         requests: |plan| Plan {
@@ -136,19 +137,19 @@ pub const PARTS: &[Part] = &[
     },
 ];
 
-/// What one server did with one shape.
+/// The measurements of one server under one load.
 pub struct Measured {
-    /// The shape.
+    /// The load.
     pub part: &'static Part,
-    /// Series in a scrape.
+    /// Series per scrape.
     pub series: usize,
-    /// Scrapes that it got.
+    /// Number of scrapes sent.
     pub scrapes: u64,
-    /// New series in all of them.
+    /// Distinct series over all scrapes.
     pub series_ever: u64,
-    /// What it did in the round in which its samples took least CPU time.
+    /// The round with the least CPU time per sample.
     pub row: Row,
-    /// What it did in the other rounds.
+    /// The other rounds.
     pub others: Vec<Row>,
 }
 
@@ -160,7 +161,7 @@ impl Part {
         }
     }
 
-    /// Runs the shape on one server, below `dir`, with a fraction of its series.
+    /// Runs the load on one server under `dir`, with the series count divided by `fraction`.
     fn measure(
         &'static self,
         server: Contestant,
@@ -205,9 +206,10 @@ impl Part {
     }
 }
 
-/// Runs all shapes on the servers that are installed, telling on standard error what it does. Each server gets each shape in so many
-/// rounds, and the best one counts: what else goes on in a machine makes a run dearer, never cheaper. A peer that fails is told there and
-/// left out of that round; Narthex must not fail. A `fraction` above 1 divides the sizes, to try the suite itself.
+/// Runs all loads on the given servers and reports progress on standard error.
+///
+/// Each load runs `rounds` times per server and the cheapest round counts, since other activity on the machine can only
+/// add cost. A failed run is reported and omitted. A `fraction` above 1 divides the sizes, for a smoke test.
 pub fn run(
     servers: &[Contestant],
     binaries: &Binaries,
@@ -259,7 +261,7 @@ impl Measured {
         self.cpu_per_million() * self.row.outcome.samples as f64 / self.series_ever as f64
     }
 
-    /// The cheaper one of two rounds of the same server, which knows of the other.
+    /// Returns the cheaper of two measurements, with all remaining rounds in `others`.
     fn better(self, other: Option<Self>) -> Self {
         let Some(other) = other else { return self };
         let (mut best, mut worse) = if self.cpu_per_million() <= other.cpu_per_million() {
@@ -288,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_has_a_name_and_narthex() {
+    fn every_part_has_a_unique_name_and_includes_narthex() {
         for part in PARTS {
             assert!(
                 !part.name.is_empty() && part.servers.contains(&Narthex),

@@ -12,23 +12,23 @@ use std::{
     time::Duration,
 };
 
-/// Prometheus's call that writes everything into a block.
+/// The Prometheus endpoint that writes all data into a block.
 const SNAPSHOT: &str = "/api/v1/admin/tsdb/snapshot";
 
-/// A server that can take part.
+/// A server to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Contestant {
-    /// This project, every acknowledgement durable.
+    /// Narthex, which acknowledges after the fsync.
     Narthex,
     /// VictoriaMetrics, which acknowledges from memory.
     VictoriaMetrics,
     /// Prometheus, which acknowledges before its log is synced.
     Prometheus,
-    /// The least that a receiver can be: see [`crate::benchmark::floor`]. It acknowledges what is durable, and nothing can be asked of it.
+    /// The minimal receiver in [`crate::benchmark::floor`]. It acknowledges after the fsync and serves no queries.
     Floor,
 }
 
-/// Where the programs are.
+/// Paths of the peers' binaries.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     /// Prometheus.
@@ -47,7 +47,7 @@ impl Default for Binaries {
 }
 
 impl Contestant {
-    /// Why it cannot take part, if so.
+    /// Returns the reason why the server is unavailable, if it is.
     pub fn missing(self, binaries: &Binaries) -> Option<String> {
         let path = match self {
             Contestant::Narthex => return narthex_binary().err().map(|error| error.to_string()),
@@ -73,13 +73,13 @@ impl Contestant {
         }
     }
 
-    /// Whether it can be asked for what it was sent.
+    /// Returns whether the server can be queried.
     pub(crate) fn has_answers(self) -> bool {
         self != Contestant::Floor
     }
 
-    /// Ends the server by SIGKILL. VictoriaMetrics would lose what it holds in memory, often more than ten seconds'
-    /// worth, and leave nothing to measure; it is asked to end by SIGTERM.
+    /// Stops the server with SIGKILL. VictoriaMetrics gets SIGTERM instead: it would lose its buffered samples, often
+    /// more than ten seconds' worth, and leave nothing to measure.
     pub(crate) fn end(self, server: Server) -> anyhow::Result<()> {
         if self == Contestant::VictoriaMetrics {
             server.terminate(Duration::from_secs(120)).map(drop)
@@ -88,12 +88,13 @@ impl Contestant {
         }
     }
 
-    /// Has Narthex write everything into a block and nothing else, by the call that Prometheus has for it. There that is [`Self::flush`].
+    /// Makes Narthex write all data into a block through Prometheus's snapshot endpoint. For Prometheus,
+    /// [`Self::flush`] does this.
     pub(crate) fn snapshot(client: &mut Client) -> anyhow::Result<()> {
         post(client, SNAPSHOT)
     }
 
-    /// Makes the server put everything into its lasting format; gives the folders where that then lies.
+    /// Flushes all data to the server's long-term format and returns the directories that hold it.
     pub(crate) fn flush(self, server: &Server, client: &mut Client) -> anyhow::Result<Vec<PathBuf>> {
         let (path, folders): (&str, &[&str]) = match self {
             Contestant::Narthex => ("/api/v1/admin/cut", &["bucket"]),
@@ -106,7 +107,7 @@ impl Contestant {
         }
         post(client, path)?;
         if self == Contestant::VictoriaMetrics {
-            // Merges go on behind the answer; wait until the server rests.
+            // Merges continue after the response, so wait until the server is idle.
             wait_until_idle(server)?;
         }
         Ok(folders.iter().map(|folder| server.launch().data.join(folder)).collect())
@@ -149,7 +150,7 @@ fn first_word_like_version(command: &mut Command) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// The version in a folder named as Debian names packages (`name_version_architecture`), for unpacked ones.
+/// Extracts the version from the path of an unpacked Debian package (`name_version_architecture`).
 fn version_in_path(binary: &Path) -> Option<String> {
     let folder = |part: std::path::Component<'_>| {
         let name = part.as_os_str().to_str()?.to_owned();
@@ -179,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_found_in_what_programs_print() {
+    fn version_is_parsed_from_output_or_path() {
         let check = |text: &str, expected: Option<&str>| {
             assert_eq!(
                 first_word_like_version(Command::new("echo").arg(text)).as_deref(),

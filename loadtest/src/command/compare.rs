@@ -37,13 +37,13 @@ pub struct CompareArguments {
     rounds: usize,
     #[command(flatten)]
     load: LoadArguments,
-    /// Where servers keep their data while they run; needs room for some gigabytes on a real disk.
+    /// Directory for the servers' data; needs several gigabytes on a real disk.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// The Prometheus to compare with [default: that below the folder in NARTHEX_PEERS, or else Debian's].
+    /// The Prometheus binary [default: the one under NARTHEX_PEERS, otherwise Debian's].
     #[arg(long)]
     prometheus: Option<PathBuf>,
-    /// The VictoriaMetrics to compare with [default: that below the folder in NARTHEX_PEERS, or else Debian's].
+    /// The VictoriaMetrics binary [default: the one under NARTHEX_PEERS, otherwise Debian's].
     #[arg(long)]
     victoria_metrics: Option<PathBuf>,
     /// Also measure ingestion by this `thanos` binary, as a single Thanos Receive; with --bucket, its store gateway.
@@ -55,11 +55,11 @@ pub struct CompareArguments {
     /// Also measure concurrent reads and writes, each phase for this long. Scrapes are then at most a second apart.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     mixed: Option<Duration>,
-    /// Write the result to this file as a page with charts.
+    /// Write the result to this file as an HTML page with charts.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Measure a fixed set of shapes, instead of the one that the other options describe, in about a quarter of an hour for
-    /// each round; print their tables as Markdown.
+    /// Run a fixed suite of loads instead of the one that the other options describe, and print Markdown tables. A
+    /// round takes about 15 minutes.
     #[arg(long, conflicts_with_all = ["questions", "mixed"])]
     suite: bool,
     /// Measure the cost of queries in replicated rings beside one node, instead of comparing servers.
@@ -75,7 +75,7 @@ pub struct CompareArguments {
     /// Divide the suite's series counts by this, for a smoke test; the figures are then meaningless.
     #[arg(long, value_name = "NUMBER", requires = "suite", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     fraction: u32,
-    /// Also write those tables to this file.
+    /// Also write the suite's tables to this file.
     #[arg(long, value_name = "FILE", requires = "suite")]
     markdown: Option<PathBuf>,
 }

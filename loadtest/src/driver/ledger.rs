@@ -1,8 +1,8 @@
-//! The write ledger: knows of every sample whether it was sent and whether the server acknowledged it.
+//! The write ledger: records for every sample whether it was sent and whether the server acknowledged it.
 //!
-//! [`LedgerWorkload`] makes samples whose value follows from (run, series, timestamp), so any sample found later can be
-//! told from one that nobody sent. [`Ledger`] watches the write loop and keeps the fate of each sample, in memory and, if
-//! wanted, in a file of JSON lines. [`crate::driver::verify`] compares it with what a server answers.
+//! [`LedgerWorkload`] derives each value from the series and timestamp, so samples that are read back can be verified.
+//! [`Ledger`] observes the write loop and keeps each sample's state in memory and optionally in a JSON Lines file.
+//! [`crate::driver::verify`] compares the ledger with a server's query results.
 
 use crate::{
     driver::write::{Ending, Observer, Part},
@@ -17,16 +17,16 @@ use std::{
     sync::Mutex,
 };
 
-/// Name of every series in a ledger.
+/// Metric name of every series in a ledger.
 pub const METRIC: &str = "ledger_sample";
 
-/// Series that share a `group` label and are read back together.
+/// Number of series that share a `group` label and are read back in one query.
 pub const GROUP_SERIES: usize = 500;
 
-/// What identifies the samples of one run. It is the first line of a ledger file.
+/// The parameters that identify one run's samples. Stored as the first line of a ledger file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Value of the label `run`: tells the run's series from those of any other.
+    /// Value of the `run` label, which distinguishes this run's series from others.
     pub name: String,
     /// Number of series.
     pub series: usize,
@@ -37,7 +37,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// The value of a series at a time: 53 random-looking bits, so that it is exact as text and nobody hits it by chance.
+    /// Returns the value of a series at a timestamp: a 53-bit hash, which is exact as text and unlikely to match by
+    /// chance.
     pub fn value(&self, series: usize, timestamp: i64) -> f64 {
         (mix(mix(series as u64) ^ timestamp as u64) >> 11) as f64
     }
@@ -47,7 +48,7 @@ impl Run {
         self.start + scrape as i64 * self.step
     }
 
-    /// The scrape that happened at `timestamp`, if there can have been one.
+    /// Returns the number of the scrape at `timestamp`, or `None` if it is not a scrape time.
     pub fn scrape(&self, timestamp: i64) -> Option<u64> {
         let passed = timestamp.checked_sub(self.start)?;
         (passed >= 0 && passed % self.step == 0).then(|| (passed / self.step) as u64)
@@ -64,7 +65,7 @@ impl Run {
     }
 }
 
-/// The samples of a run, to be written.
+/// The workload that generates a run's samples.
 pub struct LedgerWorkload(
     /// The run.
     pub Run,
@@ -92,44 +93,44 @@ impl Workload for LedgerWorkload {
     }
 }
 
-/// What is known of a sample.
+/// The delivery state of a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fate {
-    /// It never left; nobody may hold it.
+    /// Not sent; the server must not have it.
     #[default]
     NeverSent,
-    /// It was sent and not acknowledged; the server may hold it or not.
+    /// Sent but not acknowledged; the server may or may not have it.
     Open,
-    /// The server promised to keep it.
+    /// Acknowledged; the server must have it.
     Acknowledged,
 }
 
-/// The fate of every sample of a run.
+/// The delivery state of every sample of a run.
 pub struct Ledger {
     run: Run,
     inner: Mutex<Inner>,
 }
 
 struct Inner {
-    /// By series, then scrape.
+    /// Indexed by series, then by scrape.
     fates: Vec<Vec<Fate>>,
     file: Option<File>,
-    /// The first failure to write the file; a ledger with holes proves nothing.
+    /// The first error in writing the file, which makes the file unusable for verification.
     failure: Option<std::io::Error>,
 }
 
-/// A line of the file after the first: some series in some consecutive scrapes.
+/// A record in the file after the header line: a set of series in consecutive scrapes.
 #[derive(Serialize, Deserialize)]
 struct Line {
     scrape: u64,
     scrapes: u64,
-    /// First and last of each run of consecutive series.
+    /// Inclusive ranges of series numbers.
     series: Vec<(usize, usize)>,
     acknowledged: bool,
 }
 
 impl Ledger {
-    /// An empty ledger, kept in memory and in the file if one is named.
+    /// Creates an empty ledger in memory, and also in `file` if given.
     pub fn new(run: Run, file: Option<&Path>) -> anyhow::Result<Self> {
         let file = match file {
             None => None,
@@ -151,7 +152,7 @@ impl Ledger {
         })
     }
 
-    /// Reads a ledger file. A torn last line, left by a writer that was killed, counts as not written.
+    /// Reads a ledger file. A torn last line, left by a killed writer, is ignored.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path).with_context(|| format!("read ledger {}", path.display()))?;
         let mut lines = BufReader::new(file).lines().enumerate().peekable();
@@ -187,12 +188,12 @@ impl Ledger {
         })
     }
 
-    /// What identifies the samples.
+    /// Returns the run's parameters.
     pub fn run(&self) -> &Run {
         &self.run
     }
 
-    /// Number of scrapes of which any sample was sent.
+    /// Returns the number of scrapes up to the last one in which a sample was sent.
     pub fn scrapes(&self) -> u64 {
         self.lock().fates.iter().map(Vec::len).max().unwrap_or(0) as u64
     }
@@ -204,12 +205,12 @@ impl Ledger {
         inner.fates.iter().map(count).sum()
     }
 
-    /// What is known of a series, scrape by scrape; scrapes behind the end were never sent.
+    /// Returns the states of a series' samples, indexed by scrape. Scrapes past the end were never sent.
     pub fn fates(&self, series: usize) -> Vec<Fate> {
         self.lock().fates[series].clone()
     }
 
-    /// Fails when the ledger could not be written to its file.
+    /// Returns an error if writing the ledger file failed.
     pub fn finish(&self) -> anyhow::Result<()> {
         self.lock()
             .failure
@@ -241,7 +242,7 @@ impl Ledger {
             acknowledged,
         };
         let text = serde_json::to_string(&line).expect("numbers are valid JSON");
-        // One write per line: a reader never sees lines mixed up, and a killed writer tears only the last.
+        // One write per line, so lines never interleave and a killed writer can tear only the last.
         if let Err(error) = file.write_all(format!("{text}\n").as_bytes()) {
             failure.get_or_insert(error);
         }
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_file_gives_the_same_fates_again() {
+    fn ledger_file_round_trips_and_ignores_torn_last_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger");
         let ledger = Ledger::new(run(), Some(&path)).unwrap();
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_ledger_is_refused() {
+    fn corrupt_ledger_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger");
         let header = serde_json::to_string(&run()).unwrap();
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn only_times_of_scrapes_have_a_scrape() {
+    fn timestamps_map_to_scrapes_only_on_the_grid() {
         let run = run();
         assert_eq!(run.scrape(run.timestamp(42)), Some(42));
         assert_eq!(run.scrape(run.timestamp(42) + 1), None);

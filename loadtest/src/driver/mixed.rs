@@ -21,24 +21,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Questions per second: some ten people with dashboards open.
+/// Queries per second: roughly ten users with open dashboards.
 pub const QUESTIONS_PER_SECOND: f64 = 10.0;
 
-/// Each part is done in so many turns, between those of the others: what a server does now and then by itself, such as a head image, would
-/// else count in one of them only. An odd number, so that one is in the middle.
+/// Each phase is split into this many interleaved rounds, so that periodic server work, such as a checkpoint, does not
+/// always fall into one phase. Odd, so that there is a median round.
 const TURNS: usize = 5;
 
-/// The rest before the first turn is as long as a part, and so long at most.
+/// Upper limit of the pause before the first round, which otherwise lasts as long as a phase.
 const REST_MAX: Duration = Duration::from_secs(30);
 
-/// How far back the load before ends: what is written here comes after it, and must neither lie in the future nor be too old.
+/// Time range reserved after the preceding load for the samples written here, which must be neither in the future nor
+/// too old.
 const ROOM_MS: i64 = 3_600_000;
 
-/// Time between scrapes at most, so that a minute of millions of samples per second fits into that.
+/// Maximum time between scrapes, so that a minute at millions of samples per second fits into `ROOM_MS`.
 const STEP_MAX_MS: i64 = 1_000;
 
-/// The load before, with room after it. If it is not longer than an hour, all lies in one two-hour window: with a new one every series
-/// begins a chunk, which would slow down whichever part it fell into.
+/// Moves a plan back in time to leave room for the samples that [`mixed`] writes. If the plan spans at most an hour,
+/// all samples fall into one two-hour window: a new window starts a chunk in every series, which would slow down one
+/// phase.
 pub fn with_room(plan: Plan) -> Plan {
     let step = plan.step.min(STEP_MAX_MS);
     let scrapes = plan.scrapes + (ROOM_MS / step) as u64;
@@ -49,28 +51,28 @@ pub fn with_room(plan: Plan) -> Plan {
     }
 }
 
-/// Waiting times with and without the other.
+/// Write and query latencies, alone and concurrent.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Mixed {
-    /// Samples per second that were written.
+    /// The write rate in samples per second.
     pub rate: f64,
-    /// Acknowledgements while nobody asks.
+    /// Acknowledgement latency without queries.
     pub acks_alone: Latency,
-    /// Acknowledgements while questions come in.
+    /// Acknowledgement latency during queries.
     pub acks_together: Latency,
-    /// The 99th percentile of each of these two in the turn in the middle, by that figure. A disk that stops for a moment decides all
-    /// turns together, on one side or the other; it seldom comes into most turns.
+    /// The median over rounds of the p99 acknowledgement latency, without and with queries. One disk stall can dominate
+    /// the overall p99, but rarely affects most rounds.
     pub acks_usual: [f64; 2],
-    /// Acknowledgements while everything is brought into the lasting format.
+    /// Acknowledgement latency during a flush to the long-term format.
     pub acks_through_flush: Latency,
-    /// Answers while nothing is written.
+    /// Query latency without writes.
     pub answers_alone: Latency,
-    /// Answers while samples come in.
+    /// Query latency during writes.
     pub answers_together: Latency,
 }
 
-/// Runs the parts, each for about `time`. `plan` is that of a run which has just ended; the samples written here come
-/// after its last, so that questions find the same amount of data. `flush` brings everything into the lasting format.
+/// Runs each phase for about `time`. `plan` describes the run that just ended; new samples are written after its last
+/// scrape, so queries always read the same data. `flush` flushes the server to its long-term format.
 pub fn mixed(
     asker: &QueryClient,
     plan: &Plan,
@@ -102,8 +104,8 @@ pub fn mixed(
         mut answers_alone,
         mut answers_together,
     ] = [(); 4].map(|()| Vec::with_capacity(TURNS));
-    // What the server before this one left, memory and files, holds up the disk of a virtual machine for up to half a minute. That would
-    // always fall into the first turn, which is one without questions, and flatter the others.
+    // Reclaiming the previous server's memory and files can stall a virtual machine's disk for up to 30 s. Without a
+    // pause, this would always hit the first round of writes without queries and bias the comparison.
     thread::sleep(time.min(REST_MAX));
     for _ in 0..TURNS {
         let (acks, ()) = write_beside(&part(turn_scrapes), fleet, &stop, || ())?;
@@ -114,7 +116,7 @@ pub fn mixed(
         answers_together.push(answers?);
     }
     let (acks_through_flush, flushed) = write_beside(&part(scrapes), fleet, &stop, || {
-        // When the writing has begun.
+        // Wait until the writes have started.
         thread::sleep(time / 10);
         flush()
     })?;
@@ -130,7 +132,7 @@ pub fn mixed(
     })
 }
 
-/// All turns as one.
+/// Returns the latency over all rounds combined.
 fn of_all(turns: &[Histogram<u64>]) -> Latency {
     let mut all = Histogram::new(3).expect("three digits are a valid precision");
     for turn in turns {
@@ -139,14 +141,15 @@ fn of_all(turns: &[Histogram<u64>]) -> Latency {
     Latency::of(&all)
 }
 
-/// The 99th percentile of the turn in the middle.
+/// Returns the median of the rounds' 99th percentiles.
 fn usual(turns: &[Histogram<u64>]) -> f64 {
     let mut each: Vec<f64> = turns.iter().map(|turn| Latency::of(turn).p99).collect();
     each.sort_by(f64::total_cmp);
     each[each.len() / 2]
 }
 
-/// Writes a part and does something else at the same time. Gives how long the acknowledgements took, in microseconds.
+/// Writes `part` while running `other`. Returns the acknowledgement latencies in microseconds and the result of
+/// `other`.
 fn write_beside<T: Send>(
     part: &Plan,
     fleet: &Fleet,
@@ -154,7 +157,8 @@ fn write_beside<T: Send>(
     other: impl FnOnce() -> T + Send,
 ) -> anyhow::Result<(Histogram<u64>, T)> {
     let mut writing = Writing::new(part, fleet, &(), stop, &|_| ())?;
-    // Before the clock runs, if there is memory for them: a request that is late because the generator was busy would count as a slow answer.
+    // Build the requests before timing starts, if memory allows, so that generator delays do not count as server
+    // latency.
     writing.make_ahead()?;
     let (tally, other) = thread::scope(|scope| {
         let other = scope.spawn(other);
@@ -194,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_slow_turn_is_in_the_whole_and_not_in_the_usual() {
+    fn slow_round_affects_overall_p99_but_not_median() {
         let turn = |us: u64| {
             let mut waits = Histogram::new(3).unwrap();
             waits.record_n(us, 100).unwrap();

@@ -4,26 +4,26 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::{collections::BTreeMap, time::Duration};
 
-/// What came of a run.
+/// The result of a write run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Outcome {
     /// Samples acknowledged.
     pub samples: u64,
-    /// Samples in requests that were refused for good.
+    /// Samples in permanently rejected requests.
     pub refused: u64,
-    /// Samples in requests that were given up.
+    /// Samples in requests abandoned after temporary errors.
     pub unknown: u64,
     /// Requests acknowledged.
     pub requests: u64,
-    /// From the first request to the last answer.
+    /// Seconds from the first request to the last response.
     pub seconds: f64,
     /// Milliseconds from when a request was due until its acknowledgement.
     pub ack_ms: Latency,
-    /// The same without the first scrape, in which every series is new; `None` when there was no other.
+    /// Like `ack_ms`, but without the first scrape, which creates the series; `None` if there was only one scrape.
     pub later_ack_ms: Option<Latency>,
-    /// Answers other than 2xx, by status, and failed connections.
+    /// Counts of non-2xx responses by status, and of connection errors.
     pub errors: BTreeMap<String, u64>,
-    /// Text of the first refusal.
+    /// Body of the first rejection.
     pub first_refusal: Option<String>,
     /// Bytes of the messages before compression.
     pub message_bytes: u64,
@@ -34,16 +34,16 @@ pub struct Outcome {
 /// A distribution in milliseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Latency {
-    /// Half of them took at most this long.
+    /// The median.
     pub p50: f64,
-    /// 99 of 100 took at most this long.
+    /// The 99th percentile.
     pub p99: f64,
-    /// The slowest.
+    /// The maximum.
     pub max: f64,
 }
 
 impl Latency {
-    /// Reads it off a histogram of microseconds.
+    /// Summarises a histogram of microseconds.
     pub fn of(histogram: &Histogram<u64>) -> Self {
         let ms = |us: u64| us as f64 / 1000.0;
         Self {
@@ -54,14 +54,14 @@ impl Latency {
     }
 }
 
-/// What one connection counts.
+/// The counters of one connection.
 pub(crate) struct Tally {
     pub(crate) samples: u64,
     pub(crate) refused: u64,
     pub(crate) unknown: u64,
-    /// Microseconds.
+    /// Acknowledgement latencies in microseconds.
     pub(crate) acks: Histogram<u64>,
-    /// Those of them that came after the first scrape.
+    /// Like `acks`, but without the first scrape.
     pub(crate) later_acks: Histogram<u64>,
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) first_refusal: Option<String>,

@@ -17,44 +17,44 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Graphs go back this far.
+/// Time range of range queries, in milliseconds.
 const GRAPH_SPAN: i64 = 45 * 60 * 1000;
 
-/// And have a point every so many milliseconds.
+/// Step of range queries, in milliseconds.
 const GRAPH_STEP: i64 = 15_000;
 
-/// All questions are asked so often one after the other. What else goes on in the machine comes and goes within seconds.
+/// Number of passes over all queries. Noise from other processes lasts seconds, so some pass is likely to avoid it.
 const ROUNDS: u32 = 4;
 
 pub use QueryClient as Asker;
 
-/// Whom to ask, and about what time.
+/// The server to query and the evaluation time.
 #[derive(Debug, Clone)]
 pub struct QueryClient {
-    /// The server; the query API is expected below it.
+    /// Base URL of the server's query API.
     pub url: Url,
     /// Headers on every request.
     pub headers: Vec<(String, String)>,
-    /// The newest moment that is asked about, in milliseconds.
+    /// The latest time to query, in milliseconds.
     pub time: i64,
-    /// Bound for each answer.
+    /// Timeout for each response.
     pub timeout: Duration,
 }
 
-/// What a question cost.
+/// The cost of one query.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cost {
-    /// The question.
+    /// The query's name.
     pub name: &'static str,
-    /// Its expression.
+    /// The PromQL expression.
     pub query: &'static str,
-    /// The fastest answer, in milliseconds.
+    /// The lowest latency, in milliseconds.
     pub best_ms: f64,
-    /// CPU milliseconds of the server for one answer: the average of the round in which it was least.
+    /// Server CPU milliseconds per query: the mean of the cheapest round.
     pub cpu_ms: f64,
-    /// Size of the answer.
+    /// Size of the response body.
     pub bytes: usize,
-    /// Why there is none, if the server refused.
+    /// The status and error message, if the server rejected the query.
     pub refusal: Option<String>,
 }
 
@@ -75,7 +75,7 @@ impl QueryClient {
                 ("start", &start),
                 ("end", &end),
                 ("step", &step),
-                // VictoriaMetrics would repeat what it answered before; others do not know the word.
+                // Disables the result cache of VictoriaMetrics; other servers ignore the parameter.
                 ("nocache", "1"),
             ];
             format!("{base}/api/v1/query_range?{}", form(&parameters))
@@ -87,8 +87,8 @@ impl QueryClient {
         }
     }
 
-    /// Asks each question some `repeat` times after once for warming up, and reads what process `pid` uses for it. Some answers of each
-    /// round follow one another, so that what a server puts off is counted as well.
+    /// Runs each query once to warm up, then about `repeat` times, and measures the CPU time of process `pid`. Within a
+    /// round a query is repeated back to back, so that work the server defers is counted too.
     pub fn costs(&self, pid: u32, repeat: u32) -> anyhow::Result<Vec<Cost>> {
         ensure!(repeat > 0, "each query must run at least once");
         let in_context = |question: &Question| format!("ask {}", question.query);
@@ -115,7 +115,7 @@ impl QueryClient {
         })
     }
 
-    /// Asks so many times, and notes what was better than before.
+    /// Runs a query `repeat` times and updates the minima in `cost`.
     fn round(&self, question: &Question, pid: u32, repeat: u32, cost: &mut Cost) -> anyhow::Result<()> {
         let (mut client, path) = (self.client(), self.path(question));
         let before = cpu_time(pid)?;
@@ -129,11 +129,12 @@ impl QueryClient {
         Ok(())
     }
 
-    /// Asks `rate` questions a second, each question in turn, until `stop` is set or `time` is over. A question counts
-    /// from when it was due.
+    /// Runs `rate` queries per second in round-robin order until `stop` is set or `time` has passed. Returns latencies
+    /// in microseconds, measured from when each query was due.
     ///
     /// # Errors
-    /// When an answer is not 200, or does not come.
+    ///
+    /// Fails if a request fails or its status is not 200.
     pub fn pace(&self, rate: f64, time: Duration, stop: &AtomicBool) -> anyhow::Result<Histogram<u64>> {
         ensure!(rate > 0.0, "the query rate must be positive");
         let lanes = 4;
@@ -187,7 +188,7 @@ impl QueryClient {
     }
 }
 
-/// The costs as lines of a table.
+/// Formats the costs as a table.
 pub fn costs_table(costs: &[Cost]) -> String {
     let line = |cost: &Cost| match &cost.refusal {
         Some(refusal) => format!("{:<24} refused: {}", cost.name, refusal.trim()),

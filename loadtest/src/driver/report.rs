@@ -6,35 +6,35 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use std::{path::Path, thread, time::Duration};
 
-/// What `loadtest write --json` leaves behind.
+/// The output of `loadtest write --json`.
 #[derive(Serialize)]
 pub struct Report {
-    /// What the generator saw.
+    /// The result as seen by the load generator.
     #[serde(flatten)]
     pub outcome: Outcome,
     /// CPU seconds of the generator itself.
     pub generator_cpu_seconds: f64,
-    /// What the server used, if it was named.
+    /// The server's resource usage, if its process id was given.
     pub server: Option<ServerUsage>,
 }
 
-/// What a server used for a run.
+/// A server's resource usage during a run.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct ServerUsage {
-    /// User CPU seconds per million acknowledged samples, until the last answer.
+    /// User CPU seconds per million acknowledged samples, until the last response.
     pub user_seconds_per_million: f64,
-    /// Kernel CPU seconds per million acknowledged samples, until the last answer.
+    /// Kernel CPU seconds per million acknowledged samples, until the last response.
     pub system_seconds_per_million: f64,
-    /// Both, with the work after the last answer.
+    /// Total CPU seconds per million samples, including the settling time.
     pub settled_seconds_per_million: f64,
-    /// Bytes it wrote to storage per sample, with the work after the last answer.
+    /// Bytes written to storage per sample, including the settling time.
     pub written_per_sample: f64,
-    /// Usage before, right after, and settled.
+    /// Usage before the run, right after it, and after settling.
     pub readings: [Usage; 3],
 }
 
 impl ServerUsage {
-    /// Relates three readings to a number of samples.
+    /// Computes per-sample figures from three readings.
     pub fn new(before: Usage, after: Usage, settled: Usage, samples: u64) -> Self {
         let millions = samples as f64 / 1e6;
         Self {
@@ -48,7 +48,7 @@ impl ServerUsage {
 }
 
 impl Report {
-    /// The result in a few lines.
+    /// Returns a summary of a few lines.
     pub fn summary(&self) -> String {
         let Outcome {
             samples,
@@ -114,13 +114,13 @@ pub fn settle(pid: u32, before: Usage, settle: Duration, samples: u64) -> anyhow
     Ok(ServerUsage::new(before, after, Usage::of(pid)?, samples))
 }
 
-/// A progress bar on a terminal, nothing elsewhere.
+/// Returns a progress bar that is drawn only on a terminal.
 pub fn progress_bar(samples: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} {per_sec} {eta}");
     ProgressBar::new(samples).with_style(style.expect("the template is valid"))
 }
 
-/// Writes a result as JSON, if a file is named.
+/// Writes a result as JSON to `path`, if given.
 pub fn write_json(path: Option<&Path>, result: &impl Serialize) -> anyhow::Result<()> {
     let Some(path) = path else { return Ok(()) };
     let text = serde_json::to_string_pretty(result)?;

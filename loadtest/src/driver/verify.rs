@@ -1,5 +1,5 @@
-//! Compares what a server answers with what the ledger knows: nothing acknowledged may be missing, nothing unsent may be
-//! there, no value may differ, no timestamp may stand twice.
+//! Compares a server's query results with the ledger. Detects acknowledged samples that are missing, samples that were
+//! never sent, wrong values and duplicate timestamps.
 
 use crate::{
     driver::ledger::{Fate, GROUP_SERIES, Ledger, METRIC, Run},
@@ -12,40 +12,40 @@ use std::{
     fmt,
 };
 
-/// Samples asked for in one query: a few megabytes of JSON.
+/// Samples read per query: a few megabytes of JSON.
 const SAMPLES_PER_QUERY: u64 = 100_000;
 
-/// Violations described in words; the rest is only counted.
+/// Maximum number of violations that are described; the rest are only counted.
 const EXAMPLES_MAX: usize = 10;
 
-/// How far before the first and behind the last scrape unsent samples are looked for, in scrapes.
+/// How many scrapes before the first and after the last to search for samples that were never sent.
 const MARGIN: u64 = 20;
 
-/// What the comparison found.
+/// The result of a verification.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Findings {
     /// Samples that the server acknowledged.
     pub acknowledged: u64,
-    /// Samples that the server answers with, each timestamp of a series once.
+    /// Distinct samples that the server returned.
     pub found: u64,
-    /// Acknowledged and absent.
+    /// Samples that were acknowledged but are missing.
     pub lost: u64,
-    /// Acknowledged and held by fewer nodes than promised, but not lost.
+    /// Under-replicated samples: acknowledged and present, but on fewer nodes than required.
     pub thin: u64,
-    /// Present and never sent.
+    /// Samples that are present but were never sent.
     pub invented: u64,
-    /// Sent with another value.
+    /// Samples whose value differs from the one sent.
     pub wrong: u64,
-    /// Timestamps that a series has a second time.
+    /// Repeated timestamps within a series.
     pub duplicated: u64,
-    /// The first violations, in words.
+    /// Descriptions of the first violations.
     pub examples: Vec<String>,
-    /// Warnings of the server.
+    /// Warnings in the server's responses.
     pub warnings: Vec<String>,
 }
 
 impl Findings {
-    /// Whether the server kept all its promises.
+    /// Returns whether no violation was found.
     pub fn is_clean(&self) -> bool {
         self.lost == 0 && self.thin == 0 && self.invented == 0 && self.wrong == 0 && self.duplicated == 0
     }
@@ -82,13 +82,13 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Reads every sample of the ledger's run back and compares.
+/// Reads back every sample of the ledger's run and compares it with the ledger.
 pub fn verify(api: &mut Api, ledger: &Ledger, progress: &dyn Fn(u64)) -> anyhow::Result<Findings> {
     verify_nodes(std::slice::from_mut(api), 1, ledger, progress)
 }
 
-/// Reads every sample of the ledger's run back from each node, which answers with what it holds itself, and compares all of it together.
-/// What is acknowledged must be on at least `copies_min` nodes.
+/// Like [`verify`], for several nodes that each return only their local data. Every acknowledged sample must be on at
+/// least `copies_min` nodes.
 pub fn verify_nodes(
     nodes: &mut [Api],
     copies_min: usize,
@@ -109,7 +109,8 @@ pub fn verify_nodes(
         check.copies_min = copies_min;
         while first < end {
             let scrapes = scrapes_per_query.min(end - first);
-            // Window edges lie between scrapes, since versions of Prometheus differ on which edge belongs to a window.
+            // Put range boundaries between scrapes, since Prometheus versions differ on whether a boundary is
+            // inclusive.
             let edge = run.start + (first + scrapes - 1) * run.step + run.step / 2;
             let query = format!(
                 "{METRIC}{{run={:?},group={:?}}}[{}ms]",
@@ -134,17 +135,17 @@ pub fn verify_nodes(
     Ok(findings)
 }
 
-/// The comparison of one group of series.
+/// The verification state of one group of series.
 struct GroupCheck<'a> {
     run: &'a Run,
     members: std::ops::Range<usize>,
-    /// By member, then scrape.
+    /// Indexed by series within the group, then by scrape.
     fates: Vec<Vec<Fate>>,
-    /// Every sample seen by member and timestamp: on how many nodes, and on which last.
+    /// For each (series, timestamp) seen: the number of nodes that returned it, and the last of them.
     seen: HashMap<(usize, i64), (usize, usize)>,
-    /// Whose answer is being read.
+    /// Index of the node whose response is being checked.
     node: usize,
-    /// Nodes that must hold what is acknowledged.
+    /// Minimum number of nodes that must hold an acknowledged sample.
     copies_min: usize,
     findings: &'a mut Findings,
 }
@@ -212,7 +213,7 @@ impl<'a> GroupCheck<'a> {
         }
     }
 
-    /// Everything was read: what is acknowledged and was not seen is lost.
+    /// Counts lost and under-replicated samples. Call after all responses have been checked.
     fn finish(self) {
         for (member, fates) in self.fates.iter().enumerate() {
             let series = self.members.start + member;
@@ -244,9 +245,9 @@ mod tests {
         harness::api::Labels,
     };
 
-    /// Each kind of violation is seen, and open samples may be there or not.
+    /// Unacknowledged samples may be present or absent.
     #[test]
-    fn violations_are_told_apart() {
+    fn each_kind_of_violation_is_counted() {
         let run = Run {
             name: "t".to_owned(),
             series: 3,
@@ -269,14 +270,15 @@ mod tests {
             samples,
             histograms: Vec::new(),
         };
-        // Series 0 is whole; series 1 lost scrape 2, has a wrong value and a double; series 2 is open and half there.
+        // Series 0 is complete. Series 1 lacks scrape 2 and has a wrong value and a duplicate. Series 2 is
+        // unacknowledged and partly present.
         check.series(&answer(0, (0..4).map(|scrape| right(0, scrape)).collect()));
         check.series(&answer(
             1,
             vec![right(1, 0), (run.timestamp(1), 5.0), right(1, 3), right(1, 3)],
         ));
         check.series(&answer(2, vec![right(2, 1)]));
-        // Unsent: beside the grid, behind the end, in an unknown series.
+        // Never sent: between scrapes, after the last scrape, and in an unknown series.
         check.series(&answer(2, vec![(run.timestamp(1) + 1, 1.0), right(2, 9)]));
         check.series(&answer(7, vec![right(7, 0)]));
         check.finish();

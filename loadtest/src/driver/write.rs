@@ -1,9 +1,8 @@
-//! The write loop: pushes a [`Workload`] through several connections, scrape after scrape, as real senders do.
+//! The write loop: sends a [`Workload`] over several connections, scrape by scrape, as real senders do.
 //!
-//! Each connection owns a part of the series, so the samples of a series always travel in order, and has one request in
-//! flight. A request that fails in a way that may pass (5xx, 429, connection lost) is sent again with the same body, with
-//! growing pauses, as the remote write protocol asks. Whoever needs to know the fate of each sample gives an
-//! [`Observer`].
+//! Each connection owns a share of the series and has one request in flight, so a series' samples arrive in order.
+//! After a temporary failure (5xx, 429, lost connection) the same body is retried with exponential backoff, as remote
+//! write requires. An [`Observer`] is notified of each request's outcome.
 
 mod bodies;
 mod lane;
@@ -25,31 +24,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What a sample takes in a request at most, compressed.
+/// Upper bound on the compressed size of a sample in a request.
 const SAMPLE_BYTES: u64 = 64;
 
-/// In which order a connection sends its series.
+/// The order in which a connection sends its series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     /// The same in every scrape, as Prometheus does between reshardings.
     Steady,
-    /// Another one in every scrape: the worst case for a receiver that predicts.
+    /// Different in every scrape: the worst case for a receiver that predicts the next series.
     Shuffled,
 }
 
 /// How bodies are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Snappy {
-    /// Anew for each scrape, as senders do.
+    /// Compress every request, as real senders do.
     Standard,
-    /// Once, with values and timestamps overwritten for each scrape: costs the generator little.
+    /// Compress once and overwrite values and timestamps for each scrape, which is cheaper for the generator.
     Patched,
 }
 
-/// What to send and how.
+/// The parameters of a write run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Where to; the path is that of the write endpoint.
+    /// URL of the write endpoint.
     pub url: Url,
     /// Headers on every request (tenant, credentials).
     pub headers: Vec<(String, String)>,
@@ -59,35 +58,35 @@ pub struct Plan {
     pub start: i64,
     /// Milliseconds between scrapes.
     pub step: i64,
-    /// Samples per request at most.
+    /// Maximum samples per request.
     pub batch: usize,
-    /// Scrapes that travel in one request (a sender that catches up sends several samples per series).
+    /// Samples per series in one request, as sent by a client that is catching up.
     pub samples_each: usize,
     /// Connections, each with its own share of the series.
     pub connections: usize,
-    /// Samples per second over all connections; `None` sends as fast as answers come.
+    /// Samples per second over all connections; `None` sends as fast as the server responds.
     pub rate: Option<f64>,
     /// Order of the series.
     pub order: Order,
-    /// Samples that arrive long after those around them.
+    /// Additional out-of-order samples, if any.
     pub late: Option<Late>,
-    /// Header that carries the tenant of a workload with several.
+    /// Name of the tenant header, for multi-tenant workloads.
     pub tenant_header: String,
-    /// Message type.
+    /// Remote write version.
     pub protocol: Protocol,
     /// How bodies are compressed.
     pub snappy: Snappy,
-    /// How often a request is sent again before its samples are given up.
+    /// Maximum retries per request.
     pub retries: u32,
-    /// Longest pause before sending again.
+    /// Maximum delay before a retry.
     pub backoff_max: Duration,
-    /// Bound for connecting and for each wait for an answer.
+    /// Timeout for connecting and for each read or write.
     pub timeout: Duration,
 }
 
 impl Plan {
-    /// A plan with the defaults of a benchmark: 200 scrapes every 15 s up to now, 2,000 samples per request, four
-    /// connections, as fast as possible, 1.0 messages in steady order.
+    /// Returns the benchmark defaults: 200 scrapes 15 s apart ending at `now`, 2,000 samples per request, four
+    /// connections, no rate limit, and remote write 1.0 in steady order.
     pub fn new(url: Url, now: i64) -> Self {
         let (scrapes, step) = (200, 15_000);
         Self {
@@ -136,14 +135,14 @@ impl Plan {
     }
 }
 
-/// Start such that the last of `scrapes` lies just before `now`. It is 7 ms past a multiple of the step, so that no
-/// sample falls on the edge of a query's window, where versions of Prometheus differ.
+/// Returns a start time that puts the last scrape just before `now`. It is 7 ms past a multiple of the step, so that no
+/// sample falls on the boundary of a query range, which Prometheus versions treat differently.
 pub fn last_scrapes_start(now: i64, scrapes: u64, step: i64) -> i64 {
     (now / step - scrapes as i64) * step + 7
 }
 
-/// Like [`last_scrapes_start`], but earlier if that keeps all scrapes inside one two-hour window: a benchmark then makes
-/// one block whenever it runs.
+/// Like [`last_scrapes_start`], but earlier if that keeps all scrapes in one two-hour window, so that a benchmark
+/// always produces one block.
 pub fn one_window_start(now: i64, scrapes: u64, step: i64) -> i64 {
     const WINDOW_MS: i64 = 2 * 60 * 60 * 1000;
     let start = last_scrapes_start(now, scrapes, step);
@@ -156,7 +155,7 @@ pub fn one_window_start(now: i64, scrapes: u64, step: i64) -> i64 {
     }
 }
 
-/// A request, as its observer sees it: these series, each with the scrapes from `first_scrape` on.
+/// The contents of a request as reported to an observer: a set of series in consecutive scrapes.
 pub struct Part<'a> {
     /// Numbers of the series.
     pub series: &'a [usize],
@@ -169,32 +168,32 @@ pub struct Part<'a> {
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// 2xx: the server promised to keep it.
+    /// 2xx: the server stored the samples.
     Acknowledged,
-    /// The server said that it will never take all of it; what part it took is not known.
+    /// Permanently rejected; the server may have stored some of the samples.
     Refused,
-    /// Given up after errors that might have passed; the server may hold it or not.
+    /// Abandoned after temporary errors; the server may or may not have the samples.
     Unknown,
 }
 
-/// Learns the fate of each sample. Called by several threads, each for its own series.
+/// Receives the outcome of each request. Called from several threads, each with its own series.
 pub trait Observer: Sync {
-    /// The request is about to leave for the first time.
+    /// Called before the first attempt to send a request.
     fn sending(&self, part: &Part<'_>);
 
-    /// Nothing more will happen to the request.
+    /// Called with a request's final outcome.
     fn ended(&self, part: &Part<'_>, ending: Ending);
 }
 
-/// The observer that looks away.
+/// The no-op observer.
 impl Observer for () {
     fn sending(&self, _part: &Part<'_>) {}
 
     fn ended(&self, _part: &Part<'_>, _ending: Ending) {}
 }
 
-/// Sends `workload` as `plan` says until it is done or `stop` is set. `progress` hears the number of samples of each
-/// request that ended.
+/// Sends `workload` according to `plan` until it is done or `stop` is set. `progress` is called with the sample count
+/// of each completed request.
 pub fn write<W: Workload>(
     plan: &Plan,
     workload: &W,
@@ -205,13 +204,13 @@ pub fn write<W: Workload>(
     Ok(Writing::new(plan, workload, observer, stop, progress)?.go())
 }
 
-/// A run of the write loop that has not begun.
+/// A prepared write run that has not started.
 pub struct Writing<'a, W> {
     lanes: Vec<Lane<'a, W>>,
 }
 
 impl<'a, W: Workload> Writing<'a, W> {
-    /// As for [`write`].
+    /// Prepares a run. The arguments are those of [`write()`].
     pub fn new(
         plan: &'a Plan,
         workload: &'a W,
@@ -224,9 +223,9 @@ impl<'a, W: Workload> Writing<'a, W> {
         Ok(Self { lanes: lanes.collect() })
     }
 
-    /// Makes all requests, so that nothing is left but to send them. A server beside the generator is then measured alone, where the
-    /// threads of a core would slow each other down. `false`, and nothing done, when they would take more than half of the
-    /// memory that is free; then each is made when it is due.
+    /// Builds all requests in advance, so that the generator does not compete with the server for CPU during the run.
+    /// Returns `false` and does nothing if they would need more than half of the available memory; each request is then
+    /// built when it is due.
     pub fn make_ahead(&mut self) -> anyhow::Result<bool> {
         let samples = self.lanes.iter().map(Lane::samples).sum::<u64>();
         if samples * SAMPLE_BYTES > (available_memory()? + bodies::spare_bytes()) / 2 {
@@ -240,13 +239,13 @@ impl<'a, W: Workload> Writing<'a, W> {
         Ok(true)
     }
 
-    /// Sends everything.
+    /// Sends all requests.
     pub fn go(self) -> Outcome {
         let started = Instant::now();
         self.count(started).outcome(started.elapsed())
     }
 
-    /// The same, for whoever puts several runs together.
+    /// Like [`Self::go`], but returns the raw counters so that callers can combine several runs.
     pub(crate) fn count(self, started: Instant) -> Tally {
         let tallies: Vec<Tally> = thread::scope(|scope| {
             let run = |lane: Lane<'a, W>| scope.spawn(move || lane.run(started));
@@ -264,7 +263,7 @@ impl<'a, W: Workload> Writing<'a, W> {
     }
 }
 
-/// What a tenant is called on the wire.
+/// Returns the name of a tenant as sent in the tenant header.
 pub fn tenant_name(number: usize) -> String {
     format!("tenant-{number:05}")
 }

@@ -1,6 +1,6 @@
-//! Reads from a server through the Prometheus HTTP API: instant and range queries, answers as plain series.
+//! A client for the Prometheus HTTP API that runs instant and range queries and returns plain series.
 //!
-//! The ledger's reader and the side-by-side tests use it; it asks any server that speaks the API.
+//! Ledger verification and the comparison tests use it. It works with any server that implements the API.
 
 use crate::harness::http::{Client, Response, Url, form};
 use anyhow::{Context, bail, ensure};
@@ -10,25 +10,25 @@ use std::{collections::BTreeMap, time::Duration};
 /// Labels by name.
 pub type Labels = BTreeMap<String, String>;
 
-/// A series of an answer.
+/// A series in a query result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Series {
-    /// Its labels; none for a scalar.
+    /// The labels; empty for a scalar.
     pub labels: Labels,
     /// Timestamps in milliseconds, and values.
     pub samples: Vec<(i64, f64)>,
-    /// Native histograms as the server wrote them, with their timestamps.
+    /// Timestamps and native histograms as raw JSON.
     pub histograms: Vec<(i64, serde_json::Value)>,
 }
 
-/// An answer to a query.
+/// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answer {
     /// `vector`, `matrix`, `scalar` or `string`.
     pub kind: String,
     /// The series, in the server's order.
     pub series: Vec<Series>,
-    /// What the server says beside the answer.
+    /// The warnings in the response.
     pub warnings: Vec<String>,
 }
 
@@ -36,7 +36,7 @@ pub struct Answer {
 pub struct Api {
     client: Client,
     url: Url,
-    /// Sent along with every query.
+    /// Parameters added to every query.
     along: Vec<(&'static str, &'static str)>,
 }
 
@@ -61,7 +61,7 @@ struct QueryData {
     result: serde_json::Value,
 }
 
-/// A series on the wire: a vector has `value` or `histogram`, a matrix the plural.
+/// A series as JSON: a vector has `value` or `histogram`, a matrix has `values` or `histograms`.
 #[derive(Deserialize)]
 struct WireSeries {
     metric: Labels,
@@ -74,7 +74,7 @@ struct WireSeries {
 }
 
 impl Api {
-    /// A connection to the API below `url`, for example `http://localhost:9090`.
+    /// Creates a client for the API at base `url`, for example `http://localhost:9090`.
     pub fn new(url: &Url, headers: &[(String, String)], timeout: Duration) -> Self {
         Self {
             client: Client::new(url, headers, timeout),
@@ -83,7 +83,7 @@ impl Api {
         }
     }
 
-    /// The same with a parameter that goes along with every query.
+    /// Adds a parameter to every query.
     pub fn with(mut self, name: &'static str, value: &'static str) -> Self {
         self.along.push((name, value));
         self
@@ -106,7 +106,7 @@ impl Api {
         self.query("/api/v1/query_range", &parameters)
     }
 
-    /// Posts a form and gives `data` of the answer, whatever it is, with the warnings.
+    /// Posts a form and returns the response's `data` and warnings.
     pub fn call<T: DeserializeOwned>(
         &mut self,
         path: &str,
@@ -122,7 +122,7 @@ impl Api {
         parse(&response).with_context(|| format!("{path} {parameters:?}"))
     }
 
-    /// Fetches a path below the server's address.
+    /// Fetches a path relative to the base URL.
     pub fn get(&mut self, path: &str) -> anyhow::Result<Response> {
         let path = self.url.join(path).path;
         self.client.get(&path).with_context(|| format!("get {path}"))
@@ -193,7 +193,7 @@ fn number(text: &str) -> anyhow::Result<f64> {
     text.parse().with_context(|| format!("{text:?} is not a number"))
 }
 
-/// Milliseconds as the decimal seconds of a query parameter.
+/// Formats milliseconds as decimal seconds for a query parameter.
 pub fn seconds(milliseconds: i64) -> String {
     let sign = if milliseconds < 0 { "-" } else { "" };
     let magnitude = milliseconds.unsigned_abs();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn special_values_are_read_and_failures_told() {
+    fn special_values_and_error_responses_are_parsed() {
         assert!(number("NaN").unwrap().is_nan());
         assert_eq!(number("+Inf").unwrap(), f64::INFINITY);
         assert_eq!(number("-Inf").unwrap(), f64::NEG_INFINITY);

@@ -12,7 +12,7 @@ pub fn now_ms() -> i64 {
     since.map_or(0, |since| since.as_millis() as i64)
 }
 
-/// The date in UTC, as `date` tells it.
+/// Returns today's UTC date, by running `date`.
 pub fn today() -> anyhow::Result<String> {
     let output = Command::new("date")
         .args(["-u", "+%Y-%m-%d"])
@@ -21,7 +21,7 @@ pub fn today() -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// A name that no other run has.
+/// Returns a unique name for a run.
 pub fn run_name() -> String {
     format!("{}-{}", now_ms(), std::process::id())
 }

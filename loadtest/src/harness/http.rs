@@ -1,8 +1,7 @@
-//! A small blocking HTTP/1.1 client: one connection kept alive, requests one after the other.
+//! A small blocking HTTP/1.1 client with one keep-alive connection and no TLS.
 //!
-//! The write loop, the ledger's reader and the tests use it; it has no TLS. It is hand-written because the generator shares
-//! its CPUs with the server that it measures: a 20 kB POST over loopback costs it 16 µs of CPU, against 51 µs with `ureq` 3.6
-//! (medians of three runs of 10,000 requests).
+//! It exists because the generator shares its CPUs with the server under test: a 20 kB POST over loopback takes 16 µs
+//! of CPU, against 51 µs with `ureq` 3.6 (medians of three runs of 10,000 requests).
 
 use anyhow::{Context, bail, ensure};
 use std::{
@@ -11,13 +10,13 @@ use std::{
     time::Duration,
 };
 
-/// Longest accepted answer. A larger one means that a query was not cut into pieces.
+/// Maximum size of a response body. Larger queries must be split.
 const BODY_BYTES_MAX: usize = 1 << 30;
 
-/// Longest accepted status line and headers together.
+/// Maximum combined size of the status line and headers.
 const HEAD_BYTES_MAX: u64 = 256 << 10;
 
-/// An `http://` address, taken apart.
+/// A parsed `http://` URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
     /// `host:port`, as a socket address and as the `Host` header.
@@ -27,7 +26,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Takes `http://host[:port][/path]` apart.
+    /// Parses `http://host[:port][/path]`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         let Some(rest) = text.strip_prefix("http://") else {
             bail!("{text:?} does not begin with http:// (this client speaks no TLS)");
@@ -52,7 +51,7 @@ impl Url {
         })
     }
 
-    /// The same server, another path below this one's.
+    /// Returns this URL with `path` appended.
     pub fn join(&self, path: &str) -> Self {
         Self {
             authority: self.authority.clone(),
@@ -61,7 +60,7 @@ impl Url {
     }
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct Response {
     /// The status code.
@@ -81,13 +80,13 @@ impl Response {
             .map(|(_, value)| value.as_str())
     }
 
-    /// The body as text, damaged characters replaced.
+    /// Returns the body as text, with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 
-/// One connection to one server. It is opened when first needed and again after an error.
+/// A connection to one server. It connects lazily and reconnects after an error.
 pub struct Client {
     authority: String,
     /// Header lines sent with every request.
@@ -98,8 +97,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the server that `url` names, with `headers` on every request. `timeout` bounds connecting and each
-    /// wait for bytes.
+    /// Creates a client that sends `headers` with every request. `timeout` applies to connecting and to each read or
+    /// write.
     pub fn new(url: &Url, headers: &[(String, String)], timeout: Duration) -> Self {
         let mut lines = format!(
             "Host: {}\r\nUser-Agent: narthex-loadtest/{}\r\n",
@@ -123,16 +122,15 @@ impl Client {
         self.send("GET", path, "", b"")
     }
 
-    /// Sends a body; `headers` are whole lines with their line ends.
+    /// Posts a body. `headers` are complete lines, each ending in CRLF.
     pub fn post(&mut self, path: &str, headers: &str, body: &[u8]) -> io::Result<Response> {
         self.send("POST", path, headers, body)
     }
 
-    /// Sends a request and reads its answer. After an error nobody knows whether the server acted on it.
+    /// Sends a request and reads the response. After an error, the server may or may not have processed the request.
     ///
-    /// A server may close a connection that was idle for long just when the next request leaves. So a request that meets
-    /// a closed connection before any byte of an answer came is sent once more on a new one; everything sent here may be
-    /// repeated.
+    /// A server may close an idle connection just as a request is sent. If a reused connection closes before the first
+    /// response byte, the request is therefore retried once on a new connection. All requests must be idempotent.
     pub fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> io::Result<Response> {
         self.request.clear();
         let common = &self.headers;
@@ -142,7 +140,7 @@ impl Client {
             body.len()
         )?;
         self.request.extend_from_slice(body);
-        // An error on the way leaves a connection in an unknown state; it is put back only after a whole answer.
+        // An error leaves the connection in an unknown state, so keep it only after a complete response.
         let mut stream = match self.stream.take() {
             None => self.begin(self.connect()?)?,
             Some(used) => match self.begin(used) {
@@ -157,7 +155,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends the prepared request and waits for the first bytes of the answer.
+    /// Sends the buffered request and waits for the first bytes of the response.
     fn begin(&self, mut stream: BufReader<TcpStream>) -> io::Result<BufReader<TcpStream>> {
         stream.get_mut().write_all(&self.request)?;
         if stream.fill_buf()?.is_empty() {
@@ -183,13 +181,13 @@ impl Client {
     }
 }
 
-/// Whether the other side had hung up, as opposed to being slow.
+/// Returns whether the error means that the peer closed the connection, rather than a timeout.
 fn is_closed(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof].contains(&error.kind())
 }
 
-/// Reads one answer; says also whether the connection can carry another request.
+/// Reads one response. Also returns whether the connection can be reused.
 fn read_response(stream: &mut impl BufRead, bodyless: bool) -> io::Result<(Response, bool)> {
     let mut head = stream.take(HEAD_BYTES_MAX);
     let status_line = read_line(&mut head)?;
@@ -255,7 +253,7 @@ fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Appends `length` bytes to `body`, without trusting the number for the allocation.
+/// Appends `length` bytes to `body` without preallocating, since the length is untrusted.
 fn read_exactly(stream: &mut impl BufRead, length: usize, body: &mut Vec<u8>) -> io::Result<()> {
     if length > BODY_BYTES_MAX - body.len() {
         return Err(invalid(format!("the response exceeds {BODY_BYTES_MAX} bytes")));
@@ -300,7 +298,7 @@ pub fn form(pairs: &[(&str, &str)]) -> String {
     fields.join("&")
 }
 
-/// Takes a `NAME: VALUE` argument apart.
+/// Parses a `NAME: VALUE` argument.
 pub fn parse_header(text: &str) -> anyhow::Result<(String, String)> {
     let (name, value) = text
         .split_once(':')
@@ -318,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_taken_apart() {
+    fn urls_are_parsed() {
         let check = |text: &str, authority: &str, path: &str| {
             let url = Url::parse(text).unwrap();
             assert_eq!((url.authority.as_str(), url.path.as_str()), (authority, path), "{text}");
@@ -333,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_with_length_chunks_and_without_body_are_read() {
+    fn sized_chunked_and_empty_responses_are_read() {
         let (response, keep) = read("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nX-A: b\r\n\r\nabcNEXT").unwrap();
         assert_eq!(
             (response.status, response.text().as_str(), response.header("x-a"), keep),
@@ -348,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_answers_are_errors() {
+    fn malformed_responses_are_errors() {
         let cases = [
             "",
             "HTTP/1.1 200 OK\r\n",
@@ -365,10 +363,10 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_closed_while_idle_is_opened_again() {
+    fn client_reconnects_after_idle_close() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        // Two connections, one answer on each, then it hangs up although it promised to stay.
+        // The server closes each of two connections after one response, without `Connection: close`.
         let server = std::thread::spawn(move || {
             for _ in 0..2 {
                 let (mut stream, _) = listener.accept().unwrap();

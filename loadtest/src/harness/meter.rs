@@ -1,6 +1,6 @@
-//! What a process uses, read from `/proc`: CPU seconds, memory, bytes written.
+//! Reads a process's resource usage from `/proc`: CPU time, memory and bytes written.
 //!
-//! There CPU time is counted in ticks of 10 ms; a figure per sample needs runs of many million samples. [`cpu_time`] is exact.
+//! `/proc` counts CPU time in 10 ms ticks, so per-sample figures need many millions of samples. [`cpu_time`] is exact.
 
 use anyhow::Context;
 use nix::{time::ClockId, unistd::Pid};
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Ticks per second of the times in `/proc/PID/stat`: fixed at 100 for user space on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What a process has used so far.
+/// A process's resource usage so far.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Usage {
     /// CPU seconds in user mode.
@@ -19,9 +19,9 @@ pub struct Usage {
     pub system: f64,
     /// Resident memory now, in bytes.
     pub resident: u64,
-    /// Most resident memory ever, in bytes.
+    /// Peak resident memory, in bytes.
     pub resident_peak: u64,
-    /// Bytes it caused to be written to storage; 0 when the kernel does not let us see.
+    /// Bytes written to storage; 0 if `/proc/PID/io` is unreadable.
     pub written: u64,
 }
 
@@ -51,13 +51,13 @@ impl Usage {
         })
     }
 
-    /// CPU seconds together.
+    /// Returns user plus kernel CPU seconds.
     pub fn cpu(&self) -> f64 {
         self.user + self.system
     }
 }
 
-/// The CPU time that all threads of a process have used, those that ended too.
+/// Returns the CPU time of all threads of a process, including those that have exited.
 pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid as i32));
     let time = clock.and_then(ClockId::now);
@@ -73,7 +73,7 @@ pub fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
     Ok((resident + named_number(&status, "VmSwap:").unwrap_or(0)) * 1024)
 }
 
-/// Bytes of memory that programs can still have.
+/// Returns the machine's available memory in bytes.
 pub fn available_memory() -> anyhow::Result<u64> {
     let path = "/proc/meminfo";
     let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
@@ -82,7 +82,8 @@ pub fn available_memory() -> anyhow::Result<u64> {
     Ok(kib * 1024)
 }
 
-/// The command name in field 2 may hold spaces and parentheses, so counting starts behind its last parenthesis.
+/// Parses user and kernel CPU seconds. The command name may contain spaces and parentheses, so fields are counted from
+/// the last `)`.
 fn cpu_seconds(stat: &str) -> Option<(f64, f64)> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let mut seconds = || fields.next()?.parse::<f64>().ok().map(|ticks| ticks / TICKS_PER_SECOND);
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cpu_time_of_a_process_is_that_of_its_clock_and_its_ticks() {
+    fn cpu_clock_agrees_with_proc_ticks() {
         let (pid, before) = (std::process::id(), cpu_time(std::process::id()).unwrap());
         while cpu_time(pid).unwrap() < before + Duration::from_millis(50) {}
         let ticks = Usage::of(pid).unwrap().cpu();
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_process_uses_memory() {
+    fn memory_readings_are_plausible() {
         let usage = Usage::of(std::process::id()).unwrap();
         assert!(usage.resident > 1 << 20 && usage.resident_peak >= usage.resident);
         assert!(available_memory().unwrap() > 1 << 20);

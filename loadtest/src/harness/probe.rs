@@ -1,4 +1,4 @@
-//! Single requests made by hand, for tests that look at one answer.
+//! Sends individual write requests, for tests that inspect the response.
 
 use crate::{
     harness::http::{Client, Response, Url},
@@ -6,7 +6,7 @@ use crate::{
 };
 use std::{io, time::Duration};
 
-/// A connection to a remote write endpoint that sends one request at a time, whatever it holds.
+/// A remote write client that sends one arbitrary request at a time.
 pub struct Probe {
     client: Client,
     path: String,
@@ -21,7 +21,7 @@ impl Probe {
         }
     }
 
-    /// Pushes series in a proper 1.0 request.
+    /// Pushes series in a valid remote write 1.0 request.
     pub fn push(&mut self, series: &[AnySeries]) -> io::Result<Response> {
         self.push_message(Protocol::V1, &encode_v1(series))
     }
@@ -39,13 +39,13 @@ impl Probe {
         self.send(protocol.headers(), &compress(message))
     }
 
-    /// Sends a body as it is; `headers` are whole lines with their line ends.
+    /// Sends a raw body. `headers` are complete lines, each ending in CRLF.
     pub fn send(&mut self, headers: &str, body: &[u8]) -> io::Result<Response> {
         self.client.post(&self.path, headers, body)
     }
 }
 
-/// A snappy block.
+/// Compresses a message in snappy's block format.
 pub fn compress(message: &[u8]) -> Vec<u8> {
     snap::raw::Encoder::new()
         .compress_vec(message)

@@ -1,6 +1,6 @@
-//! Starts and ends the servers that tests and benchmarks need: Narthex, and its peers as far as they are installed.
+//! Starts and stops the servers for tests and benchmarks: Narthex and any installed peers.
 //!
-//! Each server listens on a free loopback port, keeps its data and its log in a folder that the caller owns, and is
+//! Each server listens on a free loopback port, keeps its data and log in a directory that the caller owns, and is
 //! killed when its [`Server`] is dropped.
 
 use crate::harness::{
@@ -30,35 +30,35 @@ pub const NODE_EXPORTER: &str = "/usr/bin/prometheus-node-exporter";
 /// Debian's VictoriaMetrics.
 pub const VICTORIA_METRICS: &str = "/usr/bin/victoria-metrics";
 
-/// How long a server may take to start before a test gives up on it.
+/// Timeout for a server to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to start a server, once or again.
+/// The settings for starting or restarting a server.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// What it is called in messages and for its log file.
+    /// The name used in messages and for the log file.
     pub name: String,
     /// The program.
     pub binary: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub arguments: Vec<String>,
-    /// Variables added to its environment.
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// Where it listens.
+    /// The base URL of the HTTP listener.
     pub url: Url,
-    /// Path that answers 200 when it is ready.
+    /// Path of the readiness endpoint.
     pub ready_path: &'static str,
-    /// Where its remote write endpoint is.
+    /// Path of the remote write endpoint.
     pub write_path: &'static str,
-    /// Its standard output and error, of all starts.
+    /// The file to which standard output and error are appended.
     pub log: PathBuf,
-    /// Where it keeps its data.
+    /// The data directory.
     pub data: PathBuf,
 }
 
 impl Launch {
-    /// Narthex in one process, with its data in `dir/data`. The binary is the one that the variable `NARTHEX_BIN` names,
-    /// or else `target/release/narthex` of this repository.
+    /// A single Narthex process with its data in `dir/data`. The binary is `NARTHEX_BIN` if set, otherwise
+    /// `target/release/narthex`.
     pub fn narthex(dir: &Path) -> anyhow::Result<Self> {
         let grpc = free_port()?;
         let mut launch = Self::new("narthex", narthex_binary()?, dir, "/-/ready", "/api/v1/write")?;
@@ -70,7 +70,7 @@ impl Launch {
         Ok(launch)
     }
 
-    /// Debian's Prometheus with the configuration file's text. It takes remote writes.
+    /// Debian's Prometheus with the given configuration and its remote write receiver enabled.
     pub fn prometheus(dir: &Path, configuration: &str) -> anyhow::Result<Self> {
         let mut launch = Self::new("prometheus", PROMETHEUS.into(), dir, "/-/ready", "/api/v1/write")?;
         let file = dir.join("prometheus.yml");
@@ -156,7 +156,7 @@ impl Launch {
         })
     }
 
-    /// The same with another argument.
+    /// Appends an argument.
     pub fn with(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
@@ -180,7 +180,8 @@ impl Launch {
         address.unwrap_or_default()
     }
 
-    /// The command line, for messages and reports: the program without its folder, and DIR for the folder of this run.
+    /// Returns the command line for messages and reports, with the program's base name and `DIR` for the run's
+    /// directory.
     pub fn command_line(&self) -> String {
         let program = self.binary.file_name().unwrap_or_default().display();
         let line = format!("{program} {}", self.arguments.join(" "));
@@ -226,37 +227,37 @@ pub struct Server {
 }
 
 impl Server {
-    /// How it was started.
+    /// Returns the settings that the server was started with.
     pub fn launch(&self) -> &Launch {
         &self.launch
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it has used so far.
+    /// Returns the resource usage so far.
     pub fn usage(&self) -> anyhow::Result<Usage> {
         Usage::of(self.pid())
     }
 
-    /// A connection to its query API.
+    /// Returns a client for the query API.
     pub fn api(&self) -> Api {
         Api::new(&self.launch.url, &[], Duration::from_secs(60))
     }
 
-    /// A connection to its remote write endpoint, for single requests.
+    /// Returns a client for single remote write requests.
     pub fn probe(&self) -> Probe {
         Probe::new(&self.launch.write_url())
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     pub fn is_alive(&mut self) -> anyhow::Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
 
-    /// Waits until it says that it is ready. It must not end before.
+    /// Waits until the server is ready. Fails if it exits or `timeout` passes first.
     pub fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + timeout;
         let mut client = Client::new(&self.launch.url, &[], Duration::from_secs(5));
@@ -285,7 +286,7 @@ impl Server {
         }
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     pub fn wait_end(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -303,21 +304,21 @@ impl Server {
         }
     }
 
-    /// Ends it at once with SIGKILL, as a crash does.
+    /// Kills the process with SIGKILL, to simulate a crash.
     pub fn kill(mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Asks it to end with SIGTERM and waits for that.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).context("send SIGTERM")?;
         self.wait_end(timeout)
     }
 
-    /// The whole log, of this and earlier starts.
+    /// Returns the whole log, including earlier starts.
     pub fn log(&self) -> String {
         std::fs::read(&self.launch.log)
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
@@ -334,7 +335,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Both fail only when the process has been waited for already.
+        // Errors only mean that the process has already been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -360,7 +361,7 @@ pub fn narthex_binary() -> anyhow::Result<PathBuf> {
     Ok(binary)
 }
 
-/// A newer peer than Debian's: `NAME*/usr/bin/NAME` below the folder that the variable `NARTHEX_PEERS` names.
+/// Finds a newer peer than Debian's, at `$NARTHEX_PEERS/NAME*/usr/bin/NAME`.
 pub fn newer_peer(name: &str) -> Option<PathBuf> {
     let folder = PathBuf::from(std::env::var_os("NARTHEX_PEERS")?);
     let mut found: Vec<PathBuf> = std::fs::read_dir(folder)
@@ -377,9 +378,11 @@ pub fn newer_peer(name: &str) -> Option<PathBuf> {
     found.pop()
 }
 
-/// A loopback port that is free now. Ports lie below the range from which the kernel takes the ports of outgoing
-/// connections, so that it stays free until a server takes it; every process begins at another place. It is asked and not listened on:
-/// a process that another thread starts at that moment would have the listener for a while.
+/// Returns a loopback port that is currently free.
+///
+/// Ports are below the ephemeral range, so outgoing connections cannot take them, and each process starts at a
+/// different offset. A port is probed by connecting rather than binding, because a child that another thread spawns at
+/// that moment would briefly inherit the listener.
 pub fn free_port() -> anyhow::Result<u16> {
     const FIRST: u16 = 12_000;
     const COUNT: u16 = 20_000;
@@ -395,7 +398,7 @@ pub fn free_port() -> anyhow::Result<u16> {
     bail!("no port between {FIRST} and {} is free on 127.0.0.1", FIRST + COUNT)
 }
 
-/// Whether all of `programs` are installed; says loudly on standard error what a test leaves out when not.
+/// Returns whether all `programs` are installed. If not, prints a notice that the test is skipped.
 pub fn installed(story: &str, programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs
         .iter()
@@ -413,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_ends_early_is_told_with_its_log() {
+    fn early_exit_error_includes_status_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut launch = Launch::new("shell", "/bin/sh".into(), dir.path(), "/", "/").unwrap();
         launch.arguments = vec!["-c".to_owned(), "echo no disk left >&2; exit 3".to_owned()];
@@ -444,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_binary_is_named() {
+    fn missing_binary_error_includes_path() {
         let dir = tempfile::tempdir().unwrap();
         let launch = Launch::new("thing", "/nonexistent/thing".into(), dir.path(), "/", "/").unwrap();
         let error = launch.start().err().unwrap().to_string();

@@ -1,6 +1,8 @@
-//! Real S3 servers that tests start if installed: SeaweedFS, s3s-fs, Garage, moto. Each makes one bucket and ends with its [`Bucket`].
+//! Starts real S3 servers for tests, if installed: SeaweedFS, s3s-fs, Garage or moto. Each has one bucket and is killed
+//! when its [`Bucket`] is dropped.
 //!
-//! A server is found in `PATH`, or by the variable that [`start`] names for it. None of them is needed to build or to run Narthex.
+//! A server is found in `PATH` or through an environment variable; see [`Kind::program`]. None is needed to build or
+//! run Narthex.
 
 use crate::harness::{
     http::{Client, Url},
@@ -19,25 +21,25 @@ const BUCKET: &str = "blocks";
 const KEY: &str = "GK0123456789abcdef01234567";
 const SECRET: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
-/// How long a server may take until it answers.
+/// Timeout for a server to become ready.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The servers that are known, the most exact first.
+/// The servers that [`start`] supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Files behind S3, with signatures that are checked.
+    /// s3s-fs: an S3 API over local files that verifies signatures.
     S3s,
-    /// A store of its own.
+    /// The Garage object store.
     Garage,
-    /// Amazon's services in memory.
+    /// Moto, an in-memory mock of AWS.
     Moto,
 }
 
 impl Kind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Self; 3] = [Self::S3s, Self::Garage, Self::Moto];
 
-    /// What it is called.
+    /// Returns the server's name.
     pub fn name(self) -> &'static str {
         match self {
             Self::S3s => "s3s-fs",
@@ -46,7 +48,7 @@ impl Kind {
         }
     }
 
-    /// The variable that may name its program, and the name under which it is looked for else.
+    /// Returns the environment variable that overrides the program, and the default program name.
     pub fn program(self) -> (&'static str, &'static str) {
         match self {
             Self::S3s => ("NARTHEX_S3S", "s3s-fs"),
@@ -63,13 +65,13 @@ impl Kind {
     }
 }
 
-/// A bucket that ends with its server.
+/// A bucket whose server is killed on drop.
 #[derive(Debug)]
 pub struct Bucket {
     server: Option<Child>,
-    /// What kind of server it is.
+    /// The name of the server.
     pub name: &'static str,
-    /// How Narthex is told of it.
+    /// The object store configuration for Narthex, as YAML.
     pub document: String,
 }
 
@@ -82,7 +84,7 @@ impl Drop for Bucket {
     }
 }
 
-/// The first server that is at hand, with its files in `dir`; says loudly when there is none, and takes a folder.
+/// Starts the first installed server, with its files in `dir`. If there is none, prints a warning and uses a directory.
 pub fn any(dir: &Path) -> anyhow::Result<Bucket> {
     if let Some(bucket) = seaweedfs(dir)? {
         return Ok(bucket);
@@ -101,7 +103,7 @@ pub fn any(dir: &Path) -> anyhow::Result<Bucket> {
     })
 }
 
-/// Starts a server of this kind with its files in `dir`; `None` when there is none on this machine that runs.
+/// Starts a server with its files in `dir`. Returns `None` if it is not installed or exits at startup.
 pub fn start(kind: Kind, dir: &Path) -> anyhow::Result<Option<Bucket>> {
     let (variable, usual) = kind.program();
     let program = std::env::var_os(variable).unwrap_or_else(|| usual.into());
@@ -180,7 +182,7 @@ fn launch(
 }
 
 fn s3s(program: OsString, dir: &Path, port: u16) -> anyhow::Result<Command> {
-    // A bucket is a folder there.
+    // s3s-fs stores a bucket as a directory.
     std::fs::create_dir_all(dir.join("files").join(BUCKET))?;
     let mut command = Command::new(program);
     command
@@ -227,7 +229,7 @@ fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool
     let deadline = Instant::now() + PATIENCE;
     while !is_up() {
         if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {
-            // A launcher whose server is not installed, mostly.
+            // Usually a wrapper script whose server is not installed.
             eprintln!("{} exited with {status} before it responded", bucket.name);
             return Ok(false);
         }

@@ -1,34 +1,34 @@
-//! The metric families of one host: what a fleet's series are called, which labels are their own, and how their values
-//! move. [`crate::workload::population`] turns this table into series.
+//! The metric families of one simulated host: names, labels and value patterns. [`crate::workload::population`] expands
+//! this table into series.
 
 use Kind::{Constant, CpuSeconds, IdleCounter, IntegerCounter, Noise, PageGauge, SmallGauge};
 use Source::{Application, Container, Node};
 
-/// How the value of a series moves. The shares among the 500 series of a host are those of a measured production mix.
+/// The value pattern of a series. The proportions among a host's 500 series follow a measured production mix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// Never changes: sizes, limits, `info` and `up`.
     Constant,
     /// A counter of rare events.
     IdleCounter,
-    /// A counter of whole things that moves at nearly every scrape.
+    /// An integer counter that increases at almost every scrape.
     IntegerCounter,
     /// A counter of seconds in hundredths, as the kernel counts CPU time.
     CpuSeconds,
-    /// Bytes in whole pages, up and down.
+    /// A gauge of bytes in multiples of the page size.
     PageGauge,
-    /// A small whole number, up and down.
+    /// A gauge of small integers.
     SmallGauge,
     /// All 52 bits of the mantissa are random.
     Noise,
 }
 
-/// What is scraped.
+/// The exporter that a family comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Source {
     /// node_exporter.
     Node,
-    /// cAdvisor; the first own label must be `container`.
+    /// cAdvisor. The family's first label must be `container`.
     Container,
     /// An instrumented HTTP service.
     Application,
@@ -44,7 +44,7 @@ impl Source {
     }
 }
 
-/// Series of one metric name and kind on a host: one for each combination of the values of its own labels.
+/// A host's series with one metric name and value pattern: one per combination of the family's label values.
 pub(crate) struct Family {
     pub(crate) name: &'static str,
     pub(crate) source: Source,
@@ -60,13 +60,13 @@ impl Family {
         self.own.iter().map(|(_, values)| values.len()).product()
     }
 
-    /// Which value of own label number `label` combination number `choice` has.
+    /// Returns the index of the value that label number `label` has in combination `choice`.
     pub(crate) fn own_index(&self, choice: usize, label: usize) -> usize {
         let stride: usize = self.own[label + 1..].iter().map(|(_, values)| values.len()).product();
         choice / stride % self.own[label].1.len()
     }
 
-    /// The own labels of combination number `choice`.
+    /// Returns the family's labels for combination `choice`.
     pub(crate) fn own_choice(&self, choice: usize) -> impl Iterator<Item = (&'static str, &'static str)> {
         let picks = move |(label, (name, values)): (usize, &OwnLabel)| (*name, values[self.own_index(choice, label)]);
         self.own.iter().enumerate().map(picks)
@@ -113,7 +113,7 @@ const HANDLER: OwnLabel = (
 );
 const POOL: OwnLabel = ("pool", &["orders", "replica", "sessions"]);
 
-/// The families of one host, 500 series together.
+/// The families of one host, 500 series in total.
 pub(crate) const HOST_FAMILIES: &[Family] = &[
     // node_exporter.
     family(

@@ -1,29 +1,29 @@
-//! What happens to a population in real fleets: hosts are replaced, Prometheus runs in pairs, tenants share a server.
+//! Adds host churn, HA replicas and tenants to a population.
 //!
-//! [`Fleet`] is a [`Population`] with any of these. Like the population it is a pure function of series and scrape.
+//! Like a [`Population`], a [`Fleet`] is a pure function of series and scrape.
 
 use crate::workload::population::{Population, SERIES_PER_HOST, Workload, mix};
 use anyhow::ensure;
 
-/// What is asked of a fleet; the default is a plain population.
+/// The parameters of a fleet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Shape {
-    /// Series of one replica.
+    /// Number of series per replica.
     pub series: usize,
-    /// Pairs added to every series.
+    /// Labels added to every series.
     pub labels: Vec<(String, String)>,
     /// Share of the series that is replaced by new ones in each scrape, 0 to 1.
     pub churn: f64,
-    /// Senders that scrape the same targets; their series differ in the label `replica`.
+    /// Number of HA replicas that scrape the same targets; their series differ in the `replica` label.
     pub replicas: usize,
     /// Tenants that share the series.
     pub tenants: usize,
-    /// Milliseconds between scrapes; replicas scrape at different moments of it.
+    /// Milliseconds between scrapes. Replicas scrape at different offsets within this interval.
     pub step: i64,
 }
 
 impl Shape {
-    /// A plain population.
+    /// Returns a shape with no churn, one replica and one tenant.
     pub fn plain(series: usize, step: i64) -> Self {
         Self {
             series,
@@ -36,21 +36,22 @@ impl Shape {
     }
 }
 
-/// A population that lives.
+/// A population with optional churn, replicas and tenants.
 pub struct Fleet {
     population: Population,
     shape: Shape,
-    /// Scrapes after which a host is replaced; 0 for never.
+    /// A host's lifetime in scrapes; 0 for no churn.
     life: u64,
-    /// Late scrapes in 1,024.
+    /// Number of delayed scrapes out of every 1,024.
     late_scrapes: u64,
 }
 
 impl Fleet {
-    /// A fleet of that shape.
+    /// Creates a fleet.
     ///
     /// # Errors
-    /// Says which number makes no sense.
+    ///
+    /// Fails if churn, replicas or tenants are out of range.
     pub fn new(shape: Shape) -> anyhow::Result<Self> {
         ensure!(
             (0.0..=1.0).contains(&shape.churn),
@@ -76,7 +77,7 @@ impl Fleet {
         })
     }
 
-    /// The same, but this share of each host's scrapes is 3 to 8 ms late.
+    /// Delays the given share of each host's scrapes by 3 to 8 ms.
     pub(crate) fn with_jitter(self, share: f64) -> anyhow::Result<Self> {
         ensure!(
             (0.0..=1.0).contains(&share),
@@ -90,7 +91,7 @@ impl Fleet {
         Ok(Self { late_scrapes, ..self })
     }
 
-    /// Series that exist at some time within so many scrapes.
+    /// Returns the number of distinct series in the first `scrapes` scrapes.
     pub fn series_ever(&self, scrapes: u64) -> u64 {
         let last = scrapes.saturating_sub(1);
         (0..self.series())
@@ -103,10 +104,10 @@ impl Fleet {
         self.shape.tenants
     }
 
-    /// Which of the replicas sends the series, and its number among those of one of them.
+    /// Returns the replica that sends a series, and the series' number within that replica.
     #[inline]
     fn place(&self, series: usize) -> (usize, usize) {
-        // Asked for each sample, and mostly there is but one: a division would be a good part of what a sample costs.
+        // This runs for every sample, so avoid the division in the common case of one replica.
         if series < self.shape.series {
             (0, series)
         } else {
@@ -148,7 +149,7 @@ impl Workload for Fleet {
         self.population.value(self.base(series), scrape, timestamp)
     }
 
-    /// All series of a host are replaced together, and hosts one after the other.
+    /// All series of a host are replaced together; hosts are staggered.
     #[inline]
     fn generation(&self, series: usize, scrape: u64) -> u64 {
         if self.life == 0 {
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn churn_replaces_the_share_that_was_asked_for() {
+    fn churn_replaces_the_configured_share() {
         let fleet = Fleet::new(Shape {
             series: 50_000,
             churn: 0.1,
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn every_generation_replica_and_tenant_has_series_of_its_own() {
+    fn generations_and_replicas_have_distinct_sorted_labels() {
         let fleet = Fleet::new(Shape {
             churn: 0.5,
             replicas: 2,
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_shapes_are_rejected() {
         for bad in [
             Shape { churn: 1.5, ..shape() },
             Shape { churn: -0.1, ..shape() },

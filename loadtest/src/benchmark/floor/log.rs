@@ -1,4 +1,4 @@
-//! The log of a connection: a record for each request, on the disk before the answer.
+//! The write-ahead log of one connection: one record per request, fsynced before the response.
 
 use std::{
     fs::File,
@@ -6,15 +6,15 @@ use std::{
     path::Path,
 };
 
-/// Length and checksum of a record.
+/// Size of a record's header: length and checksum.
 const HEADER_BYTES: usize = 8;
 
-/// Samples are written as runs: series with numbers in a row and the same timestamp. Of a value there are the bytes in which it differs
-/// from the one before.
+/// A log writer. Samples are grouped into runs of consecutive series numbers with one timestamp. Each value is XORed
+/// with the series' previous value and stored without its leading and trailing zero bytes.
 pub(super) struct Log {
     file: File,
     record: Vec<u8>,
-    /// Where the last run begins, and what would go on with it.
+    /// The offset of the current run in `record`, and the series number and timestamp that would extend it.
     run: usize,
     next: (u32, i64),
 }
@@ -29,7 +29,7 @@ impl Log {
         })
     }
 
-    /// Adds a sample of series `number`, whose value differs from the one before by `change`.
+    /// Appends a sample of series `number`; `change` is its value XOR the previous value.
     #[inline]
     pub(super) fn push(&mut self, number: u32, at: i64, change: u64) {
         if self.run == 0 || self.next != (number, at) {
@@ -41,7 +41,7 @@ impl Log {
             self.next = (number, at);
         }
         self.next.0 += 1;
-        // A change of zero has no bytes.
+        // An unchanged value takes only the tag byte.
         let behind = change.trailing_zeros().min(63) / 8;
         let bytes = change >> (8 * behind);
         let len = (71 - bytes.leading_zeros()) / 8;
@@ -60,7 +60,7 @@ impl Log {
         }
     }
 
-    /// Ends the record; it is on the disk afterwards.
+    /// Finishes the record, writes it and fsyncs the file.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.end_run();
         let (header, payload) = self.record.split_at_mut(HEADER_BYTES);
@@ -83,7 +83,7 @@ pub(super) mod tests {
         number.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
-    /// Series, time and change of all samples of a log.
+    /// Decodes a log into (series, timestamp, XOR of values) tuples.
     pub(in crate::benchmark::floor) fn read(mut log: &[u8]) -> Vec<(u32, i64, u64)> {
         let mut samples = Vec::new();
         while !log.is_empty() {
@@ -107,7 +107,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn samples_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut log = Log::create(&path).unwrap();

@@ -1,4 +1,4 @@
-//! The series of a connection: who they are, and their samples in Prometheus's XOR code.
+//! The series table of one connection, with samples in Prometheus's XOR encoding.
 
 use super::log::Log;
 use std::{
@@ -6,25 +6,25 @@ use std::{
     hash::{BuildHasher, RandomState},
 };
 
-/// Samples of a complete chunk, as in Prometheus.
+/// Samples per full chunk, as in Prometheus.
 const CHUNK_SAMPLES: u8 = 120;
 
-/// Tags of the protobuf fields that matter here.
+/// Tags of the protobuf fields that the parser reads.
 const SERIES: u8 = 0x0a;
 const LABEL: u8 = 0x0a;
 const SAMPLE: u8 = 0x12;
 const VALUE: u8 = 0x09;
 const TIMESTAMP: u8 = 0x10;
 
-/// All series in the order in which they came first. A sender repeats that order, so the next one is mostly the one behind the last, and
-/// one comparison of its label bytes says so.
+/// All series in order of first arrival. Senders repeat that order, so one comparison with the label bytes of the next
+/// entry usually replaces a hash lookup.
 #[derive(Default)]
 pub(super) struct Table {
-    /// The label bytes of all series, and where those of each end.
+    /// The concatenated label bytes of all series, and the end offset of each.
     labels: Vec<u8>,
     ends: Vec<usize>,
     series: Vec<Series>,
-    /// Numbers by the hash of the label bytes, or the next free one behind it.
+    /// Series numbers by hash of the label bytes; collisions use linear probing.
     index: HashMap<u64, u32>,
     hasher: RandomState,
     next: u32,
@@ -33,7 +33,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Stores all samples of a request; `None` when something is not as it should be.
+    /// Stores all samples of a request. Returns `None` if the message is malformed.
     pub(super) fn take(&mut self, mut message: &[u8], log: &mut Log) -> Option<()> {
         while let Some((&SERIES, rest)) = message.split_first() {
             let (series, behind) = prefixed(rest)?;
@@ -66,14 +66,14 @@ impl Table {
         Some(&self.labels[begin..*self.ends.get(number)?])
     }
 
-    /// What stands behind the labels, if they are those of the series that is expected.
+    /// Returns the bytes after the labels if the labels match the predicted series.
     #[inline]
     fn expected<'m>(&self, message: &'m [u8]) -> Option<&'m [u8]> {
         let samples = message.strip_prefix(self.labels_of(self.next)?)?;
         samples.starts_with(&[SAMPLE]).then_some(samples)
     }
 
-    /// Finds a series by its labels, or makes one.
+    /// Looks up or creates a series by its labels. Returns its number and the bytes after the labels.
     fn find<'m>(&mut self, message: &'m [u8]) -> Option<(u32, &'m [u8])> {
         let mut samples = message;
         while let Some((&LABEL, rest)) = samples.split_first() {
@@ -107,13 +107,13 @@ fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     None
 }
 
-/// Bytes with their length in front, and what follows.
+/// Splits off a length-prefixed field and returns it with the remaining bytes.
 fn prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = varint(bytes)?;
     rest.split_at_checked(usize::try_from(len).ok()?)
 }
 
-/// Time and bits of the value.
+/// Decodes a sample into its timestamp and the bits of its value.
 fn read_sample(mut bytes: &[u8]) -> Option<(i64, u64)> {
     let (mut at, mut bits) = (0, 0);
     if let Some((&VALUE, rest)) = bytes.split_first() {
@@ -127,7 +127,7 @@ fn read_sample(mut bytes: &[u8]) -> Option<(i64, u64)> {
     bytes.is_empty().then_some((at, bits))
 }
 
-/// The open chunk of a series, written from the highest bit of a word to the lowest.
+/// The open chunk of a series. Bits are written most significant first.
 #[derive(Debug)]
 struct Series {
     at: i64,
@@ -135,9 +135,9 @@ struct Series {
     bits: u64,
     word: u64,
     words: Vec<u8>,
-    /// Bits that the word has left.
+    /// Unused bits in `word`.
     free: u32,
-    /// Zeros before and behind the bits that were last written of a value.
+    /// Leading and trailing zero counts of the current XOR window.
     leading: u8,
     trailing: u8,
     samples: u8,
@@ -181,7 +181,7 @@ impl Series {
         self.samples += 1;
     }
 
-    /// Writes the lowest `count` bits of `value`, which has no others.
+    /// Writes the lowest `count` bits of `value`. Its higher bits must be zero.
     #[inline]
     fn put(&mut self, value: u64, count: u32) {
         if count < self.free {
@@ -235,7 +235,7 @@ impl Series {
         self.put(change >> self.trailing, count);
     }
 
-    /// Puts the chunk to the complete ones.
+    /// Appends the open chunk to `sealed` and starts a new one.
     fn seal(&mut self, sealed: &mut Vec<u8>) {
         sealed.extend_from_slice(&u16::from(self.samples).to_be_bytes());
         sealed.extend_from_slice(&self.words);
@@ -258,7 +258,7 @@ mod tests {
     use storage::chunk::{ENCODING_XOR, decode};
 
     #[test]
-    fn chunks_are_those_of_prometheus() {
+    fn chunks_decode_as_prometheus_xor() {
         let values = [0.0, 1.0, 1.0, 1.5, -7.25, 1e300, f64::MIN_POSITIVE, 0.1, 0.2, 3.0];
         let steps = [15_000, 15_000, 15_001, 14_000, 80_000, 500_000, 3_000_000, 1, 15_000];
         let (mut series, mut sealed, mut at) = (Series::default(), Vec::new(), 1_700_000_000_000);

@@ -1,35 +1,35 @@
-//! Memory for requests that are made ahead, used again by later runs of the process and never given back.
+//! Buffers for prebuilt requests. They are reused by later runs and never freed.
 //!
-//! A virtual machine reports memory that became free to its host a few seconds later, and its disk may stand still meanwhile: with
-//! Firecracker for 50 to 150 ms after some hundred megabytes. A generator that freed the requests of one run would so slow down the
-//! acknowledgements of the next, and only those of servers that wait for the disk.
+//! A virtual machine reports freed memory to its host a few seconds later, which can stall its disk: with Firecracker,
+//! for 50 to 150 ms after a few hundred megabytes. Freeing one run's requests would therefore delay the next run's
+//! acknowledgements, but only for servers that fsync.
 
 use std::{
     ops::Range,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// What earlier runs left, each with the bytes of it that were ever written.
+/// Buffers left by earlier runs. Each one's length is the most bytes it ever held.
 static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 fn spare() -> MutexGuard<'static, Vec<Vec<u8>>> {
     SPARE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Bytes of memory that wait for the next run.
+/// Returns the total size of the pooled buffers.
 pub(super) fn spare_bytes() -> u64 {
     spare().iter().map(|bytes| bytes.len() as u64).sum()
 }
 
-/// The bodies of one connection, one behind the other.
+/// The concatenated request bodies of one connection.
 pub(super) struct Bodies {
     bytes: Vec<u8>,
-    /// Behind this are those of an earlier run.
+    /// End of the used part of `bytes`; the rest is left over from an earlier run.
     end: usize,
 }
 
 impl Bodies {
-    /// None yet, in the largest memory that is spare.
+    /// Returns an empty list backed by the largest pooled buffer.
     pub(super) fn new() -> Self {
         let mut spare = spare();
         spare.sort_by_key(Vec::len);
@@ -39,7 +39,7 @@ impl Bodies {
         }
     }
 
-    /// Adds a body and tells where it is.
+    /// Appends a body and returns its byte range.
     pub(super) fn add(&mut self, body: &[u8]) -> Range<usize> {
         let place = self.end..self.end + body.len();
         self.end = place.end;

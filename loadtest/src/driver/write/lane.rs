@@ -1,4 +1,4 @@
-//! One connection: makes the requests for its share of the series, and sends them one after the other.
+//! One write connection: builds the requests for its share of the series and sends them sequentially.
 
 use super::{Ending, Observer, Order, Part, Plan, Snappy, bodies::Bodies, tenant_name};
 use crate::{
@@ -30,31 +30,31 @@ pub(super) struct Lane<'a, W> {
     stop: &'a AtomicBool,
     progress: &'a (dyn Fn(u64) + Sync),
     number: usize,
-    /// Numbers of its series in the workload, and the labels of their first generation in the same order.
+    /// The connection's series numbers in the workload, and their initial labels in the same order.
     series: Vec<usize>,
     labels: LabelTable,
-    /// When the first request of the run was due, and samples per second of this connection.
+    /// The start of the run, and this connection's rate in samples per second.
     started: Instant,
     rate: Option<f64>,
     sent: u64,
     client: Client,
     encoder: snap::raw::Encoder,
     compressed: Vec<u8>,
-    /// Requests that were made ahead, if any are.
+    /// The prebuilt requests, if any.
     made: Option<(Vec<Made>, Bodies)>,
     tally: Tally,
 }
 
-/// A request that only has to be sent.
+/// The metadata of a request that is ready to send.
 struct Made {
-    /// Where its body is among those that were made ahead.
+    /// The body's byte range in `Bodies`, if prebuilt.
     body: Range<usize>,
     message_bytes: u64,
     samples: u64,
     series: Arc<[usize]>,
     first_scrape: u64,
     scrapes: u64,
-    /// Whether it is part of the scrapes, so that the observer hears of it; the others lie between two.
+    /// True for scraped samples, which are reported to the observer; false for out-of-order samples between scrapes.
     regular: bool,
 }
 
@@ -68,7 +68,7 @@ impl Made {
     }
 }
 
-/// A request body, compressed ahead if possible, with its series and the generations of them it was made for.
+/// A reusable request body, with its series and the sum of their generations when it was built.
 struct Ready {
     series: Arc<[usize]>,
     body: Body,
@@ -76,7 +76,7 @@ struct Ready {
     generations: u64,
 }
 
-/// Values and timestamps of a request, in the order of its samples.
+/// The source of a request's values and timestamps.
 struct Samples<'a, W> {
     workload: &'a W,
     part: &'a Part<'a>,
@@ -86,7 +86,7 @@ struct Samples<'a, W> {
 }
 
 impl<W: Workload> Samples<'_, W> {
-    /// Hands each sample to `set`.
+    /// Calls `set` with the index, value and timestamp of each sample.
     #[inline]
     fn each(&self, mut set: impl FnMut(usize, f64, i64)) {
         let mut sample = 0;
@@ -110,7 +110,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         stop: &'a AtomicBool,
         progress: &'a (dyn Fn(u64) + Sync),
     ) -> Self {
-        // Whole batches, or tenants, go round the connections, so that batches stay full.
+        // Assign whole batches, or tenants, to connections round-robin, so that batches stay full.
         let per_batch = plan.batch / plan.samples_each;
         let unit = |series: usize| workload.tenant(series).unwrap_or(series / per_batch);
         let series: Vec<usize> = (0..workload.series())
@@ -140,7 +140,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         }
     }
 
-    /// Samples in its scrapes.
+    /// Returns the number of samples that this connection sends, excluding out-of-order ones.
     pub(super) fn samples(&self) -> u64 {
         self.series.len() as u64 * self.plan.scrapes
     }
@@ -164,7 +164,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.tally
     }
 
-    /// Makes the requests one after the other; each is sent, or kept to be sent later.
+    /// Builds all requests in order, and sends or stores each.
     fn walk(&mut self) {
         let mut members: Vec<u32> = (0..self.series.len() as u32).collect();
         let mut ready: Vec<Ready> = Vec::new();
@@ -173,7 +173,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             let scrapes = (self.plan.samples_each as u64).min(self.plan.scrapes - first_scrape);
             if self.plan.order == Order::Shuffled {
                 shuffle(&mut members, mix(first_scrape ^ (self.number as u64) << 48));
-                // Whole batches stay together when tenants must not mix in a request.
+                // Group by tenant, since a request cannot mix tenants.
                 members.sort_by_key(|&member| self.tenant(member));
                 batches = self.batches(&members);
             }
@@ -191,7 +191,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         }
     }
 
-    /// Cuts the members into requests: full ones, none with two tenants.
+    /// Splits `members` into batches that are as full as possible and have one tenant each.
     fn batches(&self, members: &[u32]) -> Vec<Range<usize>> {
         let per_batch = self.plan.batch / self.plan.samples_each;
         let (mut batches, mut start) = (Vec::new(), 0);
@@ -209,7 +209,8 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.workload.tenant(self.series[member as usize])
     }
 
-    /// Sends a batch of a scrape, its body made anew only if it changed; `false` when the run is to stop.
+    /// Sends one batch of a scrape, rebuilding its body only if its series changed. Returns `false` if the run is
+    /// stopped.
     fn send_batch(
         &mut self,
         members: &[u32],
@@ -237,15 +238,15 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.deliver(&mut ready[number], first_scrape, scrapes, true)
     }
 
-    /// What members of this connection are called in the workload.
+    /// Maps this connection's series indexes to series numbers in the workload.
     fn numbers(&self, members: &[u32]) -> Arc<[usize]> {
         members.iter().map(|&member| self.series[member as usize]).collect()
     }
 
-    /// Sends the samples that come late with a scrape; `false` when the run is to stop.
+    /// Sends the out-of-order samples that accompany a scrape. Returns `false` if the run is stopped.
     fn send_late(&mut self, scrape: u64) -> bool {
         let Some(late) = self.plan.late else { return true };
-        // One round for each age, so that a request holds one moment.
+        // One pass per age, so that each request holds samples of one scrape.
         for age in 0..Late::AGES {
             let Some(old) = scrape.checked_sub(late.lag(age, self.plan.step)) else {
                 continue;
@@ -270,7 +271,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         true
     }
 
-    /// A number that differs when any of the series was replaced.
+    /// Returns the sum of the series' generations, which changes when any series is replaced.
     fn generations(&self, members: &[u32], scrape: u64) -> u64 {
         members
             .iter()
@@ -290,9 +291,9 @@ impl<'a, W: Workload> Lane<'a, W> {
         LabelTable::new(self.plan.protocol, labels).body(&all, scrapes)
     }
 
-    /// Fills a request in, and sends it or keeps it; `false` when the run is to stop.
+    /// Fills in a request's samples, then sends or stores it. Returns `false` if the run is stopped.
     fn deliver(&mut self, ready: &mut Ready, first_scrape: u64, scrapes: u64, regular: bool) -> bool {
-        // Not before it is due: it is as old as its samples.
+        // Unless prebuilding, do not build the request before it is due.
         if self.made.is_none() && !self.wait_until(self.due()) {
             return false;
         }
@@ -320,13 +321,14 @@ impl<'a, W: Workload> Lane<'a, W> {
         goes_on
     }
 
-    /// When the next request is to leave.
+    /// Returns when the next request is due.
     fn due(&self) -> Instant {
         let passed = self.rate.map(|rate| Duration::from_secs_f64(self.sent as f64 / rate));
         passed.map_or_else(Instant::now, |passed| self.started + passed)
     }
 
-    /// Sends one request when it is due, until it is answered for good, refused, or given up; `false` when the run is to stop.
+    /// Sends a request when it is due and retries until it is acknowledged, rejected or abandoned. Returns `false` if
+    /// the run is stopped.
     fn send(&mut self, body: &[u8], request: &Made) -> bool {
         let due = self.due();
         if !self.wait_until(due) {
@@ -347,7 +349,8 @@ impl<'a, W: Workload> Lane<'a, W> {
         true
     }
 
-    /// Puts values and timestamps in and, unless that was done ahead, compresses; `shift` moves all samples in time.
+    /// Writes values and timestamps into the body and compresses it, or patches its template. `shift` is added to all
+    /// timestamps.
     fn fill(&mut self, ready: &mut Ready, part: &Part<'_>, shift: i64) {
         let samples = Samples {
             workload: self.workload,
@@ -424,7 +427,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         Ending::Unknown
     }
 
-    /// Waits; `false` when the run is to stop.
+    /// Sleeps until `due`. Returns `false` if the run is stopped.
     fn wait_until(&self, due: Instant) -> bool {
         loop {
             if self.stop.load(Ordering::Relaxed) {
@@ -439,7 +442,7 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 }
 
-/// Puts `members` in an order that depends on `seed` alone (Fisher-Yates).
+/// Shuffles `members` deterministically from `seed` (Fisher-Yates).
 fn shuffle(members: &mut [u32], seed: u64) {
     for last in (1..members.len()).rev() {
         let other = mix(seed.wrapping_add(last as u64)) % (last as u64 + 1);

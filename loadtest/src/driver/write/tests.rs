@@ -1,4 +1,4 @@
-//! The write loop against a server that answers by a script.
+//! Tests of the write loop against a scripted server.
 
 use super::*;
 use crate::workload::{
@@ -12,7 +12,7 @@ use std::{
     sync::Mutex,
 };
 
-/// A server that answers with the statuses given, then 204, and keeps every body.
+/// Starts a server that records every body and responds with `statuses`, then with 204. Status 0 closes the connection.
 fn serve(statuses: Vec<u16>) -> (Url, std::sync::Arc<Mutex<Vec<Vec<u8>>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = Url::parse(&format!("http://{}/api/v1/write", listener.local_addr().unwrap())).unwrap();
@@ -125,7 +125,7 @@ fn every_sample_is_sent_once_in_any_order_and_protocol() {
 }
 
 #[test]
-fn tenants_churn_and_late_samples_are_sent_as_asked() {
+fn tenants_churn_and_out_of_order_samples_follow_the_plan() {
     let (url, bodies) = serve(Vec::new());
     let late = Late {
         share: 0.2,
@@ -163,7 +163,7 @@ fn tenants_churn_and_late_samples_are_sent_as_asked() {
 }
 
 #[test]
-fn a_passing_failure_is_sent_again_with_the_same_body() {
+fn temporary_failure_is_retried_with_the_same_body() {
     let (url, bodies) = serve(vec![503, 0, 500]);
     let plan = Plan {
         connections: 1,
@@ -179,9 +179,9 @@ fn a_passing_failure_is_sent_again_with_the_same_body() {
         "the body changed between attempts"
     );
     assert_ne!(bodies[4], bodies[0]);
-    // The closed connection was opened again on the spot and is no error of the server's.
+    // The client reconnects at once after a closed connection, which does not count as an error.
     assert_eq!(outcome.errors.values().sum::<u64>(), 2, "{:?}", outcome.errors);
-    // The first request waited 30, then 40 ms; the time until its acknowledgement counts all of that.
+    // The first request's latency includes its backoff of 30 and 40 ms.
     assert!((60.0..5_000.0).contains(&outcome.ack_ms.max), "{:?}", outcome.ack_ms);
     assert!(
         outcome.ack_ms.p50 > 0.0 && outcome.ack_ms.p50 < outcome.ack_ms.max,
@@ -191,7 +191,7 @@ fn a_passing_failure_is_sent_again_with_the_same_body() {
 }
 
 #[test]
-fn a_refusal_is_not_repeated_and_its_text_is_kept() {
+fn rejection_is_not_retried_and_its_message_is_recorded() {
     let (url, bodies) = serve(vec![400]);
     let plan = Plan {
         connections: 1,
@@ -205,7 +205,7 @@ fn a_refusal_is_not_repeated_and_its_text_is_kept() {
 }
 
 #[test]
-fn a_benchmark_stays_in_one_window() {
+fn one_window_start_keeps_scrapes_in_one_window() {
     let window = 2 * 60 * 60 * 1000;
     for minutes in 0..240 {
         let now = 1_700_000_000_000 + minutes * 60_000 + 11;
@@ -215,7 +215,7 @@ fn a_benchmark_stays_in_one_window() {
         assert!(last < now && now - last < window, "{minutes} minutes");
         assert_eq!(start.rem_euclid(15_000), 7);
     }
-    // What does not fit is left where it is.
+    // A run longer than a window is not moved.
     assert_eq!(
         one_window_start(1_700_000_000_000, 1_000, 15_000),
         last_scrapes_start(1_700_000_000_000, 1_000, 15_000)
@@ -223,7 +223,7 @@ fn a_benchmark_stays_in_one_window() {
 }
 
 #[test]
-fn a_rate_is_kept() {
+fn rate_limit_paces_requests() {
     let (url, _) = serve(Vec::new());
     let plan = Plan {
         rate: Some(5_000.0),
