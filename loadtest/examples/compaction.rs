@@ -9,7 +9,7 @@ mod history;
 
 use anyhow::{Context, Result, bail, ensure};
 use history::History;
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     meter::Usage,
     process::{free_port, narthex_binary},

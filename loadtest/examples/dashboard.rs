@@ -6,12 +6,14 @@ mod history;
 use anyhow::{Result, ensure};
 use history::History;
 use loadtest::{
-    api::seconds,
-    clock::now_ms,
-    http::{Client, form},
-    meter::cpu_time,
-    process::{Launch, Server},
-    wire::AnySeries,
+    harness::{
+        api::seconds,
+        clock::now_ms,
+        http::{Client, form},
+        meter::cpu_time,
+        process::{Launch, Server},
+    },
+    workload::wire::AnySeries,
 };
 use model::time::block_start;
 use std::time::Duration;

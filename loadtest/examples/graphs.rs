@@ -7,11 +7,13 @@ mod history;
 use anyhow::{Result, ensure};
 use history::History;
 use loadtest::{
-    api::Api,
-    meter::cpu_time,
-    probe::compress,
-    process::{Launch, Server, narthex_binary, newer_peer},
-    wire::Protocol,
+    harness::{
+        api::Api,
+        meter::cpu_time,
+        probe::compress,
+        process::{Launch, Server, narthex_binary, newer_peer},
+    },
+    workload::wire::Protocol,
 };
 use model::sample::{FloatSample, SampleBuffer};
 use proto::remote_write::encode::{Points, V1Encoder};

@@ -17,7 +17,7 @@ use formats::otlp::{
         resource::v1::Resource,
     },
 };
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::Client,
     meter::cpu_time,

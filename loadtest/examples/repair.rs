@@ -5,11 +5,13 @@
 
 use anyhow::{Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    fleet::{Fleet, Shape},
-    meter::cpu_time,
-    process::{Launch, Server},
-    write::{Plan, one_window_start, write},
+    driver::write::{Plan, one_window_start, write},
+    harness::{
+        clock::now_ms,
+        meter::cpu_time,
+        process::{Launch, Server},
+    },
+    workload::fleet::{Fleet, Shape},
 };
 use serde_json::json;
 use std::{

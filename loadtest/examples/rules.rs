@@ -6,10 +6,12 @@
 
 use anyhow::{Context, Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    meter::cpu_time,
-    process::{Launch, PROMETHEUS, Server},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        meter::cpu_time,
+        process::{Launch, PROMETHEUS, Server},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{path::Path, time::Duration};

@@ -6,12 +6,14 @@
 
 use anyhow::{Result, bail, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::Client,
-    meter::{anonymous_memory, cpu_time},
-    probe::compress,
-    process::{Launch, Server},
-    wire::{Body, LabelTable, Protocol},
+    harness::{
+        clock::now_ms,
+        http::Client,
+        meter::{anonymous_memory, cpu_time},
+        probe::compress,
+        process::{Launch, Server},
+    },
+    workload::wire::{Body, LabelTable, Protocol},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{

@@ -7,15 +7,21 @@
 
 use anyhow::{Context, Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    fleet::{Fleet, Shape},
-    ledger::{Ledger, LedgerWorkload, Run},
-    meter::anonymous_memory,
-    population::Workload,
-    process::{Launch, Server},
-    verify::verify,
-    workload::queries::QUERIES,
-    write::{Observer, Plan, Snappy, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        verify::verify,
+        write::{Observer, Plan, Snappy, write},
+    },
+    harness::{
+        clock::now_ms,
+        meter::anonymous_memory,
+        process::{Launch, Server},
+    },
+    workload::{
+        fleet::{Fleet, Shape},
+        population::Workload,
+        queries::QUERIES,
+    },
 };
 use serde_json::json;
 use std::{

@@ -159,7 +159,7 @@ pub struct WriteArguments {
 }
 
 /// The result of a completed write run.
-struct Driven {
+struct WriteRun {
     outcome: Outcome,
     /// The server's resource usage before the first request.
     server_before: Option<Usage>,
@@ -361,7 +361,7 @@ impl WriteArguments {
         observer: &dyn Observer,
         stop: &AtomicBool,
         bar: &ProgressBar,
-    ) -> anyhow::Result<Driven> {
+    ) -> anyhow::Result<WriteRun> {
         let progress = |samples| bar.inc(samples);
         let mut writing = Writing::new(plan, workload, observer, stop, &progress)?;
         if self.ahead {
@@ -375,7 +375,7 @@ impl WriteArguments {
         let server_before = self.pid.map(Usage::of).transpose()?;
         let own_before = Usage::own()?.cpu();
         let outcome = writing.go();
-        Ok(Driven {
+        Ok(WriteRun {
             outcome,
             server_before,
             generator_cpu_seconds: Usage::own()?.cpu() - own_before,
@@ -412,14 +412,14 @@ fn protocol(version: u8) -> Protocol {
 
 impl QueryArguments {
     fn run(self) -> anyhow::Result<bool> {
-        let asker = QueryClient {
+        let query_client = QueryClient {
             url: Url::parse(&self.url)?,
             headers: parse_headers(&self.headers)?,
             time: self.time.unwrap_or_else(now_ms),
             timeout: Duration::from_secs(120),
         };
         if let Some(rate) = self.rate {
-            let latency = Latency::of(&asker.pace(rate, self.time_span, &AtomicBool::new(false))?);
+            let latency = Latency::of(&query_client.pace(rate, self.time_span, &AtomicBool::new(false))?);
             println!(
                 "responses p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms",
                 latency.p50, latency.p99, latency.max
@@ -428,7 +428,7 @@ impl QueryArguments {
             return Ok(true);
         }
         let pid = self.pid.context("--pid names the server's process")?;
-        let costs = asker.costs(pid, self.repeat)?;
+        let costs = query_client.costs(pid, self.repeat)?;
         println!("{}", costs_table(&costs));
         write_json(self.json.as_deref(), &costs)?;
         Ok(costs.iter().all(|cost| cost.refusal.is_none()))

@@ -12,7 +12,7 @@ mod proxy;
 mod quiet;
 
 use anyhow::{Context as _, Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     meter::anonymous_memory,
     process::{Launch, Server},

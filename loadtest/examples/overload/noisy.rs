@@ -1,10 +1,12 @@
 //! The noisy tenant: a label explosion, a backlog and heavy reads, each from several clients that ignore `Retry-After`.
 
 use loadtest::{
-    clock::now_ms,
-    http::{Client, Response, Url, form},
-    probe::compress,
-    wire::{LabelTable, Protocol},
+    harness::{
+        clock::now_ms,
+        http::{Client, Response, Url, form},
+        probe::compress,
+    },
+    workload::wire::{LabelTable, Protocol},
 };
 use std::{
     collections::BTreeMap,
@@ -46,9 +48,9 @@ fn explosion(sender: usize) -> Sender {
     let members: Vec<u32> = (0..EXPLOSION_SERIES as u32).collect();
     let mut body = LabelTable::new(Protocol::V1, series).body(&members, 1);
     let windows = body.bytes().windows(ROUND.len()).enumerate();
-    let places: Vec<usize> = windows
+    let indexes: Vec<usize> = windows
         .filter(|(_, bytes)| *bytes == ROUND.as_bytes())
-        .map(|(place, _)| place)
+        .map(|(index, _)| index)
         .collect();
     let mut round = 0;
     Box::new(move |client| {
@@ -56,8 +58,8 @@ fn explosion(sender: usize) -> Sender {
         (0..body.samples()).for_each(|sample| body.set(sample, 1.0, now));
         round += 1;
         let (mut message, text) = (body.bytes().to_vec(), format!("{round:010}"));
-        for place in &places {
-            message[*place..][..ROUND.len()].copy_from_slice(text.as_bytes());
+        for index in &indexes {
+            message[*index..][..ROUND.len()].copy_from_slice(text.as_bytes());
         }
         write(client, &message)
     })

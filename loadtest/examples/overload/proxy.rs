@@ -1,7 +1,7 @@
 //! Stands between a Prometheus and a node, and records the response to each write.
 
 use anyhow::Result;
-use loadtest::http::{Client, Url};
+use loadtest::harness::http::{Client, Url};
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream},

@@ -5,7 +5,7 @@ use crate::{
     subdirectory,
 };
 use anyhow::{Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     api::{Api, Labels},
     process::{Launch, PROMETHEUS, Server, free_port, newer_peer},
 };

@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The workspace's crates: directory, name, and the workspace crates that each may depend on.
-const HOUSE: &[(&str, &str, &[&str])] = &[
+const CRATES: &[(&str, &str, &[&str])] = &[
     ("proto/model", "model", &[]),
     ("proto", "proto", &["model"]),
     ("proto/config", "config", &["model"]),
@@ -63,7 +63,7 @@ const HOUSE: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Restricted libraries: name, the crates that may use it, and the reason.
-const RESERVED: &[(&str, &[&str], &str)] = &[
+const RESTRICTED: &[(&str, &[&str], &str)] = &[
     ("prost", &["proto", "formats"], "only the wire formats know protobuf"),
     (
         "snap",
@@ -82,7 +82,7 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Forbidden crate names, which attract unrelated code.
-const DRAWERS: &[&str] = &["common", "util", "utils", "core", "base", "helpers", "misc", "shared"];
+const FORBIDDEN_NAMES: &[&str] = &["common", "util", "utils", "core", "base", "helpers", "misc", "shared"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -104,33 +104,33 @@ fn dependencies(manifest: &str) -> Vec<&str> {
         .collect()
 }
 
-fn edge_faults(name: &str, allowed: &[&str], manifest: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+fn dependency_violations(name: &str, allowed: &[&str], manifest: &str) -> Vec<String> {
+    let mut violations = Vec::new();
     for dependency in dependencies(manifest) {
-        let ours = HOUSE.iter().any(|(_, crate_name, _)| *crate_name == dependency);
+        let ours = CRATES.iter().any(|(_, crate_name, _)| *crate_name == dependency);
         if ours && !allowed.contains(&dependency) {
-            faults.push(format!("{name} must not depend on {dependency}"));
+            violations.push(format!("{name} must not depend on {dependency}"));
         }
-        if let Some((_, who, why)) = RESERVED.iter().find(|(library, ..)| *library == dependency)
-            && !who.contains(&name)
+        if let Some((_, users, reason)) = RESTRICTED.iter().find(|(library, ..)| *library == dependency)
+            && !users.contains(&name)
         {
-            faults.push(format!("{name} must not depend on {dependency}: {why}"));
+            violations.push(format!("{name} must not depend on {dependency}: {reason}"));
         }
     }
-    faults
+    violations
 }
 
 #[test]
 fn crates_depend_downwards_only() {
-    let mut faults = Vec::new();
-    for (folder, name, allowed) in HOUSE {
-        faults.extend(edge_faults(
+    let mut violations = Vec::new();
+    for (folder, name, allowed) in CRATES {
+        violations.extend(dependency_violations(
             name,
             allowed,
             &read(&root().join(folder).join("Cargo.toml")),
         ));
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
@@ -144,12 +144,12 @@ fn crate_list_matches_workspace_members() {
     let mut members: Vec<&str> = members.split(',').map(|item| item.trim().trim_matches('"')).collect();
     members.retain(|member| !member.is_empty());
     members.sort_unstable();
-    let mut house: Vec<&str> = HOUSE.iter().map(|(folder, ..)| *folder).collect();
-    house.sort_unstable();
-    assert_eq!(members, house);
-    for (folder, name, _) in HOUSE {
+    let mut listed: Vec<&str> = CRATES.iter().map(|(folder, ..)| *folder).collect();
+    listed.sort_unstable();
+    assert_eq!(members, listed);
+    for (folder, name, _) in CRATES {
         assert!(
-            !DRAWERS.contains(name),
+            !FORBIDDEN_NAMES.contains(name),
             "{folder}: a crate called {name} becomes a drawer for everything"
         );
     }
@@ -166,26 +166,26 @@ fn modules(lib: &str) -> Vec<&str> {
 }
 
 /// Returns a violation for each `crate::` path in `text` to a module that `lib.rs` declares after `module`.
-fn order_faults(order: &[&str], module: &str, text: &str) -> Vec<String> {
-    let place = |name: &str| order.iter().position(|module| *module == name);
-    let Some(own) = place(module) else { return Vec::new() };
+fn order_violations(order: &[&str], module: &str, text: &str) -> Vec<String> {
+    let position = |name: &str| order.iter().position(|module| *module == name);
+    let Some(own) = position(module) else { return Vec::new() };
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for (number, line) in code
         .lines()
         .enumerate()
         .filter(|(_, line)| !line.trim_start().starts_with("//"))
     {
         for used in used_modules(line) {
-            if place(used).is_some_and(|place| place > own) {
-                faults.push(format!(
+            if position(used).is_some_and(|position| position > own) {
+                violations.push(format!(
                     "{module}, line {}: uses crate::{used}, which lib.rs declares below it",
                     number + 1
                 ));
             }
         }
     }
-    faults
+    violations
 }
 
 /// Returns the first segment of each `crate::` path in a line, including those in `crate::{a::x, b}`.
@@ -237,9 +237,9 @@ fn files_by_module(folder: &Path, top: Option<&str>, found: &mut Vec<(String, Pa
 
 #[test]
 fn modules_import_only_from_above() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     let mut seen = BTreeMap::new();
-    for (folder, name, _) in HOUSE {
+    for (folder, name, _) in CRATES {
         let src = root().join(folder).join("src");
         let lib = read(&src.join("lib.rs"));
         let order = modules(&lib);
@@ -249,14 +249,14 @@ fn modules_import_only_from_above() {
         for (module, path) in files {
             // Join multi-line `use crate::{…}` lists, because the check works line by line.
             let text = joined_lists(&read(&path));
-            faults.extend(
-                order_faults(&order, &module, &text)
+            violations.extend(
+                order_violations(&order, &module, &text)
                     .into_iter()
                     .map(|fault| format!("{name}: {fault}")),
             );
         }
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
     assert!(seen["model"] >= 5, "the check saw no modules: {seen:?}");
 }
 
@@ -279,7 +279,7 @@ fn joined_lists(text: &str) -> String {
 
 #[test]
 fn every_crate_starts_with_a_doc_comment() {
-    for (folder, name, _) in HOUSE {
+    for (folder, name, _) in CRATES {
         let lib = read(&root().join(folder).join("src/lib.rs"));
         assert!(
             lib.starts_with("//! "),
@@ -291,21 +291,21 @@ fn every_crate_starts_with_a_doc_comment() {
 #[test]
 fn checks_detect_violations() {
     let manifest = "[package]\nname = \"promql\"\n\n[dependencies]\nmodel.workspace = true\nstorage.workspace = true\nprost = \"1\"\n\n[dev-dependencies]\nnode.workspace = true\n";
-    let faults = edge_faults("promql", &["model"], manifest);
-    assert_eq!(faults.len(), 2, "{faults:?}");
+    let violations = dependency_violations("promql", &["model"], manifest);
+    assert_eq!(violations.len(), 2, "{violations:?}");
 
     let order = modules("//! x\npub mod low;\nmod middle;\npub(crate) mod high;\n");
     assert_eq!(order, ["low", "middle", "high"]);
-    assert_eq!(order_faults(&order, "low", "use crate::high::Thing;\n").len(), 1);
-    assert_eq!(order_faults(&order, "high", "use crate::low::Thing;\n").len(), 0);
+    assert_eq!(order_violations(&order, "low", "use crate::high::Thing;\n").len(), 1);
+    assert_eq!(order_violations(&order, "high", "use crate::low::Thing;\n").len(), 0);
     let list = joined_lists("use crate::{\n    low::{A, B},\n    high::C,\n};\n");
-    assert_eq!(order_faults(&order, "middle", &list).len(), 1);
+    assert_eq!(order_violations(&order, "middle", &list).len(), 1);
     assert_eq!(
-        order_faults(&order, "low", "// crate::high is fine in a comment\n").len(),
+        order_violations(&order, "low", "// crate::high is fine in a comment\n").len(),
         0
     );
     assert_eq!(
-        order_faults(&order, "low", "#[cfg(test)]\nmod tests { use crate::high::X; }\n").len(),
+        order_violations(&order, "low", "#[cfg(test)]\nmod tests { use crate::high::X; }\n").len(),
         0
     );
 }

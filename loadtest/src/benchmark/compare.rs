@@ -152,9 +152,9 @@ fn measure(
     };
 
     let stop = AtomicBool::new(false);
-    let first_sight = FirstSight::new(fleet.series() as u64 * plan.samples_each as u64);
+    let series_creation = SeriesCreation::new(fleet.series() as u64 * plan.samples_each as u64);
     let progress = |samples| {
-        first_sight.watch(samples, &server);
+        series_creation.watch(samples, &server);
         progress(samples);
     };
     let mut writing = Writing::new(&plan, fleet, &(), &stop, &progress)?;
@@ -162,7 +162,7 @@ fn measure(
     let (load_before, own_before, before) = (load_average(), Usage::own()?.cpu(), server.usage()?);
     let outcome = writing.go();
     let (after, own_after) = (server.usage()?, Usage::own()?.cpu());
-    took_some(&launch, &outcome)?;
+    ensure_samples_acknowledged(&launch, &outcome)?;
     thread::sleep(extent.settle);
     let settled = server.usage()?;
     let load_after = load_average();
@@ -170,15 +170,15 @@ fn measure(
     let samples_per_second = outcome.samples as f64 / outcome.seconds;
     let samples = outcome.samples as f64;
     let has_churn = fleet.series_ever(plan.scrapes) > fleet.series() as u64;
-    let known_per_million = first_sight.cost_since(after.cpu()).filter(|_| !has_churn);
+    let known_per_million = series_creation.cost_since(after.cpu()).filter(|_| !has_churn);
     let (mut questions, mut mixed, mut resident_flushed, mut kept) = Default::default();
-    if contestant.has_answers() {
-        (questions, mixed) = ask(contestant, &server, &plan, fleet, extent, samples_per_second)?;
+    if contestant.serves_queries() {
+        (questions, mixed) = measure_queries(contestant, &server, &plan, fleet, extent, samples_per_second)?;
         if has_churn {
             resident_flushed = Some(resident_after_flush(contestant, &server, extent.settle)?);
         }
         contestant.end(server)?;
-        kept = Some(keep(contestant, &launch, &plan, fleet, samples)?);
+        kept = Some(measure_restart_and_flush(contestant, &launch, &plan, fleet, samples)?);
     }
     let per_million = |seconds: f64| seconds / samples * 1e6;
     Ok(Row {
@@ -202,7 +202,7 @@ fn measure(
 }
 
 /// Fails if no sample was acknowledged, since per-sample figures would be undefined.
-fn took_some(launch: &Launch, outcome: &Outcome) -> anyhow::Result<()> {
+fn ensure_samples_acknowledged(launch: &Launch, outcome: &Outcome) -> anyhow::Result<()> {
     ensure!(
         outcome.samples > 0,
         "{} acknowledged nothing: {:?}, first {:?}",
@@ -222,7 +222,7 @@ fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duratio
 }
 
 /// Separates the CPU time spent creating series from the time spent appending to existing ones.
-struct FirstSight {
+struct SeriesCreation {
     /// Samples sent until every series exists. Connections are only roughly in step, so the last few new series arrive
     /// slightly later and count as existing.
     samples: u64,
@@ -232,7 +232,7 @@ struct FirstSight {
     reached: OnceLock<(u64, f64)>,
 }
 
-impl FirstSight {
+impl SeriesCreation {
     fn new(samples: u64) -> Self {
         Self {
             samples,
@@ -261,7 +261,13 @@ impl FirstSight {
 }
 
 /// Restarts a server on its data, flushes it to the long-term format, and measures both steps.
-fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, samples: f64) -> anyhow::Result<Kept> {
+fn measure_restart_and_flush(
+    contestant: Contestant,
+    launch: &Launch,
+    plan: &Plan,
+    fleet: &Fleet,
+    samples: f64,
+) -> anyhow::Result<Kept> {
     let started = Instant::now();
     let server = launch.start()?;
     let (restart_seconds, mut restarted) = (started.elapsed().as_secs_f64(), server.usage()?);
@@ -285,7 +291,7 @@ fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, sam
         Contestant::Narthex => fleet.tenants(),
         Contestant::VictoriaMetrics | Contestant::Prometheus | Contestant::Floor => 1,
     };
-    let stored: u64 = folders.iter().map(|folder| bytes_below(folder)).sum();
+    let stored: u64 = folders.iter().map(|folder| directory_size(folder)).sum();
     Ok(Kept {
         restart_seconds,
         restart_cpu_seconds,
@@ -304,7 +310,7 @@ fn keep(contestant: Contestant, launch: &Launch, plan: &Plan, fleet: &Fleet, sam
 }
 
 /// Measures the cost of queries over the run's time range and, if enabled, mixed reads and writes.
-fn ask(
+fn measure_queries(
     contestant: Contestant,
     server: &Server,
     plan: &Plan,
@@ -316,7 +322,7 @@ fn ask(
     if fleet.tenants() > 1 {
         headers.push((plan.tenant_header.clone(), tenant_name(0)));
     }
-    let asker = QueryClient {
+    let query_client = QueryClient {
         url: server.launch().url.clone(),
         headers,
         time: plan.start + plan.scrapes as i64 * plan.step,
@@ -324,7 +330,7 @@ fn ask(
     };
     let questions = match extent.questions {
         0 => Vec::new(),
-        repeat => asker.costs(server.pid(), repeat)?,
+        repeat => query_client.costs(server.pid(), repeat)?,
     };
     let half = samples_per_second / 2.0;
     let flush = || {
@@ -333,7 +339,7 @@ fn ask(
     };
     let mixed = extent
         .mixed
-        .map(|time| mixed(&asker, plan, fleet, half, time, &flush))
+        .map(|time| mixed(&query_client, plan, fleet, half, time, &flush))
         .transpose()?;
     Ok((questions, mixed))
 }
@@ -368,9 +374,9 @@ fn count_samples(client: &mut Client, plan: &Plan, tenants: usize) -> anyhow::Re
     for tenant in 0..tenants {
         let header = format!("{}: {}\r\n", plan.tenant_header, tenant_name(tenant));
         let headers = if tenants > 1 { header.as_str() } else { "" };
-        let answer = client.send("GET", &path, headers, b"").context("count samples")?;
-        let json: serde_json::Value = serde_json::from_slice(&answer.body)
-            .with_context(|| format!("count samples: {} {}", answer.status, answer.text()))?;
+        let response = client.send("GET", &path, headers, b"").context("count samples")?;
+        let json: serde_json::Value = serde_json::from_slice(&response.body)
+            .with_context(|| format!("count samples: {} {}", response.status, response.text()))?;
         let value = json.pointer("/data/result/0/value/1").and_then(|value| value.as_str());
         total += value.and_then(|value| value.parse().ok()).unwrap_or(0.0);
     }
@@ -378,7 +384,7 @@ fn count_samples(client: &mut Client, plan: &Plan, tenants: usize) -> anyhow::Re
 }
 
 /// Returns the total size of the files under a directory. Hard links count once; files deleted meanwhile are skipped.
-fn bytes_below(folder: &Path) -> u64 {
+fn directory_size(folder: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let (mut total, mut folders) = (0, vec![folder.to_owned()]);
     let mut seen = std::collections::HashSet::new();
@@ -472,11 +478,11 @@ pub fn table(rows: &[Row]) -> String {
 }
 
 /// Formats a table with each server's best latency and CPU time per query, in milliseconds.
-pub fn questions_table(rows: &[Row]) -> String {
+pub fn queries_table(rows: &[Row]) -> String {
     let mut cells = vec![vec!["query: best ms / CPU ms".to_owned()]];
     cells[0].extend(rows.iter().map(|row| row.server.clone()));
-    for (number, question) in QUERIES.iter().enumerate() {
-        let mut line = vec![question.name.to_owned()];
+    for (number, query) in QUERIES.iter().enumerate() {
+        let mut line = vec![query.name.to_owned()];
         line.extend(rows.iter().map(|row| match row.questions.get(number) {
             None => String::new(),
             Some(Cost { refusal: Some(_), .. }) => "refused".to_owned(),
@@ -486,6 +492,9 @@ pub fn questions_table(rows: &[Row]) -> String {
     }
     aligned(&cells)
 }
+
+#[doc(hidden)]
+pub use queries_table as questions_table;
 
 /// Formats cells as aligned columns: the first left-aligned, the others right-aligned.
 pub(super) fn aligned(cells: &[Vec<String>]) -> String {
@@ -560,7 +569,7 @@ pub(crate) mod tests {
         std::fs::write(dir.path().join("a/x"), [0; 100]).unwrap();
         std::fs::write(dir.path().join("y"), [0; 11]).unwrap();
         std::fs::hard_link(dir.path().join("y"), dir.path().join("a/z")).unwrap();
-        assert_eq!(bytes_below(dir.path()), 111);
-        assert_eq!(bytes_below(Path::new("/nonexistent")), 0);
+        assert_eq!(directory_size(dir.path()), 111);
+        assert_eq!(directory_size(Path::new("/nonexistent")), 0);
     }
 }

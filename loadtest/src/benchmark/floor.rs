@@ -61,14 +61,14 @@ impl Connection {
         self.stream.set_nodelay(true)?;
         let mut sender = Sender::new(log.to_owned());
         while let Some(request) = self.next_request()? {
-            let answer: &[u8] = match request.is_write {
+            let response: &[u8] = match request.is_write {
                 false => b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
                 true => match sender.take(&self.input[request.body..request.end])? {
                     Some(()) => b"HTTP/1.1 204 No Content\r\n\r\n",
                     None => b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n",
                 },
             };
-            self.stream.write_all(answer)?;
+            self.stream.write_all(response)?;
             self.input.drain(..request.end);
         }
         Ok(())

@@ -13,7 +13,7 @@ struct Chart {
     note: &'static str,
     figure: fn(&Row) -> Option<f64>,
     /// Whether the chart is drawn for every part of the suite, rather than only for parts that run queries.
-    of_each_part: bool,
+    in_every_part: bool,
 }
 
 const MIB: f64 = (1 << 20) as f64;
@@ -25,56 +25,56 @@ const CHARTS: &[Chart] = &[
         unit: "CPU-seconds per million samples",
         note: "User and kernel time of the server until the last acknowledgement.",
         figure: |row| Some(row.user_per_million + row.system_per_million),
-        of_each_part: true,
+        in_every_part: true,
     },
     Chart {
         title: "CPU when settled",
         unit: "CPU-seconds per million samples",
         note: "Includes work that servers defer until after the acknowledgement.",
         figure: |row| Some(row.settled_per_million),
-        of_each_part: false,
+        in_every_part: false,
     },
     Chart {
         title: "Throughput",
         unit: "samples per second",
         note: "More is better. Depends on what else the machine does; the generator runs on the same cores.",
         figure: |row| Some(row.outcome.samples as f64 / row.outcome.seconds),
-        of_each_part: true,
+        in_every_part: true,
     },
     Chart {
         title: "Acknowledgement, 99th percentile",
         unit: "ms",
         note: "Measured from when a request was due. Narthex responds after the fsync, the others before.",
         figure: |row| Some(row.outcome.ack_ms.p99),
-        of_each_part: true,
+        in_every_part: true,
     },
     Chart {
         title: "Acknowledgement, slowest",
         unit: "ms",
         note: "The one request that waited longest.",
         figure: |row| Some(row.outcome.ack_ms.max),
-        of_each_part: false,
+        in_every_part: false,
     },
     Chart {
         title: "Memory, peak",
         unit: "MiB",
         note: "Most resident memory while samples came in.",
         figure: |row| Some(row.resident_peak as f64 / MIB),
-        of_each_part: true,
+        in_every_part: true,
     },
     Chart {
         title: "Written",
         unit: "bytes per sample",
         note: "What the server caused to be written to storage until settled.",
         figure: |row| Some(row.written_per_sample),
-        of_each_part: false,
+        in_every_part: false,
     },
     Chart {
         title: "Stored",
         unit: "bytes per sample",
         note: "In the long-term format, index included.",
         figure: |row| Some(row.kept?.stored_per_sample),
-        of_each_part: false,
+        in_every_part: false,
     },
     Chart {
         title: "Restart after SIGKILL",
@@ -82,14 +82,14 @@ const CHARTS: &[Chart] = &[
         note: "Until the server reports ready. A server without a log to replay is fast, but has lost what was in \
              memory.",
         figure: |row| Some(row.kept?.restart_seconds),
-        of_each_part: false,
+        in_every_part: false,
     },
     Chart {
         title: "Flush to the long-term format",
         unit: "CPU-seconds",
         note: "A block cut, a snapshot, or a merge.",
         figure: |row| Some(row.kept?.flush_cpu_seconds),
-        of_each_part: false,
+        in_every_part: false,
     },
 ];
 
@@ -110,27 +110,31 @@ code { font-size: .85rem; overflow-wrap: anywhere } table { border-collapse: col
 pub fn page(run: &str, rows: &[Row]) -> String {
     let rows: Vec<&Row> = rows.iter().collect();
     let charts: String = CHARTS.iter().map(|chart| draw(chart, &rows)).collect();
-    let charts = format!("<main>\n{charts}{}</main>\n{}", questions(&rows), together(&rows));
-    whole("Side by side", run, &charts, &rows)
+    let charts = format!(
+        "<main>\n{charts}{}</main>\n{}",
+        query_charts(&rows),
+        mixed_summary(&rows)
+    );
+    document("Side by side", run, &charts, &rows)
 }
 
 /// Renders the page of a suite, with a section of charts for each named part.
 pub fn suite_page(run: &str, parts: &[(String, Vec<&Row>)]) -> String {
     let mut charts = String::new();
     for (name, rows) in parts {
-        let asked = rows.iter().any(|row| !row.questions.is_empty());
+        let queried = rows.iter().any(|row| !row.questions.is_empty());
         charts += &format!("<h2>{}</h2>\n<main>\n", escape(name));
-        for chart in CHARTS.iter().filter(|chart| chart.of_each_part || asked) {
+        for chart in CHARTS.iter().filter(|chart| chart.in_every_part || queried) {
             charts += &draw(chart, rows);
         }
-        charts += &format!("{}</main>\n{}", questions(rows), together(rows));
+        charts += &format!("{}</main>\n{}", query_charts(rows), mixed_summary(rows));
     }
     let rows: Vec<&Row> = parts.iter().flat_map(|(_, rows)| rows.iter().copied()).collect();
-    whole("The suite, side by side", run, &charts, &rows)
+    document("The suite, side by side", run, &charts, &rows)
 }
 
 /// Assembles the document: header, charts and command lines.
-fn whole(title: &str, run: &str, charts: &str, rows: &[&Row]) -> String {
+fn document(title: &str, run: &str, charts: &str, rows: &[&Row]) -> String {
     let mut html = format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\n\
          <meta name=\"viewport\" content=\"width=device-width\"><style>{STYLE}</style>\n\
@@ -158,18 +162,19 @@ fn whole(title: &str, run: &str, charts: &str, rows: &[&Row]) -> String {
 }
 
 /// Renders the results of the mixed read/write measurement as paragraphs.
-fn together(rows: &[&Row]) -> String {
-    let told = rows.iter().filter_map(|row| Some((&row.server, row.mixed.as_ref()?)));
-    told.map(|(server, mixed)| format!("<p>{}: {}</p>\n", escape(server), escape(&mixed.to_string())))
+fn mixed_summary(rows: &[&Row]) -> String {
+    let results = rows.iter().filter_map(|row| Some((&row.server, row.mixed.as_ref()?)));
+    results
+        .map(|(server, mixed)| format!("<p>{}: {}</p>\n", escape(server), escape(&mixed.to_string())))
         .collect()
 }
 
 /// Renders one chart of CPU time for each query that was run.
-fn questions(rows: &[&Row]) -> String {
-    let asked = rows.iter().map(|row| row.questions.len()).max().unwrap_or(0);
+fn query_charts(rows: &[&Row]) -> String {
+    let queried = rows.iter().map(|row| row.questions.len()).max().unwrap_or(0);
     let mut html = String::new();
-    for (number, question) in QUERIES.iter().enumerate().take(asked) {
-        let note = format!("<code>{}</code>", escape(question.query));
+    for (number, query) in QUERIES.iter().enumerate().take(queried) {
+        let note = format!("<code>{}</code>", escape(query.query));
         let figures: Vec<(&str, f64)> = rows
             .iter()
             .filter_map(|row| Some((row.server.as_str(), row.questions.get(number)?)))
@@ -177,7 +182,7 @@ fn questions(rows: &[&Row]) -> String {
             .map(|(server, cost)| (server, cost.cpu_ms))
             .collect();
         html += &bars(
-            &format!("Question: {}", question.name),
+            &format!("Question: {}", query.name),
             "CPU milliseconds",
             &note,
             &figures,
@@ -209,14 +214,14 @@ fn bars(title: &str, unit: &str, note: &str, figures: &[(&str, f64)]) -> String 
             html,
             "<dt>{}<dd{class}><i style=\"width:{width:.1}%\"></i>{}",
             escape(server),
-            readable(figure)
+            format_number(figure)
         );
     }
     html + "</dl></section>\n"
 }
 
 /// Formats a number with at least three significant digits, and thousands separators from 10,000.
-fn readable(figure: f64) -> String {
+fn format_number(figure: f64) -> String {
     if figure >= 10_000.0 {
         let digits = format!("{figure:.0}");
         let groups: Vec<String> = digits
@@ -266,8 +271,8 @@ mod tests {
         ];
         let html = suite_page("today", &parts);
         assert!(html.contains("<h2>steady &amp; long</h2>") && html.contains("<h2>shuffled</h2>"));
-        let asked = !own.questions.is_empty();
-        let charts = CHARTS.iter().filter(|chart| chart.of_each_part || asked).count();
+        let queried = !own.questions.is_empty();
+        let charts = CHARTS.iter().filter(|chart| chart.in_every_part || queried).count();
         assert!(charts >= 4);
         assert_eq!(html.matches("<h2>CPU</h2>").count(), 2);
         assert_eq!(
@@ -279,7 +284,7 @@ mod tests {
 
     #[test]
     fn numbers_are_rounded_and_grouped() {
-        let check = |figure, text| assert_eq!(readable(figure), text);
+        let check = |figure, text| assert_eq!(format_number(figure), text);
         check(1_234_567.0, "1 234 567");
         check(12_345.6, "12 346");
         check(345.6, "346");

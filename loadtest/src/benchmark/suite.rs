@@ -238,8 +238,8 @@ pub fn run(
                 );
                 match part.measure(server, binaries, dir, fraction) {
                     Ok(one) => {
-                        eprintln!("    {}", one.in_short());
-                        *best = Some(one.better(best.take()));
+                        eprintln!("    {}", one.summary());
+                        *best = Some(one.keep_cheaper(best.take()));
                     }
                     Err(error) => eprintln!("    left out: {error:#}"),
                 }
@@ -262,7 +262,7 @@ impl Measured {
     }
 
     /// Returns the cheaper of two measurements, with all remaining rounds in `others`.
-    fn better(self, other: Option<Self>) -> Self {
+    fn keep_cheaper(self, other: Option<Self>) -> Self {
         let Some(other) = other else { return self };
         let (mut best, mut worse) = if self.cpu_per_million() <= other.cpu_per_million() {
             (self, other)
@@ -274,7 +274,7 @@ impl Measured {
         best
     }
 
-    fn in_short(&self) -> String {
+    fn summary(&self) -> String {
         let row = &self.row;
         format!(
             "{:.3} CPU-s per million samples, acks p99 {:.1} ms, {:.0} MiB at most",

@@ -74,7 +74,7 @@ impl Contestant {
     }
 
     /// Returns whether the server can be queried.
-    pub(crate) fn has_answers(self) -> bool {
+    pub(crate) fn serves_queries(self) -> bool {
         self != Contestant::Floor
     }
 
@@ -136,8 +136,8 @@ impl Contestant {
 }
 
 fn post(client: &mut Client, path: &str) -> anyhow::Result<()> {
-    let answer = client.post(path, "", b"").with_context(|| format!("post {path}"))?;
-    ensure!(answer.status < 300, "{path}: {} {}", answer.status, answer.text());
+    let response = client.post(path, "", b"").with_context(|| format!("post {path}"))?;
+    ensure!(response.status < 300, "{path}: {} {}", response.status, response.text());
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use super::{LoadArguments, parse_duration};
 use crate::{
     benchmark::{
         bucket, cluster,
-        compare::{Extent, Row, contest, contest_thanos, questions_table, table},
+        compare::{Extent, Row, contest, contest_thanos, queries_table, table},
         dashboards,
         html::{page, suite_page},
         markdown::{benchmarks, contents},
@@ -144,7 +144,7 @@ impl CompareArguments {
              VictoriaMetrics, which gets SIGTERM because it would lose what it holds in memory."
         );
         if self.questions > 0 {
-            println!("\n{}", questions_table(&rows));
+            println!("\n{}", queries_table(&rows));
         }
         for row in &rows {
             if let Some(mixed) = row.mixed {
@@ -191,12 +191,12 @@ impl CompareArguments {
 
     fn contestants(&self, binaries: &Binaries) -> anyhow::Result<Vec<Contestant>> {
         let mut contestants = Vec::new();
-        let asked = if self.servers.is_empty() {
+        let queried = if self.servers.is_empty() {
             Contestant::value_variants()
         } else {
             &self.servers
         };
-        for &contestant in asked {
+        for &contestant in queried {
             match contestant.missing(binaries) {
                 Some(why) if !self.servers.is_empty() => bail!("{why}"),
                 Some(why) => eprintln!("left out: {why}"),

@@ -22,14 +22,17 @@ use std::{
 };
 
 /// Queries per second: roughly ten users with open dashboards.
-pub const QUESTIONS_PER_SECOND: f64 = 10.0;
+pub const QUERIES_PER_SECOND: f64 = 10.0;
+
+#[doc(hidden)]
+pub use QUERIES_PER_SECOND as QUESTIONS_PER_SECOND;
 
 /// Each phase is split into this many interleaved rounds, so that periodic server work, such as a checkpoint, does not
 /// always fall into one phase. Odd, so that there is a median round.
-const TURNS: usize = 5;
+const ROUNDS: usize = 5;
 
 /// Upper limit of the pause before the first round, which otherwise lasts as long as a phase.
-const REST_MAX: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Time range reserved after the preceding load for the samples written here, which must be neither in the future nor
 /// too old.
@@ -74,7 +77,7 @@ pub struct Mixed {
 /// Runs each phase for about `time`. `plan` describes the run that just ended; new samples are written after its last
 /// scrape, so queries always read the same data. `flush` flushes the server to its long-term format.
 pub fn mixed(
-    asker: &QueryClient,
+    query_client: &QueryClient,
     plan: &Plan,
     fleet: &Fleet,
     rate: f64,
@@ -83,7 +86,7 @@ pub fn mixed(
 ) -> anyhow::Result<Mixed> {
     let scrapes = (rate * time.as_secs_f64() / fleet.series() as f64).ceil() as u64;
     let scrapes = scrapes.min((ROOM_MS / plan.step / 3).max(1) as u64);
-    let (turn, turn_scrapes) = (time / TURNS as u32, scrapes.div_ceil(TURNS as u64));
+    let (round, round_scrapes) = (time / ROUNDS as u32, scrapes.div_ceil(ROUNDS as u64));
     let stop = AtomicBool::new(false);
     let mut begun = plan.scrapes;
     let mut part = |scrapes: u64| {
@@ -97,25 +100,25 @@ pub fn mixed(
             ..plan.clone()
         }
     };
-    let ask = || asker.pace(QUESTIONS_PER_SECOND, turn, &stop);
+    let run_queries = || query_client.pace(QUERIES_PER_SECOND, round, &stop);
     let [
         mut acks_alone,
         mut acks_together,
         mut answers_alone,
         mut answers_together,
-    ] = [(); 4].map(|()| Vec::with_capacity(TURNS));
+    ] = [(); 4].map(|()| Vec::with_capacity(ROUNDS));
     // Reclaiming the previous server's memory and files can stall a virtual machine's disk for up to 30 s. Without a
     // pause, this would always hit the first round of writes without queries and bias the comparison.
-    thread::sleep(time.min(REST_MAX));
-    for _ in 0..TURNS {
-        let (acks, ()) = write_beside(&part(turn_scrapes), fleet, &stop, || ())?;
+    thread::sleep(time.min(PAUSE_MAX));
+    for _ in 0..ROUNDS {
+        let (acks, ()) = write_during(&part(round_scrapes), fleet, &stop, || ())?;
         acks_alone.push(acks);
-        answers_alone.push(ask()?);
-        let (acks, answers) = write_beside(&part(turn_scrapes), fleet, &stop, ask)?;
+        answers_alone.push(run_queries()?);
+        let (acks, latencies) = write_during(&part(round_scrapes), fleet, &stop, run_queries)?;
         acks_together.push(acks);
-        answers_together.push(answers?);
+        answers_together.push(latencies?);
     }
-    let (acks_through_flush, flushed) = write_beside(&part(scrapes), fleet, &stop, || {
+    let (acks_through_flush, flushed) = write_during(&part(scrapes), fleet, &stop, || {
         // Wait until the writes have started.
         thread::sleep(time / 10);
         flush()
@@ -123,34 +126,34 @@ pub fn mixed(
     flushed?;
     Ok(Mixed {
         rate,
-        acks_alone: of_all(&acks_alone),
-        acks_together: of_all(&acks_together),
-        acks_usual: [usual(&acks_alone), usual(&acks_together)],
+        acks_alone: overall(&acks_alone),
+        acks_together: overall(&acks_together),
+        acks_usual: [median_p99(&acks_alone), median_p99(&acks_together)],
         acks_through_flush: Latency::of(&acks_through_flush),
-        answers_alone: of_all(&answers_alone),
-        answers_together: of_all(&answers_together),
+        answers_alone: overall(&answers_alone),
+        answers_together: overall(&answers_together),
     })
 }
 
 /// Returns the latency over all rounds combined.
-fn of_all(turns: &[Histogram<u64>]) -> Latency {
+fn overall(rounds: &[Histogram<u64>]) -> Latency {
     let mut all = Histogram::new(3).expect("three digits are a valid precision");
-    for turn in turns {
-        all.add(turn).expect("the histogram grows as needed");
+    for round in rounds {
+        all.add(round).expect("the histogram grows as needed");
     }
     Latency::of(&all)
 }
 
 /// Returns the median of the rounds' 99th percentiles.
-fn usual(turns: &[Histogram<u64>]) -> f64 {
-    let mut each: Vec<f64> = turns.iter().map(|turn| Latency::of(turn).p99).collect();
+fn median_p99(rounds: &[Histogram<u64>]) -> f64 {
+    let mut each: Vec<f64> = rounds.iter().map(|round| Latency::of(round).p99).collect();
     each.sort_by(f64::total_cmp);
     each[each.len() / 2]
 }
 
 /// Writes `part` while running `other`. Returns the acknowledgement latencies in microseconds and the result of
 /// `other`.
-fn write_beside<T: Send>(
+fn write_during<T: Send>(
     part: &Plan,
     fleet: &Fleet,
     stop: &AtomicBool,
@@ -177,7 +180,7 @@ impl std::fmt::Display for Mixed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{:.0} samples and {QUESTIONS_PER_SECOND} queries per second: acks p99 {:.1} ms alone, {:.1} together, \
+            "{:.0} samples and {QUERIES_PER_SECOND} queries per second: acks p99 {:.1} ms alone, {:.1} together, \
              in the median phase {:.1} and {:.1}; responses p99 {:.1} ms alone, {:.1} together; acks during a \
              flush p99 {:.1} ms, slowest {:.1}",
             self.rate,
@@ -199,13 +202,13 @@ mod tests {
 
     #[test]
     fn slow_round_affects_overall_p99_but_not_median() {
-        let turn = |us: u64| {
+        let round = |us: u64| {
             let mut waits = Histogram::new(3).unwrap();
             waits.record_n(us, 100).unwrap();
             waits
         };
-        let turns = [turn(2000), turn(90_000), turn(1000), turn(3000), turn(2000)];
-        assert!((usual(&turns) - 2.0).abs() < 0.01, "{}", usual(&turns));
-        assert!(of_all(&turns).p99 > 89.0);
+        let rounds = [round(2000), round(90_000), round(1000), round(3000), round(2000)];
+        assert!((median_p99(&rounds) - 2.0).abs() < 0.01, "{}", median_p99(&rounds));
+        assert!(overall(&rounds).p99 > 89.0);
     }
 }

@@ -6,7 +6,7 @@ use crate::{
         http::{Client, Url, form},
         meter::cpu_time,
     },
-    workload::queries::{QUERIES, Question},
+    workload::queries::{NamedQuery, QUERIES},
 };
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
@@ -26,6 +26,7 @@ const GRAPH_STEP: i64 = 15_000;
 /// Number of passes over all queries. Noise from other processes lasts seconds, so some pass is likely to avoid it.
 const ROUNDS: u32 = 4;
 
+#[doc(hidden)]
 pub use QueryClient as Asker;
 
 /// The server to query and the evaluation time.
@@ -65,13 +66,13 @@ impl QueryClient {
         Client::new(&self.url, &[&self.headers[..], &no_store].concat(), self.timeout)
     }
 
-    fn path(&self, question: &Question) -> String {
+    fn path(&self, query: &NamedQuery) -> String {
         let end = seconds(self.time);
         let base = self.url.path.trim_end_matches('/');
-        if question.over_time {
+        if query.over_time {
             let (start, step) = (seconds(self.time - GRAPH_SPAN), seconds(GRAPH_STEP));
             let parameters = [
-                ("query", question.query),
+                ("query", query.query),
                 ("start", &start),
                 ("end", &end),
                 ("step", &step),
@@ -82,7 +83,7 @@ impl QueryClient {
         } else {
             format!(
                 "{base}/api/v1/query?{}",
-                form(&[("query", question.query), ("time", &end)])
+                form(&[("query", query.query), ("time", &end)])
             )
         }
     }
@@ -91,23 +92,23 @@ impl QueryClient {
     /// round a query is repeated back to back, so that work the server defers is counted too.
     pub fn costs(&self, pid: u32, repeat: u32) -> anyhow::Result<Vec<Cost>> {
         ensure!(repeat > 0, "each query must run at least once");
-        let in_context = |question: &Question| format!("ask {}", question.query);
-        let first = |question| self.first(question).with_context(|| in_context(question));
+        let in_context = |query: &NamedQuery| format!("ask {}", query.query);
+        let first = |query| self.first(query).with_context(|| in_context(query));
         let mut costs = QUERIES.iter().map(first).collect::<anyhow::Result<Vec<_>>>()?;
         for _ in 0..ROUNDS {
-            for (question, cost) in QUERIES.iter().zip(&mut costs) {
-                self.round(question, pid, repeat.div_ceil(ROUNDS), cost)
-                    .with_context(|| in_context(question))?;
+            for (query, cost) in QUERIES.iter().zip(&mut costs) {
+                self.round(query, pid, repeat.div_ceil(ROUNDS), cost)
+                    .with_context(|| in_context(query))?;
             }
         }
         Ok(costs)
     }
 
-    fn first(&self, question: &Question) -> anyhow::Result<Cost> {
-        let first = self.client().get(&self.path(question))?;
+    fn first(&self, query: &NamedQuery) -> anyhow::Result<Cost> {
+        let first = self.client().get(&self.path(query))?;
         Ok(Cost {
-            name: question.name,
-            query: question.query,
+            name: query.name,
+            query: query.query,
             best_ms: f64::INFINITY,
             cpu_ms: f64::INFINITY,
             bytes: first.body.len(),
@@ -116,13 +117,13 @@ impl QueryClient {
     }
 
     /// Runs a query `repeat` times and updates the minima in `cost`.
-    fn round(&self, question: &Question, pid: u32, repeat: u32, cost: &mut Cost) -> anyhow::Result<()> {
-        let (mut client, path) = (self.client(), self.path(question));
+    fn round(&self, query: &NamedQuery, pid: u32, repeat: u32, cost: &mut Cost) -> anyhow::Result<()> {
+        let (mut client, path) = (self.client(), self.path(query));
         let before = cpu_time(pid)?;
         for _ in 0..repeat {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             client.get(&path)?;
-            cost.best_ms = cost.best_ms.min(asked.elapsed().as_secs_f64() * 1e3);
+            cost.best_ms = cost.best_ms.min(sent_at.elapsed().as_secs_f64() * 1e3);
         }
         let used = (cpu_time(pid)? - before).as_secs_f64() * 1e3;
         cost.cpu_ms = cost.cpu_ms.min(used / f64::from(repeat));
@@ -137,11 +138,11 @@ impl QueryClient {
     /// Fails if a request fails or its status is not 200.
     pub fn pace(&self, rate: f64, time: Duration, stop: &AtomicBool) -> anyhow::Result<Histogram<u64>> {
         ensure!(rate > 0.0, "the query rate must be positive");
-        let lanes = 4;
+        let workers = 4;
         let started = Instant::now();
-        let waited: Vec<anyhow::Result<Histogram<u64>>> = thread::scope(|scope| {
-            let threads: Vec<_> = (0..lanes)
-                .map(|lane| scope.spawn(move || self.lane(lane, lanes, rate, started, time, stop)))
+        let latencies: Vec<anyhow::Result<Histogram<u64>>> = thread::scope(|scope| {
+            let threads: Vec<_> = (0..workers)
+                .map(|worker| scope.spawn(move || self.worker(worker, workers, rate, started, time, stop)))
                 .collect();
             threads
                 .into_iter()
@@ -149,23 +150,23 @@ impl QueryClient {
                 .collect()
         });
         let mut all = Histogram::new(3)?;
-        for lane in waited {
-            all.add(lane?)?;
+        for worker in latencies {
+            all.add(worker?)?;
         }
         Ok(all)
     }
 
-    fn lane(
+    fn worker(
         &self,
-        lane: usize,
-        lanes: usize,
+        worker: usize,
+        workers: usize,
         rate: f64,
         started: Instant,
         time: Duration,
         stop: &AtomicBool,
     ) -> anyhow::Result<Histogram<u64>> {
-        let (mut client, mut waited) = (self.client(), Histogram::new(3)?);
-        for number in (lane..).step_by(lanes) {
+        let (mut client, mut latencies) = (self.client(), Histogram::new(3)?);
+        for number in (worker..).step_by(workers) {
             let passed = Duration::from_secs_f64(number as f64 / rate);
             while started.elapsed() < passed && !stop.load(Ordering::Relaxed) {
                 thread::sleep(passed.saturating_sub(started.elapsed()).min(Duration::from_millis(20)));
@@ -173,18 +174,18 @@ impl QueryClient {
             if passed >= time || stop.load(Ordering::Relaxed) {
                 break;
             }
-            let question = &QUERIES[number % QUERIES.len()];
-            let answer = client.get(&self.path(question))?;
+            let query = &QUERIES[number % QUERIES.len()];
+            let response = client.get(&self.path(query))?;
             ensure!(
-                answer.status == 200,
+                response.status == 200,
                 "{}: {} {}",
-                question.query,
-                answer.status,
-                answer.text()
+                query.query,
+                response.status,
+                response.text()
             );
-            waited.record((started + passed).elapsed().as_micros() as u64)?;
+            latencies.record((started + passed).elapsed().as_micros() as u64)?;
         }
-        Ok(waited)
+        Ok(latencies)
     }
 }
 

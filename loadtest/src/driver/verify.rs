@@ -119,12 +119,12 @@ pub fn verify_nodes(
                 scrapes * run.step
             );
             for (node, api) in nodes.iter_mut().enumerate() {
-                let answer = api.instant(&query, edge).context("read samples back")?;
+                let result = api.instant(&query, edge).context("read samples back")?;
                 check.node = node;
-                for series in &answer.series {
+                for series in &result.series {
                     check.series(series);
                 }
-                check.findings.warnings.extend(answer.warnings);
+                check.findings.warnings.extend(result.warnings);
                 check.findings.warnings.dedup();
             }
             first += scrapes;
@@ -265,22 +265,22 @@ mod tests {
         let mut findings = Findings::default();
         let mut check = GroupCheck::new(&ledger, 0..3, &mut findings);
         let right = |series, scrape| (run.timestamp(scrape), run.value(series, run.timestamp(scrape)));
-        let answer = |series: usize, samples: Vec<(i64, f64)>| Series {
+        let result = |series: usize, samples: Vec<(i64, f64)>| Series {
             labels: Labels::from([("series".to_owned(), Run::series_label(series))]),
             samples,
             histograms: Vec::new(),
         };
         // Series 0 is complete. Series 1 lacks scrape 2 and has a wrong value and a duplicate. Series 2 is
         // unacknowledged and partly present.
-        check.series(&answer(0, (0..4).map(|scrape| right(0, scrape)).collect()));
-        check.series(&answer(
+        check.series(&result(0, (0..4).map(|scrape| right(0, scrape)).collect()));
+        check.series(&result(
             1,
             vec![right(1, 0), (run.timestamp(1), 5.0), right(1, 3), right(1, 3)],
         ));
-        check.series(&answer(2, vec![right(2, 1)]));
+        check.series(&result(2, vec![right(2, 1)]));
         // Never sent: between scrapes, after the last scrape, and in an unknown series.
-        check.series(&answer(2, vec![(run.timestamp(1) + 1, 1.0), right(2, 9)]));
-        check.series(&answer(7, vec![right(7, 0)]));
+        check.series(&result(2, vec![(run.timestamp(1) + 1, 1.0), right(2, 9)]));
+        check.series(&result(7, vec![right(7, 0)]));
         check.finish();
         assert_eq!(
             (findings.lost, findings.invented, findings.wrong, findings.duplicated),

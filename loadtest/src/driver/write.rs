@@ -17,7 +17,7 @@ use crate::{
     },
 };
 use anyhow::ensure;
-use lane::Lane;
+use lane::Connection;
 use std::{
     sync::atomic::AtomicBool,
     thread,
@@ -206,7 +206,7 @@ pub fn write<W: Workload>(
 
 /// A prepared write run that has not started.
 pub struct Writing<'a, W> {
-    lanes: Vec<Lane<'a, W>>,
+    connections: Vec<Connection<'a, W>>,
 }
 
 impl<'a, W: Workload> Writing<'a, W> {
@@ -219,21 +219,24 @@ impl<'a, W: Workload> Writing<'a, W> {
         progress: &'a (dyn Fn(u64) + Sync),
     ) -> anyhow::Result<Self> {
         plan.check()?;
-        let lanes = (0..plan.connections).map(|lane| Lane::new(plan, workload, lane, observer, stop, progress));
-        Ok(Self { lanes: lanes.collect() })
+        let connections =
+            (0..plan.connections).map(|number| Connection::new(plan, workload, number, observer, stop, progress));
+        Ok(Self {
+            connections: connections.collect(),
+        })
     }
 
     /// Builds all requests in advance, so that the generator does not compete with the server for CPU during the run.
     /// Returns `false` and does nothing if they would need more than half of the available memory; each request is then
     /// built when it is due.
     pub fn make_ahead(&mut self) -> anyhow::Result<bool> {
-        let samples = self.lanes.iter().map(Lane::samples).sum::<u64>();
-        if samples * SAMPLE_BYTES > (available_memory()? + bodies::spare_bytes()) / 2 {
+        let samples = self.connections.iter().map(Connection::samples).sum::<u64>();
+        if samples * SAMPLE_BYTES > (available_memory()? + bodies::pooled_bytes()) / 2 {
             return Ok(false);
         }
         thread::scope(|scope| {
-            for lane in &mut self.lanes {
-                scope.spawn(|| lane.make_ahead());
+            for connection in &mut self.connections {
+                scope.spawn(|| connection.make_ahead());
             }
         });
         Ok(true)
@@ -248,8 +251,8 @@ impl<'a, W: Workload> Writing<'a, W> {
     /// Like [`Self::go`], but returns the raw counters so that callers can combine several runs.
     pub(crate) fn count(self, started: Instant) -> Tally {
         let tallies: Vec<Tally> = thread::scope(|scope| {
-            let run = |lane: Lane<'a, W>| scope.spawn(move || lane.run(started));
-            let threads: Vec<_> = self.lanes.into_iter().map(run).collect();
+            let run = |connection: Connection<'a, W>| scope.spawn(move || connection.run(started));
+            let threads: Vec<_> = self.connections.into_iter().map(run).collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("a connection's thread does not panic"))

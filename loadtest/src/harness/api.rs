@@ -23,7 +23,7 @@ pub struct Series {
 
 /// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answer {
+pub struct QueryResult {
     /// `vector`, `matrix`, `scalar` or `string`.
     pub kind: String,
     /// The series, in the server's order.
@@ -32,12 +32,15 @@ pub struct Answer {
     pub warnings: Vec<String>,
 }
 
+#[doc(hidden)]
+pub use QueryResult as Answer;
+
 /// A connection to a server's query API.
 pub struct Api {
     client: Client,
     url: Url,
     /// Parameters added to every query.
-    along: Vec<(&'static str, &'static str)>,
+    extra_parameters: Vec<(&'static str, &'static str)>,
 }
 
 #[derive(Deserialize)]
@@ -79,23 +82,23 @@ impl Api {
         Self {
             client: Client::new(url, headers, timeout),
             url: url.clone(),
-            along: Vec::new(),
+            extra_parameters: Vec::new(),
         }
     }
 
     /// Adds a parameter to every query.
     pub fn with(mut self, name: &'static str, value: &'static str) -> Self {
-        self.along.push((name, value));
+        self.extra_parameters.push((name, value));
         self
     }
 
     /// Evaluates `query` at `time` (milliseconds).
-    pub fn instant(&mut self, query: &str, time: i64) -> anyhow::Result<Answer> {
+    pub fn instant(&mut self, query: &str, time: i64) -> anyhow::Result<QueryResult> {
         self.query("/api/v1/query", &[("query", query), ("time", &seconds(time))])
     }
 
     /// Evaluates `query` from `start` to `end` every `step`, all in milliseconds.
-    pub fn range(&mut self, query: &str, start: i64, end: i64, step: i64) -> anyhow::Result<Answer> {
+    pub fn range(&mut self, query: &str, start: i64, end: i64, step: i64) -> anyhow::Result<QueryResult> {
         let times = [seconds(start), seconds(end), seconds(step)];
         let parameters = [
             ("query", query),
@@ -128,8 +131,8 @@ impl Api {
         self.client.get(&path).with_context(|| format!("get {path}"))
     }
 
-    fn query(&mut self, path: &str, parameters: &[(&str, &str)]) -> anyhow::Result<Answer> {
-        let parameters = [parameters, &self.along].concat();
+    fn query(&mut self, path: &str, parameters: &[(&str, &str)]) -> anyhow::Result<QueryResult> {
+        let parameters = [parameters, &self.extra_parameters].concat();
         let (data, warnings): (QueryData, _) = self.call(path, &parameters)?;
         let series = match data.result_type.as_str() {
             "vector" | "matrix" => serde_json::from_value::<Vec<WireSeries>>(data.result)?
@@ -147,7 +150,7 @@ impl Api {
             "string" => Vec::new(),
             other => bail!("result type {other:?}"),
         };
-        Ok(Answer {
+        Ok(QueryResult {
             kind: data.result_type,
             series,
             warnings,

@@ -263,8 +263,8 @@ impl Server {
         let mut client = Client::new(&self.launch.url, &[], Duration::from_secs(5));
         let name = self.launch.name.clone();
         loop {
-            let answer = client.get(self.launch.ready_path);
-            if answer.as_ref().is_ok_and(|answer| answer.status == 200) {
+            let response = client.get(self.launch.ready_path);
+            if response.as_ref().is_ok_and(|response| response.status == 200) {
                 return Ok(());
             }
             if let Some(status) = self.child.try_wait()? {
@@ -274,8 +274,8 @@ impl Server {
                 );
             }
             if Instant::now() > deadline {
-                let last = answer
-                    .map(|answer| answer.status.to_string())
+                let last = response
+                    .map(|response| response.status.to_string())
                     .unwrap_or_else(|error| error.to_string());
                 bail!(
                     "{name} is not ready after {timeout:?} ({last}); its log ends:\n{}",
@@ -390,8 +390,8 @@ pub fn free_port() -> anyhow::Result<u16> {
     for _ in 0..COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let offset = (std::process::id().wrapping_mul(7919) as u16).wrapping_add(step) % COUNT;
-        let answer = TcpStream::connect(("127.0.0.1", FIRST + offset));
-        if answer.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+        let response = TcpStream::connect(("127.0.0.1", FIRST + offset));
+        if response.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
             return Ok(FIRST + offset);
         }
     }
@@ -399,14 +399,17 @@ pub fn free_port() -> anyhow::Result<u16> {
 }
 
 /// Returns whether all `programs` are installed. If not, prints a notice that the test is skipped.
-pub fn installed(story: &str, programs: &[&str]) -> bool {
+pub fn installed(description: &str, programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs
         .iter()
         .copied()
         .filter(|program| !Path::new(program).exists())
         .collect();
     if !missing.is_empty() {
-        eprintln!("\n*** SKIPPED: {story}: {} not installed ***\n", missing.join(", "));
+        eprintln!(
+            "\n*** SKIPPED: {description}: {} not installed ***\n",
+            missing.join(", ")
+        );
     }
     missing.is_empty()
 }

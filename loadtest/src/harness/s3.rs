@@ -22,7 +22,7 @@ const KEY: &str = "GK0123456789abcdef01234567";
 const SECRET: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
 /// Timeout for a server to become ready.
-const PATIENCE: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The servers that [`start`] supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +178,7 @@ fn launch(
              access_key: {KEY}, secret_key: {SECRET}, region: {region}, max_retries: 3}}}}"
         ),
     };
-    Ok(answers(&mut bucket, is_ready)?.then_some(bucket))
+    Ok(wait_ready(&mut bucket, is_ready)?.then_some(bucket))
 }
 
 fn s3s(program: OsString, dir: &Path, port: u16) -> anyhow::Result<Command> {
@@ -225,8 +225,8 @@ fn status(port: u16, method: &str, path: &str) -> Option<u16> {
 }
 
 /// Waits until a server is ready; false if it exited instead.
-fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool> {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_ready(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + READY_TIMEOUT;
     while !is_up() {
         if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {
             // Usually a wrapper script whose server is not installed.
@@ -234,7 +234,7 @@ fn answers(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<bool
             return Ok(false);
         }
         if Instant::now() > deadline {
-            bail!("{} does not respond after {PATIENCE:?}", bucket.name);
+            bail!("{} does not respond after {READY_TIMEOUT:?}", bucket.name);
         }
         thread::sleep(Duration::from_millis(100));
     }

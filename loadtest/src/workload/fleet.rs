@@ -41,7 +41,7 @@ pub struct Fleet {
     population: Population,
     shape: Shape,
     /// A host's lifetime in scrapes; 0 for no churn.
-    life: u64,
+    host_lifetime: u64,
     /// Number of delayed scrapes out of every 1,024.
     late_scrapes: u64,
 }
@@ -64,7 +64,7 @@ impl Fleet {
             shape.tenants,
             shape.series
         );
-        let life = if shape.churn > 0.0 {
+        let host_lifetime = if shape.churn > 0.0 {
             (1.0 / shape.churn).round() as u64
         } else {
             0
@@ -72,7 +72,7 @@ impl Fleet {
         Ok(Self {
             population: Population::new(shape.series, shape.labels.clone()),
             shape,
-            life,
+            host_lifetime,
             late_scrapes: 0,
         })
     }
@@ -106,7 +106,7 @@ impl Fleet {
 
     /// Returns the replica that sends a series, and the series' number within that replica.
     #[inline]
-    fn place(&self, series: usize) -> (usize, usize) {
+    fn locate(&self, series: usize) -> (usize, usize) {
         // This runs for every sample, so avoid the division in the common case of one replica.
         if series < self.shape.series {
             (0, series)
@@ -117,7 +117,7 @@ impl Fleet {
 
     #[inline]
     fn base(&self, series: usize) -> usize {
-        self.place(series).1
+        self.locate(series).1
     }
 }
 
@@ -138,7 +138,7 @@ impl Workload for Fleet {
         }
         if self.shape.replicas > 1 {
             labels.retain(|(name, _)| name != "replica");
-            labels.push(("replica".to_owned(), format!("prometheus-{}", self.place(series).0)));
+            labels.push(("replica".to_owned(), format!("prometheus-{}", self.locate(series).0)));
             labels.sort();
         }
         labels
@@ -152,16 +152,16 @@ impl Workload for Fleet {
     /// All series of a host are replaced together; hosts are staggered.
     #[inline]
     fn generation(&self, series: usize, scrape: u64) -> u64 {
-        if self.life == 0 {
+        if self.host_lifetime == 0 {
             return 0;
         }
         let host = (self.base(series) / SERIES_PER_HOST) as u64;
-        (scrape + mix(host) % self.life) / self.life
+        (scrape + mix(host) % self.host_lifetime) / self.host_lifetime
     }
 
     #[inline]
     fn delay(&self, series: usize) -> i64 {
-        match self.place(series).0 {
+        match self.locate(series).0 {
             0 => 0,
             replica => replica as i64 * self.shape.step / self.shape.replicas as i64,
         }

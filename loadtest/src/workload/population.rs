@@ -1,28 +1,28 @@
-//! The population that load is made of: series like those of node_exporter, cAdvisor and an instrumented application,
-//! 500 of them per host, about ten labels and 230 bytes of label text each.
+//! The generated series: 500 per host, modelled on node_exporter, cAdvisor and an instrumented application, each with
+//! about ten labels and 230 bytes of label text.
 //!
-//! Everything is a pure function of (series number, scrape number), so two runs send the same bytes and any sample can
-//! be computed again later. What each series looks like is in [`crate::workload::families`].
+//! Everything is a pure function of series number and scrape number, so two runs send the same bytes and any sample can
+//! be recomputed. The metric families are defined in `families.rs`.
 
 use crate::workload::families::{CONTAINERS, Family, HOST_FAMILIES, Kind, Source};
 
-/// Something that can be written: a fixed number of series with a value for each scrape.
+/// A fixed number of series, each with a value for every scrape.
 pub trait Workload: Sync {
     /// Number of series.
     fn series(&self) -> usize;
 
-    /// Labels of series number `series` in its generation number `generation`, sorted by name, `__name__` among them.
+    /// Returns the labels of a series in a generation, sorted by name and including `__name__`.
     fn labels(&self, series: usize, generation: u64) -> Vec<(String, String)>;
 
-    /// Value of series number `series` in scrape number `scrape`, which happens at `timestamp`.
+    /// Returns the value of a series in a scrape that has the given timestamp.
     fn value(&self, series: usize, scrape: u64, timestamp: i64) -> f64;
 
-    /// How often series number `series` was replaced by a new one until scrape number `scrape`.
+    /// Returns how many times a series has been replaced by churn up to a scrape.
     fn generation(&self, _series: usize, _scrape: u64) -> u64 {
         0
     }
 
-    /// Milliseconds by which the samples of series number `series` come after the time of their scrape.
+    /// Returns the fixed offset of a series' samples from the scrape time, in milliseconds.
     fn delay(&self, _series: usize) -> i64 {
         0
     }
@@ -32,8 +32,7 @@ pub trait Workload: Sync {
         0
     }
 
-    /// Number of the tenant that series number `series` belongs to, if there are several. Series of a tenant have numbers
-    /// in a row.
+    /// Returns the tenant of a series, if there are several tenants. A tenant's series have consecutive numbers.
     fn tenant(&self, _series: usize) -> Option<usize> {
         None
     }
@@ -44,32 +43,32 @@ pub const SERIES_PER_HOST: usize = 500;
 
 /// A deterministic fleet of hosts.
 pub struct Population {
-    /// How each of the first `count` series behaves; eight bytes each, since the hot loop walks it.
+    /// The value parameters of each series; only eight bytes each, since the hot loop reads them.
     behaviour: Vec<Behaviour>,
-    /// Pairs added to every series (a replica label, a tenant's mark, a salt for new series).
+    /// Labels added to every series.
     extra: Vec<(String, String)>,
     /// One entry for each series of a host.
     slots: Vec<Slot>,
 }
 
-/// What the value of a series depends on.
+/// The parameters that determine a series' values.
 #[derive(Clone, Copy)]
 struct Behaviour {
     kind: Kind,
-    /// Average step per scrape, in the unit of the kind.
+    /// Average change per scrape, in the unit of `kind`.
     pace: u16,
-    /// Random, different for each series.
+    /// A per-series random seed.
     seed: u32,
 }
 
-/// One series of a host: its family and the choice among the values of the family's own labels.
+/// One series of a host: its family and the index of its combination of label values.
 struct Slot {
     family: &'static Family,
     choice: usize,
 }
 
 impl Population {
-    /// The first `count` series of the fleet, each with the pairs of `extra` on top.
+    /// Creates the first `count` series, each with the `extra` labels added.
     pub fn new(count: usize, extra: Vec<(String, String)>) -> Self {
         let slots: Vec<Slot> = HOST_FAMILIES
             .iter()
@@ -126,7 +125,7 @@ impl Workload for Population {
 }
 
 impl Behaviour {
-    /// The value at one scrape. Counters never fall: the random part of a step stays below its average.
+    /// Returns the value at a scrape. Counters never decrease, because their random part is smaller than their step.
     #[inline]
     fn value(self, scrape: u64) -> f64 {
         let base = u64::from(self.seed);
@@ -134,7 +133,7 @@ impl Behaviour {
         let random = || mix(scrape.wrapping_mul(0x9e37_79b9).wrapping_add(base << 24));
         match self.kind {
             Kind::Constant => (base % 100_000) as f64,
-            // Some idle counters move now and then, all at another time.
+            // Idle counters increase every 150 scrapes, each at a different phase.
             Kind::IdleCounter => (base % 5_000 + (scrape + base % 150) / 150) as f64,
             Kind::IntegerCounter => (base % 1_000_000 + scrape * pace + random() % pace) as f64,
             Kind::CpuSeconds => (base % 10_000_000 + scrape * pace + random() % pace) as f64 / 100.0,
@@ -148,7 +147,7 @@ impl Behaviour {
     }
 }
 
-/// Average step per scrape: as spread as in real fleets, where few counters are fast.
+/// Picks a series' average change per scrape. As in real fleets, few counters are fast.
 fn pace(kind: Kind, random: u64) -> u16 {
     let largest = match kind {
         Kind::Constant | Kind::IdleCounter | Kind::Noise => 1,
@@ -160,7 +159,7 @@ fn pace(kind: Kind, random: u64) -> u16 {
     (1 + (random >> 8) % largest) as u16
 }
 
-/// The labels that come from what is scraped and where it runs.
+/// Returns the target labels, which depend on the exporter and the host.
 fn source_labels(family: &Family, choice: usize, host: usize) -> Vec<(String, String)> {
     let zone = ["eu-central-1a", "eu-central-1b", "eu-central-1c"][host % 3];
     let node = format!("worker-{host:05}.{zone}");
@@ -226,7 +225,7 @@ const NAMESPACES: &[&str] = &[
     "identity",
 ];
 
-/// A fast bijective scrambler of 64 bits (the finaliser of SplitMix64): one seed, one reproducible number.
+/// A fast, bijective 64-bit hash (the SplitMix64 finaliser), used for reproducible random numbers.
 #[inline]
 pub fn mix(seed: u64) -> u64 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -240,7 +239,7 @@ mod tests {
     use super::*;
     use std::collections::HashSet;
 
-    /// Bits that the Gorilla XOR code needs for `value` after `before`; the window of meaningful bits is carried along.
+    /// Returns the bits that Gorilla XOR encoding needs for `value` after `before`, and updates the bit window.
     fn xor_bits(before: f64, value: f64, window: &mut (u32, u32)) -> u32 {
         let delta = before.to_bits() ^ value.to_bits();
         if delta == 0 {
@@ -284,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_never_fall_and_values_cost_what_real_ones_cost() {
+    fn counters_are_monotonic_and_values_compress_realistically() {
         let population = Population::new(10 * SERIES_PER_HOST, Vec::new());
         let mut bits = 0u64;
         let scrapes = 240;
@@ -301,7 +300,7 @@ mod tests {
                     !counter || value >= before,
                     "series {series} fell from {before} to {value}"
                 );
-                // A new chunk every 120 samples: whole first value and timestamp, header, length and checksum.
+                // A new chunk starts every 120 samples, with a full first sample, header, length and checksum.
                 let chunk_bits = 8 * (8 + 6 + 2 + 2 + 1 + 1 + 4);
                 if scrape % 120 == 0 {
                     window = (0, 0);
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_labels_replace_or_join_the_others() {
+    fn extra_labels_are_added_or_override() {
         let extra = vec![
             ("cluster".to_owned(), "b".to_owned()),
             ("replica".to_owned(), "1".to_owned()),

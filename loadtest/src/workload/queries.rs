@@ -1,58 +1,61 @@
 //! The query mix of `loadtest query` and of the benchmark.
 
-/// A question to the query API.
+/// A named benchmark query.
 #[derive(Debug, Clone, Copy)]
-pub struct Question {
-    /// What it is called in tables.
+pub struct NamedQuery {
+    /// The name shown in tables.
     pub name: &'static str,
-    /// The expression.
+    /// The PromQL expression.
     pub query: &'static str,
-    /// Whether it is asked over time, as a graph is, or for one moment.
+    /// True for a range query, false for an instant query.
     pub over_time: bool,
 }
 
-const fn graph(name: &'static str, query: &'static str) -> Question {
-    Question {
+const fn range(name: &'static str, query: &'static str) -> NamedQuery {
+    NamedQuery {
         name,
         query,
         over_time: true,
     }
 }
 
-const fn moment(name: &'static str, query: &'static str) -> Question {
-    Question {
+const fn instant(name: &'static str, query: &'static str) -> NamedQuery {
+    NamedQuery {
         name,
         query,
         over_time: false,
     }
 }
 
+#[doc(hidden)]
+pub use NamedQuery as Question;
+#[doc(hidden)]
 pub use QUERIES as QUESTIONS;
 
-/// The questions, heavy ones first.
-pub const QUERIES: &[Question] = &[
-    graph("rate by mode", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
-    moment("rate by mode, now", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
-    graph(
+/// The benchmark queries, roughly the most expensive first.
+pub const QUERIES: &[NamedQuery] = &[
+    range("rate by mode", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
+    instant("rate by mode, now", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),
+    range(
         "quantile of buckets",
         "histogram_quantile(0.99, sum by (le, namespace) (rate(http_request_duration_seconds_bucket[5m])))",
     ),
-    graph(
+    range(
         "memory by pod",
         "sum by (namespace, pod) (container_memory_working_set_bytes)",
     ),
-    graph(
+    range(
         "top ten pods",
         "topk(10, sum by (pod) (rate(container_cpu_usage_seconds_total[5m])))",
     ),
-    graph(
+    range(
         "share of memory",
         "1 - sum by (instance) (node_memory_MemAvailable_bytes) / sum by (instance) (node_memory_MemTotal_bytes)",
     ),
-    graph("all counters", "sum(last_over_time({__name__=~\".+_total\"}[5m]))"),
-    moment("count of everything", "count({__name__=~\".+\"})"),
-    moment("prefix", "count(node_load1{instance=~\"worker-0000.+\"})"),
-    moment(
+    range("all counters", "sum(last_over_time({__name__=~\".+_total\"}[5m]))"),
+    instant("count of everything", "count({__name__=~\".+\"})"),
+    instant("prefix", "count(node_load1{instance=~\"worker-0000.+\"})"),
+    instant(
         "alternatives",
         "sum(container_threads{container=~\"audit-log|session-cache|web-frontend\"})",
     ),

@@ -1,29 +1,30 @@
 //! Request bodies that are compressed once and patched for each scrape.
 //!
-//! Compression is most of what a generator costs. A snappy stream is made of literals and of copies of what came before;
-//! if every byte of a value or timestamp stands in a literal and no copy takes from it, those bytes can be overwritten in
-//! the compressed stream. [`Template::new`] compresses in that way. The stream is a valid one, and longer than usual
-//! because timestamps no longer repeat. The format: <https://github.com/google/snappy/blob/main/format_description.txt>.
+//! Compression is most of a generator's cost. A snappy stream consists of literals and back-references. If all bytes of
+//! values and timestamps are in literals that no back-reference copies, they can be overwritten in the compressed
+//! stream. [`Template::new`] compresses this way. The stream is valid but longer than usual, because repeated
+//! timestamps are not compressed. See <https://github.com/google/snappy/blob/main/format_description.txt> for the
+//! format.
 
 use crate::workload::wire::{Body, put_varint};
 
-/// Bytes from the first of a value to the last of its timestamp.
-const PLACE_LEN: usize = 15;
+/// Size of a sample's patched region: the value, a tag and the timestamp.
+const PATCH_LEN: usize = 15;
 
-/// Shortest copy that is worth looking for.
+/// Minimum length of a back-reference.
 const MATCH_MIN: usize = 4;
 
-/// How far back a copy may reach with an offset of two bytes.
-const BACK_MAX: usize = u16::MAX as usize;
+/// Maximum distance of a back-reference with a two-byte offset.
+const DISTANCE_MAX: usize = u16::MAX as usize;
 
-/// The table that remembers where four bytes stood last has two to the power of this many entries.
+/// Log2 of the size of the hash table that maps four bytes to their last position.
 const TABLE_BITS: u32 = 14;
 
-/// A compressed body with known places for values and timestamps.
+/// A compressed body with known offsets of its values and timestamps.
 pub struct Template {
     compressed: Vec<u8>,
-    /// Where in `compressed` the place of each sample begins.
-    places: Vec<usize>,
+    /// The offset of each sample in `compressed`.
+    offsets: Vec<usize>,
 }
 
 impl Template {
@@ -32,11 +33,11 @@ impl Template {
         let message = body.bytes();
         let mut patched = vec![false; message.len()];
         for &at in body.samples_at() {
-            patched[at..at + PLACE_LEN].fill(true);
+            patched[at..at + PATCH_LEN].fill(true);
         }
         let mut template = Self {
             compressed: Vec::with_capacity(message.len() / 4),
-            places: Vec::with_capacity(body.samples()),
+            offsets: Vec::with_capacity(body.samples()),
         };
         put_varint(&mut template.compressed, message.len() as u64);
         let mut last_seen = vec![usize::MAX; 1 << TABLE_BITS];
@@ -48,12 +49,12 @@ impl Template {
             };
             let entry = &mut last_seen[(next.wrapping_mul(0x9e37_79b1) >> (32 - TABLE_BITS)) as usize];
             let candidate = std::mem::replace(entry, position);
-            let is_near = candidate != usize::MAX && position - candidate <= BACK_MAX;
-            if !is_near || four_bytes(message, &patched, candidate) != Some(next) {
+            let in_range = candidate != usize::MAX && position - candidate <= DISTANCE_MAX;
+            if !in_range || four_bytes(message, &patched, candidate) != Some(next) {
                 position += 1;
                 continue;
             }
-            let len = agreement(message, &patched, candidate, position);
+            let len = match_len(message, &patched, candidate, position);
             template.put_literal(body, literal..position);
             template.put_copy(position - candidate, len);
             position += len;
@@ -63,7 +64,7 @@ impl Template {
         template
     }
 
-    /// Appends bytes of the message as they are and notes the places among them.
+    /// Appends a range of the message as a literal and records the offsets of the samples in it.
     fn put_literal(&mut self, body: &Body, range: std::ops::Range<usize>) {
         let Some(last) = range.len().checked_sub(1) else { return };
         if last < 60 {
@@ -74,15 +75,15 @@ impl Template {
         }
         let start = self.compressed.len();
         self.compressed.extend_from_slice(&body.bytes()[range.clone()]);
-        let samples = body.samples_at()[self.places.len()..].iter();
-        self.places.extend(
+        let samples = body.samples_at()[self.offsets.len()..].iter();
+        self.offsets.extend(
             samples
                 .take_while(|&&at| at < range.end)
                 .map(|&at| start + at - range.start),
         );
     }
 
-    /// Appends copies of `len` bytes that stand `back` bytes before.
+    /// Appends back-references that copy `len` bytes from `back` bytes earlier.
     fn put_copy(&mut self, back: usize, mut len: usize) {
         while len > 0 {
             let piece = len.min(64);
@@ -95,8 +96,8 @@ impl Template {
     /// Writes sample number `sample`; `timestamp` must lie in [`crate::workload::wire::TIMESTAMPS`].
     #[inline]
     pub fn set(&mut self, sample: usize, value: f64, timestamp: i64) {
-        let at = self.places[sample];
-        Body::write_sample(&mut self.compressed[at..at + PLACE_LEN], value, timestamp);
+        let at = self.offsets[sample];
+        Body::write_sample(&mut self.compressed[at..at + PATCH_LEN], value, timestamp);
     }
 
     /// The request body.
@@ -105,15 +106,15 @@ impl Template {
     }
 }
 
-/// The four bytes at `at` as a number, if none of them may change.
+/// Returns the four bytes at `at` as an integer, unless any of them is patched.
 fn four_bytes(message: &[u8], patched: &[bool], at: usize) -> Option<u32> {
     let bytes = message.get(at..at + MATCH_MIN)?;
     let fixed = !patched[at..at + MATCH_MIN].contains(&true);
     fixed.then(|| u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
 }
 
-/// How many bytes agree from two positions on, none of which may change.
-fn agreement(message: &[u8], patched: &[bool], first: usize, second: usize) -> usize {
+/// Returns the length of the match between two positions, up to the first patched byte.
+fn match_len(message: &[u8], patched: &[bool], first: usize, second: usize) -> usize {
     (0..message.len() - second)
         .take_while(|&step| {
             message[first + step] == message[second + step] && !patched[first + step] && !patched[second + step]
@@ -130,7 +131,7 @@ mod tests {
     };
 
     #[test]
-    fn a_patched_stream_is_the_message() {
+    fn patched_template_decompresses_to_patched_body() {
         let population = Population::new(4_000, Vec::new());
         for protocol in [Protocol::V1, Protocol::V2] {
             let labels = (0..4_000).map(|series| population.labels(series, 0));
@@ -156,7 +157,7 @@ mod tests {
                 let standard = snap::raw::Encoder::new().compress_vec(body.bytes()).unwrap().len();
                 let longer = template.bytes().len() as f64 / standard as f64;
                 println!("{protocol:?}, {} series: {longer:.2} × as long as usual", members.len());
-                // The more of a body is samples, the more is lost by not copying their timestamps.
+                // The overhead grows with the samples' share of the body, since timestamps are not compressed.
                 let is_usual = protocol == Protocol::V1 && samples_each == 1 && members.len() > 1_000;
                 assert!(longer < 1.35 || !is_usual, "{longer} × as long as usual");
             }

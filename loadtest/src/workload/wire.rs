@@ -1,13 +1,13 @@
-//! Remote write request bodies, 1.0 and 2.0, made once and patched for each scrape.
+//! Remote write 1.0 and 2.0 request bodies, built once and patched for each scrape.
 //!
-//! A sender repeats the labels of its series in every request; only values and timestamps change. So [`Body`] is built
-//! with room for both at known offsets, and [`Body::set`] overwrites 14 bytes per sample. [`crate::driver::write`] is the user.
-//! [`encode_v1`] takes any labels and samples and is what tests use to say odd things.
+//! A sender repeats its labels in every request; only values and timestamps change. A [`Body`] therefore keeps both at
+//! fixed offsets, and [`Body::set`] overwrites 14 bytes per sample. Tests use [`encode_v1`] to encode arbitrary labels
+//! and samples, including invalid ones.
 
 use anyhow::ensure;
 use std::collections::HashMap;
 
-/// Which remote write message is sent.
+/// The remote write protocol version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// `prometheus.WriteRequest`: labels in full.
@@ -17,7 +17,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The headers that name the message, each line ended.
+    /// Returns the protocol's HTTP header lines, each ending in CRLF.
     pub fn headers(self) -> &'static str {
         match self {
             Protocol::V1 => {
@@ -32,13 +32,13 @@ impl Protocol {
     }
 }
 
-/// Timestamps whose varint has exactly six bytes: 1971 to 2109. It keeps the place of everything in a body fixed.
+/// Timestamps whose varint is exactly six bytes long (1971 to 2109), which keeps all offsets in a body fixed.
 pub const TIMESTAMPS: std::ops::Range<i64> = 1 << 35..1 << 42;
 
-/// A sample field with tag and length: value (fixed 64 bit) and timestamp (varint of six bytes).
+/// Size of a sample field with its tag and length, a 64-bit value and a six-byte varint timestamp.
 const SAMPLE_LEN: usize = 2 + 9 + 7;
 
-/// Checks that every timestamp of a run fits into the fixed place for it.
+/// Checks that a run's timestamps are within [`TIMESTAMPS`].
 pub fn check_timestamps(first: i64, last: i64) -> anyhow::Result<()> {
     ensure!(
         TIMESTAMPS.contains(&first) && TIMESTAMPS.contains(&last),
@@ -47,26 +47,26 @@ pub fn check_timestamps(first: i64, last: i64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The labels of the series of one connection, encoded as far as they can be before a request is put together.
+/// The pre-encoded labels of one connection's series.
 pub enum LabelTable {
-    /// The label fields of each series, one after the other, and where each ends.
+    /// The concatenated label fields of all series.
     V1 {
         /// Encoded label fields.
         bytes: Vec<u8>,
         /// End of each series in `bytes`.
         ends: Vec<usize>,
     },
-    /// All symbols, and for each series its references into them.
+    /// A symbol table and each series' references into it.
     V2 {
-        /// Every name and value once; number 0 is the empty string.
+        /// The distinct strings; symbol 0 is the empty string.
         symbols: Vec<String>,
-        /// References of each series: name, value, name, … and last the help text.
+        /// For each series: alternating name and value references, then the reference of the help text.
         references: Vec<Vec<u32>>,
     },
 }
 
 impl LabelTable {
-    /// Encodes the labels of each series; in the table they are numbered from 0 in this order.
+    /// Encodes the labels of each series. Series are indexed from 0 in iteration order.
     pub fn new(protocol: Protocol, series: impl Iterator<Item = Vec<(String, String)>>) -> Self {
         match protocol {
             Protocol::V1 => {
@@ -90,7 +90,7 @@ impl LabelTable {
         }
     }
 
-    /// Puts a request together: the series of the table that `members` names, each with `samples_each` samples.
+    /// Builds a request body for the series at the indexes in `members`, with `samples_each` samples per series.
     pub fn body(&self, members: &[u32], samples_each: usize) -> Body {
         let mut body = Body {
             bytes: Vec::new(),
@@ -110,10 +110,10 @@ impl LabelTable {
     }
 }
 
-/// A request body whose labels stay and whose samples are overwritten for each scrape.
+/// An uncompressed request body with fixed labels, whose samples are overwritten for each scrape.
 pub struct Body {
     bytes: Vec<u8>,
-    /// Where the value of each sample begins; its timestamp stands nine bytes later.
+    /// The offset of each sample's value; its timestamp starts nine bytes later.
     samples_at: Vec<usize>,
 }
 
@@ -123,7 +123,7 @@ impl Body {
         &self.bytes
     }
 
-    /// Where in [`Body::bytes`] the 15 bytes lie that [`Body::set`] may change, sample by sample.
+    /// Returns, for each sample, the offset in [`Body::bytes`] of the 15 bytes that [`Body::set`] may change.
     pub fn samples_at(&self) -> &[usize] {
         &self.samples_at
     }
@@ -140,14 +140,14 @@ impl Body {
         Self::write_sample(&mut self.bytes[at..at + 15], value, timestamp);
     }
 
-    /// Writes a value and its timestamp into their 15 bytes, the tag between them excepted.
+    /// Writes a value and a timestamp into a sample's 15 bytes, leaving the tag between them unchanged.
     #[inline]
-    pub fn write_sample(place: &mut [u8], value: f64, timestamp: i64) {
-        place[..8].copy_from_slice(&value.to_le_bytes());
-        place[9..].copy_from_slice(&fixed_varint(timestamp));
+    pub fn write_sample(slot: &mut [u8], value: f64, timestamp: i64) {
+        slot[..8].copy_from_slice(&value.to_le_bytes());
+        slot[9..].copy_from_slice(&fixed_varint(timestamp));
     }
 
-    /// Appends a series: its label field(s) ready encoded, empty samples, and `tail` behind them.
+    /// Appends a series: its encoded labels, placeholder samples, and then `tail`.
     fn put_series(&mut self, tag: u8, labels: &[u8], samples_each: usize, tail: &[u8]) {
         self.bytes.push(tag);
         put_varint(
@@ -165,7 +165,7 @@ impl Body {
         self.bytes.extend_from_slice(tail);
     }
 
-    /// The symbols that `members` use, numbered anew for this request, then their series.
+    /// Appends a symbol table with only the symbols that `members` use, then their series.
     fn put_v2(&mut self, symbols: &[String], references: &[Vec<u32>], members: &[u32], samples_each: usize) {
         let mut local: HashMap<u32, u32> = HashMap::from([(0, 0)]);
         self.put_symbol("");
@@ -187,7 +187,7 @@ impl Body {
             labels.clear();
             put_field(&mut labels, 0x0a, &packed);
             metadata.clear();
-            // Field 5: {type: gauge, help_ref}. Senders should describe each series.
+            // Field 5 is the metadata, {type: gauge, help_ref}, which senders should include for each series.
             let mut inner = vec![0x08, 2, 0x18];
             put_varint(&mut inner, u64::from(local[help]));
             put_field(&mut metadata, 0x2a, &inner);
@@ -200,7 +200,7 @@ impl Body {
     }
 }
 
-/// Gives each string one number.
+/// Assigns a number to each distinct string.
 struct Interner {
     symbols: Vec<String>,
     numbers: HashMap<String, u32>,
@@ -216,7 +216,7 @@ impl Default for Interner {
 }
 
 impl Interner {
-    /// References of a series' labels, and of a help text made from its name.
+    /// Returns the references of a series' labels, followed by that of a generated help text.
     fn series(&mut self, labels: &[(String, String)]) -> Vec<u32> {
         let mut references: Vec<u32> = labels
             .iter()
@@ -241,16 +241,16 @@ impl Interner {
     }
 }
 
-/// A series as a test spells it: labels in any order and shape, samples of any time.
+/// A series for tests, with arbitrary labels and samples that need not be valid or sorted.
 pub struct AnySeries {
-    /// Names and values; bytes, so that they need not be text.
+    /// Names and values as bytes, so that they can be invalid UTF-8.
     pub labels: Vec<(Vec<u8>, Vec<u8>)>,
     /// Timestamps and values.
     pub samples: Vec<(i64, f64)>,
 }
 
 impl AnySeries {
-    /// A series of text labels.
+    /// Creates a series from string labels.
     pub fn new(labels: &[(&str, &str)], samples: &[(i64, f64)]) -> Self {
         let labels = labels
             .iter()
@@ -263,7 +263,7 @@ impl AnySeries {
     }
 }
 
-/// Encodes a 1.0 message of anything that fits its fields, sensible or not.
+/// Encodes a remote write 1.0 message without validating the series.
 pub fn encode_v1(series: &[AnySeries]) -> Vec<u8> {
     let mut message = Vec::new();
     for AnySeries { labels, samples } in series {
@@ -296,7 +296,7 @@ fn put_field(buffer: &mut Vec<u8>, tag: u8, content: &[u8]) {
     buffer.extend_from_slice(content);
 }
 
-/// Appends a base-128 number, least significant group first.
+/// Appends a protobuf varint.
 pub fn put_varint(buffer: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         buffer.push(number as u8 | 0x80);
@@ -305,7 +305,7 @@ pub fn put_varint(buffer: &mut Vec<u8>, mut number: u64) {
     buffer.push(number as u8);
 }
 
-/// The varint of a timestamp inside [`TIMESTAMPS`].
+/// Encodes a timestamp within [`TIMESTAMPS`] as a six-byte varint.
 #[inline]
 fn fixed_varint(timestamp: i64) -> [u8; 6] {
     let group = |index: u32| (timestamp >> (7 * index)) as u8;
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
     use crate::workload::population::{Population, Workload};
 
-    /// Splits a message into its fields: tag number, and the varint, the eight bytes or the content.
+    /// Splits a message into (field number, numeric value, length-delimited content) tuples.
     fn fields(mut bytes: &[u8]) -> Vec<(u64, u64, Vec<u8>)> {
         let mut found = Vec::new();
         while !bytes.is_empty() {
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patched_body_says_what_was_set_in_both_protocols() {
+    fn patched_body_decodes_in_both_protocols() {
         let population = Population::new(700, Vec::new());
         let series: Vec<usize> = (100..700).collect();
         let members = [5, 0, 599, 321];
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn any_series_keep_their_odd_samples() {
+    fn encode_v1_preserves_unusual_labels_and_samples() {
         let odd = [(i64::MIN, 1.0), (0, -0.0), (i64::MAX, f64::INFINITY)];
         let message = encode_v1(&[AnySeries::new(&[("b", "2"), ("a", "")], &odd)]);
         let decoded = decode_v1(&message);
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_outside_the_fixed_place_are_refused() {
+    fn timestamps_outside_six_byte_range_are_rejected() {
         assert!(check_timestamps(1_700_000_000_000, 1_800_000_000_000).is_ok());
         assert!(check_timestamps(0, 1_800_000_000_000).is_err());
         assert!(check_timestamps(1_700_000_000_000, 1 << 42).is_err());

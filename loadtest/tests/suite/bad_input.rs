@@ -1,13 +1,14 @@
-//! A hostile or broken sender gets the status that makes it do the right thing, the good part of what it sent is kept,
-//! and nothing of it hurts the server.
+//! Malformed or malicious requests get the right status, their valid samples are stored, and the server stays healthy.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 use loadtest::{
-    clock::now_ms,
-    http::Client,
-    probe::{Probe, compress},
-    process::{Launch, Server},
-    wire::{AnySeries, Protocol, encode_v1, put_varint},
+    harness::{
+        clock::now_ms,
+        http::Client,
+        probe::{Probe, compress},
+        process::{Launch, Server},
+    },
+    workload::wire::{AnySeries, Protocol, encode_v1, put_varint},
 };
 use std::{
     io::{Read, Write},
@@ -16,16 +17,16 @@ use std::{
 };
 
 const RESIDENT_PEAK_MAX: u64 = 256 << 20;
-/// An answer should take milliseconds; the bound leaves room for a machine that is busy with other tests.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+/// Responses should take milliseconds; the limit allows for a machine that is busy with other tests.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A server for one story, which it must outlive in good health.
-struct Victim {
+/// A server for one test, which must still be healthy at the end.
+struct Fixture {
     server: Server,
     _dir: tempfile::TempDir,
 }
 
-impl Victim {
+impl Fixture {
     fn new() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         Ok(Self {
@@ -34,39 +35,39 @@ impl Victim {
         })
     }
 
-    /// Alive, small, without a panic, and ready for the next good sample.
-    fn must_be_well(mut self) -> anyhow::Result<()> {
+    /// Asserts that the server is alive, used little memory, did not panic, and accepts a valid sample.
+    fn assert_healthy(mut self) -> anyhow::Result<()> {
         assert!(self.server.is_alive()?, "the server died:\n{}", self.server.log_tail());
         let peak = self.server.usage()?.resident_peak;
         assert!(peak < RESIDENT_PEAK_MAX, "{} MiB resident at the peak", peak >> 20);
         assert!(!self.server.log().contains("panicked"), "{}", self.server.log_tail());
-        let answer = self.server.probe().push_one("after_all", now_ms(), 1.0)?;
-        assert_eq!(answer.status, 204, "a good sample afterwards: {}", answer.text());
+        let response = self.server.probe().push_one("after_all", now_ms(), 1.0)?;
+        assert_eq!(response.status, 204, "a good sample afterwards: {}", response.text());
         Ok(())
     }
 }
 
-/// Sends a body and wants one of the statuses, soon.
+/// Sends a body and asserts a prompt response with one of the expected statuses.
 fn check(probe: &mut Probe, what: &str, headers: &str, body: &[u8], expected: &[u16]) {
     let started = Instant::now();
-    let answer = probe
+    let response = probe
         .send(headers, body)
         .unwrap_or_else(|error| panic!("{what}: {error}"));
     assert!(
-        expected.contains(&answer.status),
+        expected.contains(&response.status),
         "{what}: {} instead of {expected:?}: {}",
-        answer.status,
-        answer.text()
+        response.status,
+        response.text()
     );
     assert!(
-        started.elapsed() < ANSWER_TIME_MAX,
+        started.elapsed() < RESPONSE_TIME_MAX,
         "{what}: answered after {:?}",
         started.elapsed()
     );
     assert!(
-        answer.status == 204 || !answer.body.is_empty(),
+        response.status == 204 || !response.body.is_empty(),
         "{what}: {} without a reason",
-        answer.status
+        response.status
     );
 }
 
@@ -75,9 +76,9 @@ fn good_message() -> Vec<u8> {
 }
 
 #[test]
-fn broken_compression_is_refused_without_allocating_what_it_declares() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
+fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
     let headers = Protocol::V1.headers();
     let good = compress(&good_message());
     let declaring = |length: u64| {
@@ -115,7 +116,7 @@ fn broken_compression_is_refused_without_allocating_what_it_declares() -> anyhow
     let mut framed = vec![0xff, 6, 0, 0];
     framed.extend_from_slice(b"sNaPpY");
     check(&mut probe, "framed snappy", headers, &framed, &[400]);
-    // A bomb: few bytes that decompress to just the cap, all of them empty labels or nonsense.
+    // Decompression bombs: small bodies that expand to many megabytes of zeros or empty series.
     check(
         &mut probe,
         "31 MiB of zeros",
@@ -130,13 +131,13 @@ fn broken_compression_is_refused_without_allocating_what_it_declares() -> anyhow
         &compress(&[0x0a, 0].repeat(4 << 20)),
         &[204, 400],
     );
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
 #[test]
-fn types_and_encodings_that_nobody_knows_are_415() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
+fn unknown_content_type_or_encoding_returns_415() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
     let body = compress(&good_message());
     let mut with = |content_type: &str, encoding: &str, expected: u16| {
         let headers = format!("Content-Type: {content_type}\r\nContent-Encoding: {encoding}\r\n");
@@ -159,13 +160,13 @@ fn types_and_encodings_that_nobody_knows_are_415() -> anyhow::Result<()> {
     );
     with("application/x-protobuf", "br", 415);
     with("application/x-protobuf", "deflate", 415);
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
 #[test]
-fn a_message_cut_anywhere_is_400_or_what_is_left_is_whole() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
+fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
     let message = good_message();
     for length in 1..message.len() {
         let body = compress(&message[..length]);
@@ -204,15 +205,15 @@ fn a_message_cut_anywhere_is_400_or_what_is_left_is_whole() -> anyhow::Result<()
         &compress(&twice),
         &[204],
     );
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
-/// One bad series in a request never costs the good one beside it, and the answer names what was wrong.
+/// The response also gives the reason for the rejection.
 #[test]
-fn bad_series_cost_only_themselves() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
-    let mut api = victim.server.api();
+fn invalid_series_does_not_affect_valid_one_in_same_request() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
+    let mut api = fixture.server.api();
     let now = now_ms();
     let long = "x".repeat(2 << 20);
     let many: Vec<String> = (0..10_000).map(|n| format!("label_{n:05}")).collect();
@@ -259,45 +260,45 @@ fn bad_series_cost_only_themselves() -> anyhow::Result<()> {
         let case = number.to_string();
         let good = AnySeries::new(&[("__name__", "neighbour"), ("case", &case)], &[(now, number as f64)]);
         let series = if number % 2 == 0 { [bad, good] } else { [good, bad] };
-        let answer = probe.push(&series)?;
-        assert_eq!(answer.status, 400, "{what}: {}", answer.text());
+        let response = probe.push(&series)?;
+        assert_eq!(response.status, 400, "{what}: {}", response.text());
         assert!(
-            answer.text().trim().len() > 10,
+            response.text().trim().len() > 10,
             "{what}: no reason in {:?}",
-            answer.text()
+            response.text()
         );
         assert!(
-            answer.body.len() < 4 << 10,
+            response.body.len() < 4 << 10,
             "{what}: an answer of {} bytes",
-            answer.body.len()
+            response.body.len()
         );
         let kept = api.instant(&format!("neighbour{{case=\"{case}\"}}"), now)?;
         assert_eq!(kept.series.len(), 1, "{what}: the good series beside it is gone");
         assert_eq!(kept.series[0].samples, [(now, number as f64)], "{what}");
     }
-    // A poisoned timestamp leaves the present writable (nothing moved the server's idea of now).
+    // The rejected timestamps must not have moved the range of accepted times.
     assert_eq!(probe.push_one("future", now, 1.0)?.status, 204);
     assert_eq!(probe.push_one("past", now, 1.0)?.status, 204);
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
 #[test]
-fn odd_but_legal_input_is_taken() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
-    let mut api = victim.server.api();
+fn unusual_but_valid_input_is_accepted() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
+    let mut api = fixture.server.api();
     let now = now_ms();
     let unsorted = AnySeries::new(
         &[("z", "1"), ("__name__", "unsorted"), ("a", "2"), ("gone", "")],
         &[(now, 1.0)],
     );
     assert_eq!(probe.push(&[unsorted])?.status, 204);
-    let answer = api.instant("unsorted{a=\"2\",z=\"1\",gone=\"\"}", now)?;
-    assert_eq!(answer.series.len(), 1);
+    let response = api.instant("unsorted{a=\"2\",z=\"1\",gone=\"\"}", now)?;
+    assert_eq!(response.series.len(), 1);
     assert!(
-        !answer.series[0].labels.contains_key("gone"),
+        !response.series[0].labels.contains_key("gone"),
         "an empty label is no label: {:?}",
-        answer.series[0].labels
+        response.series[0].labels
     );
     for (name, value) in [
         ("nan", f64::NAN),
@@ -323,41 +324,40 @@ fn odd_but_legal_input_is_taken() -> anyhow::Result<()> {
         0,
         "a stale series is still seen"
     );
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
-/// Sending again is a success; another value for a taken timestamp is told with the phrase that clients look for.
+/// A different value for an existing timestamp is rejected with the message that clients match on.
 #[test]
-fn a_repeated_sample_is_fine_and_a_contradiction_is_not() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
+fn identical_resend_succeeds_and_conflicting_value_is_rejected() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
     let now = now_ms();
     for _ in 0..3 {
         assert_eq!(probe.push_one("repeated", now, 5.0)?.status, 204);
     }
-    let answer = probe.push_one("repeated", now, 6.0)?;
-    assert_eq!(answer.status, 400, "{}", answer.text());
+    let response = probe.push_one("repeated", now, 6.0)?;
+    assert_eq!(response.status, 400, "{}", response.text());
     assert!(
-        answer.text().contains("duplicate sample for timestamp"),
+        response.text().contains("duplicate sample for timestamp"),
         "{}",
-        answer.text()
+        response.text()
     );
-    let found = victim.server.api().instant("repeated", now)?;
+    let found = fixture.server.api().instant("repeated", now)?;
     assert_eq!(found.series[0].samples, [(now, 5.0)]);
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
-/// Remote write 2.0 counts what was written, to the sample.
 #[test]
-fn counts_of_version_two_are_exact() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let mut probe = victim.server.probe();
+fn remote_write_v2_reports_exact_written_sample_count() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let mut probe = fixture.server.probe();
     let now = now_ms();
     let mut push = |what: &str, references: [&[u32]; 2], status: u16, written: &str| -> anyhow::Result<()> {
-        let answer = probe.push_message(Protocol::V2, &message_v2(&references, now))?;
-        assert_eq!(answer.status, status, "{what}: {}", answer.text());
-        let header = answer.header("x-prometheus-remote-write-samples-written");
-        assert_eq!(header, Some(written), "{what}: {}", answer.text());
+        let response = probe.push_message(Protocol::V2, &message_v2(&references, now))?;
+        assert_eq!(response.status, status, "{what}: {}", response.text());
+        let header = response.header("x-prometheus-remote-write-samples-written");
+        assert_eq!(header, Some(written), "{what}: {}", response.text());
         Ok(())
     };
     let good: &[u32] = &[1, 2, 3, 4];
@@ -366,10 +366,10 @@ fn counts_of_version_two_are_exact() -> anyhow::Result<()> {
     push("an odd number of references", [good, &[1, 5, 3]], 400, "1")?;
     push("a series without name", [&[3, 4], good], 400, "1")?;
     push("no good series", [&[3, 4], &[1, 77]], 400, "0")?;
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
-/// A 2.0 message of series with one sample each. Symbols: "", `__name__`, `two_a`, `job`, `x`, `two_b`.
+/// Encodes a 2.0 message with one sample per series. Symbols: "", `__name__`, `two_a`, `job`, `x`, `two_b`.
 fn message_v2(series: &[&[u32]], timestamp: i64) -> Vec<u8> {
     let field = |message: &mut Vec<u8>, tag: u8, content: &[u8]| {
         message.push(tag);
@@ -395,11 +395,10 @@ fn message_v2(series: &[&[u32]], timestamp: i64) -> Vec<u8> {
     message
 }
 
-/// Requests that are broken as HTTP are refused or cut off, never waited for without end.
 #[test]
-fn broken_http_does_no_harm() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let authority = victim.server.launch().url.authority.clone();
+fn malformed_http_is_rejected_or_closed_without_hanging() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let authority = fixture.server.launch().url.authority.clone();
     let huge_header = format!(
         "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nX-Big: {}\r\n\r\n",
         "a".repeat(2 << 20)
@@ -423,44 +422,43 @@ fn broken_http_does_no_harm() -> anyhow::Result<()> {
     for (what, request) in cases {
         let mut stream = TcpStream::connect(&authority)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        // The server may hang up while we still send; that is an answer too.
+        // The server may close the connection while the request is still being sent.
         let _ = stream.write_all(request.as_bytes());
         let _ = stream.shutdown(std::net::Shutdown::Write);
-        let mut answer = Vec::new();
-        if let Err(error) = stream.read_to_end(&mut answer) {
+        let mut response = Vec::new();
+        if let Err(error) = stream.read_to_end(&mut response) {
             let waited = [std::io::ErrorKind::WouldBlock, std::io::ErrorKind::TimedOut].contains(&error.kind());
             assert!(!waited, "{what}: the server neither answers nor hangs up");
         }
-        let answer = String::from_utf8_lossy(&answer).into_owned();
-        // 503 is right where the body broke on its way: nobody can tell a bad sender from a bad line, and only a
-        // sender that sends again loses nothing.
-        let refused = answer.starts_with("HTTP/1.1 4") || answer.starts_with("HTTP/1.1 503");
-        assert!(answer.is_empty() || refused, "{what}: {answer:?}");
+        let response = String::from_utf8_lossy(&response).into_owned();
+        // 503 is correct for a truncated body: the server cannot tell a bad sender from a network failure, and only a
+        // retry avoids data loss.
+        let refused = response.starts_with("HTTP/1.1 4") || response.starts_with("HTTP/1.1 503");
+        assert!(response.is_empty() || refused, "{what}: {response:?}");
     }
-    let mut client = Client::new(&victim.server.launch().url, &[], Duration::from_secs(10));
+    let mut client = Client::new(&fixture.server.launch().url, &[], Duration::from_secs(10));
     let put = client.send("DELETE", "/api/v1/write", "", b"")?;
     assert!([404, 405].contains(&put.status), "DELETE: {}", put.status);
-    victim.must_be_well()
+    fixture.assert_healthy()
 }
 
-/// Connections that say nothing, or send one byte a time, do not keep others out.
 #[test]
-fn idle_connections_do_not_keep_others_out() -> anyhow::Result<()> {
-    let victim = Victim::new()?;
-    let authority = victim.server.launch().url.authority.clone();
+fn idle_and_stalled_connections_do_not_block_writes() -> anyhow::Result<()> {
+    let fixture = Fixture::new()?;
+    let authority = fixture.server.launch().url.authority.clone();
     let idle: Vec<TcpStream> = (0..300)
         .map(|_| TcpStream::connect(&authority))
         .collect::<Result<_, _>>()?;
     let mut slow = TcpStream::connect(&authority)?;
     slow.write_all(b"POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\na")?;
     let started = Instant::now();
-    let answer = victim.server.probe().push_one("beside", now_ms(), 1.0)?;
-    assert_eq!(answer.status, 204);
+    let response = fixture.server.probe().push_one("beside", now_ms(), 1.0)?;
+    assert_eq!(response.status, 204);
     assert!(
-        started.elapsed() < ANSWER_TIME_MAX,
+        started.elapsed() < RESPONSE_TIME_MAX,
         "{:?} beside idle connections",
         started.elapsed()
     );
     drop(idle);
-    victim.must_be_well()
+    fixture.assert_healthy()
 }

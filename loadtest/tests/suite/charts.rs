@@ -6,7 +6,7 @@ use crate::{
     sidecar::{certificates, column, get},
 };
 use anyhow::{Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     process::{Launch, Server, installed, narthex_binary},
 };
@@ -95,7 +95,7 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
         Ok(())
     })?;
     // It has no disk, so it must not acknowledge what the hashring sends back to it.
-    let mut client = loadtest::http::Client::new(&router.launch().url, &[], TIMEOUT);
+    let mut client = loadtest::harness::http::Client::new(&router.launch().url, &[], TIMEOUT);
     assert_eq!(
         client.post("/t/loop/api/v1/import/prometheus", "", b"lost 1")?.status,
         503

@@ -1,5 +1,5 @@
-//! The clients of the query API against the real binary: what they ask, replayed call by call, and the programs themselves as far
-//! as they are installed: promtool, vmalert, and Prometheus servers that read remotely.
+//! Tests the binary against query API clients: replays of their requests and, if installed, promtool, vmalert and
+//! Prometheus itself.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 mod administration;
@@ -10,9 +10,11 @@ mod replay;
 
 use anyhow::ensure;
 use loadtest::{
-    clock::now_ms,
-    process::{Launch, Server},
-    wire::Protocol,
+    harness::{
+        clock::now_ms,
+        process::{Launch, Server},
+    },
+    workload::wire::Protocol,
 };
 use model::{
     histogram::{Histogram, Span},
@@ -23,21 +25,21 @@ use model::{
 use proto::remote_write::encode::{Points, V1Encoder};
 use std::{path::Path, sync::Arc};
 
-/// Time between samples.
+/// Milliseconds between samples.
 pub(crate) const STEP_MS: i64 = 15_000;
 
-/// Samples of each series: the last ten minutes.
+/// Samples per series, covering the last ten minutes.
 pub(crate) const SAMPLES: i64 = 40;
 
-/// A server with ten minutes of a small fleet in it.
+/// A server loaded with ten minutes of a few series.
 pub(crate) struct Fleet {
     pub server: Server,
-    /// When its newest samples were taken.
+    /// Timestamp of the newest samples, in milliseconds.
     pub newest: i64,
 }
 
 impl Fleet {
-    /// Starts a server with these arguments more and fills it.
+    /// Starts a server with extra arguments and writes the test data.
     pub(crate) fn start(dir: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
         let launch = Launch::narthex(dir)?;
         let server = arguments
@@ -45,14 +47,14 @@ impl Fleet {
             .fold(launch, |launch, argument| launch.with(argument))
             .start()?;
         let newest = now_ms() / STEP_MS * STEP_MS;
-        let answer = server.probe().push_message(Protocol::V1, &message(newest))?;
-        ensure!(answer.status == 204, "{}: {}", answer.status, answer.text());
+        let response = server.probe().push_message(Protocol::V1, &message(newest))?;
+        ensure!(response.status == 204, "{}: {}", response.status, response.text());
         Ok(Self { server, newest })
     }
 
-    /// The newest time in seconds, as clients write it.
+    /// Returns the newest timestamp in seconds, as a query parameter.
     pub(crate) fn seconds(&self) -> String {
-        loadtest::api::seconds(self.newest)
+        loadtest::harness::api::seconds(self.newest)
     }
 }
 
@@ -117,7 +119,7 @@ fn message(newest: i64) -> Vec<u8> {
     encoder.finish()
 }
 
-/// `count` observations, half of them in each of two buckets.
+/// Returns a histogram with `count` observations in each of two buckets.
 fn histogram(at: i64, count: u32) -> HistogramSample {
     let each = f64::from(count);
     let histogram = Histogram {

@@ -1,6 +1,7 @@
-//! Rings of real processes on loopback that are killed, stopped, cut off and changed under load, with the write ledger as the judge.
+//! Tests rings of real processes on loopback that are killed, paused, partitioned and resized under load, and verifies
+//! them with the write ledger.
 //!
-//! Short forms run with all tests; the long ones by `make cluster`.
+//! The short variants run with all tests; `make cluster` runs the long ones.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
 pub(crate) mod balancer;

@@ -1,4 +1,4 @@
-//! The commands of the README, in small: what `loadtest` promises about itself holds against a real server.
+//! Runs small versions of the README's `loadtest` commands against a real server.
 
 #![expect(
     clippy::disallowed_methods,
@@ -6,12 +6,12 @@
 )]
 
 use loadtest::{
-    process::{Launch, Server},
-    questions::QUESTIONS,
+    harness::process::{Launch, Server},
+    workload::queries::QUERIES,
 };
 use std::process::Command;
 
-/// Runs `loadtest` and gives what it printed; it must succeed.
+/// Runs `loadtest`, asserts that it succeeds, and returns its standard output.
 fn loadtest(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_loadtest"))
         .args(arguments)
@@ -30,7 +30,7 @@ fn narthex() -> (tempfile::TempDir, Server) {
 }
 
 #[test]
-fn what_was_written_is_verified_and_its_questions_have_a_cost() {
+fn write_verify_and_query_commands_work() {
     let (dir, server) = narthex();
     let (url, pid) = (
         format!("http://{}", server.launch().url.authority),
@@ -55,7 +55,7 @@ fn what_was_written_is_verified_and_its_questions_have_a_cost() {
 }
 
 #[test]
-fn a_comparison_finds_every_sample_of_a_fleet_that_lives() {
+fn compare_finds_all_samples_with_churn_replicas_and_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let (page, json) = (dir.path().join("report.html"), dir.path().join("report.json"));
     loadtest(&[
@@ -97,7 +97,7 @@ fn a_comparison_finds_every_sample_of_a_fleet_that_lives() {
         rows[1]["outcome"]["samples"], rows[0]["outcome"]["samples"],
         "the floor takes the same"
     );
-    assert_eq!(rows[0]["questions"].as_array().unwrap().len(), QUESTIONS.len());
+    assert_eq!(rows[0]["questions"].as_array().unwrap().len(), QUERIES.len());
     assert!(
         rows[0]["mixed"]["acks_through_flush"]["p99"].as_f64().unwrap() > 0.0,
         "{rows}"

@@ -3,7 +3,7 @@
 
 use crate::history::History;
 use anyhow::{Context, Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     process::{Launch, Server, narthex_binary},
     s3,

@@ -1,14 +1,18 @@
-//! A server that is killed again and again under load keeps every sample that it acknowledged, once and unchanged.
+//! A server that is repeatedly killed under load keeps every acknowledged sample, unchanged and without duplicates.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 use loadtest::{
-    clock::{now_ms, run_name},
-    ledger::{Ledger, LedgerWorkload, Run},
-    outcome::Outcome,
-    population::mix,
-    process::{Launch, Server},
-    verify::verify,
-    write::{Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        outcome::Outcome,
+        verify::verify,
+        write::{Plan, last_scrapes_start, write},
+    },
+    harness::{
+        clock::{now_ms, run_name},
+        process::{Launch, Server},
+    },
+    workload::population::mix,
 };
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -17,10 +21,10 @@ use std::{
 };
 
 const SERIES: usize = 4_000;
-/// Requests of 200 samples, so that many are in flight and share an fsync when the blow falls.
+/// Small requests, so that many are in flight and share an fsync when the server is killed.
 const BATCH: usize = 200;
 const RATE: f64 = 60_000.0;
-/// Samples that must be acknowledged after each restart before the next blow.
+/// Samples that must be acknowledged between a restart and the next kill.
 const SAMPLES_PER_ROUND: u64 = 20_000;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -29,14 +33,14 @@ fn twenty_crashes_under_load_lose_nothing() -> anyhow::Result<()> {
     crash(20, &|_, _| Ok(()))
 }
 
-/// The blow falls somewhere between the start of a cut and the time when its blocks are in the bucket.
+/// The server is killed between the start of a block cut and the end of the upload.
 #[test]
 fn crashes_during_a_cut_lose_nothing() -> anyhow::Result<()> {
     crash(6, &|server, round| {
         let url = server.launch().url.clone();
-        // The answer is not awaited: it may never come.
+        // Do not wait for the response, which may never come.
         thread::spawn(move || {
-            let mut client = loadtest::http::Client::new(&url, &[], Duration::from_secs(10));
+            let mut client = loadtest::harness::http::Client::new(&url, &[], Duration::from_secs(10));
             client.post("/api/v1/admin/cut", "", b"")
         });
         thread::sleep(Duration::from_millis(mix(round) % 400));
@@ -44,7 +48,7 @@ fn crashes_during_a_cut_lose_nothing() -> anyhow::Result<()> {
     })
 }
 
-/// Ends the writers when a round fails, so that the failure is told instead of waited for.
+/// Stops the writers when a round fails, so that the test reports the failure instead of hanging.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -53,7 +57,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-fn crash(rounds: u64, before_blow: &dyn Fn(&Server, u64) -> anyhow::Result<()>) -> anyhow::Result<()> {
+fn crash(rounds: u64, before_kill: &dyn Fn(&Server, u64) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?.with("--web.enable-admin-api");
     let mut server = launch.start()?;
@@ -89,8 +93,8 @@ fn crash(rounds: u64, before_blow: &dyn Fn(&Server, u64) -> anyhow::Result<()>) 
         });
         for round in 0..rounds {
             wait_for_samples(&server, ended, round)?;
-            before_blow(&server, round)?;
-            // Somewhere in the stream of requests, not always right after one.
+            before_kill(&server, round)?;
+            // Kill at a random point in the request stream, not always right after a response.
             thread::sleep(Duration::from_millis(mix(round ^ 0xb10) % 300));
             server.kill()?;
             server = launch.start()?;
@@ -113,7 +117,7 @@ fn crash(rounds: u64, before_blow: &dyn Fn(&Server, u64) -> anyhow::Result<()>) 
     assert!(findings.is_clean(), "{findings}");
     assert!(findings.acknowledged >= SAMPLES_PER_ROUND * rounds);
 
-    // The same after a stop in peace and once more from what that left on disk.
+    // Verify again after a graceful shutdown and restart.
     server.terminate(Duration::from_secs(10))?;
     let findings = verify(&mut launch.start()?.api(), &ledger, &|_| ())?;
     assert!(findings.is_clean(), "after a restart: {findings}");

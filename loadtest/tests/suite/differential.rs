@@ -1,9 +1,9 @@
-//! The same data in Narthex and in a Prometheus, the same generated questions to both: values, labels, errors and notes must be
-//! the same, or the difference stands with its reason in a table.
+//! Differential test against Prometheus: both get the same data and generated queries. Values, labels, errors and
+//! annotations must match, unless the table in `known.rs` explains the difference.
 //!
-//! The short form asks what a fixed seed makes. `make differential` asks thousands of questions; `NARTHEX_DIFFERENTIAL_QUERIES` and
-//! `NARTHEX_DIFFERENTIAL_SEED` change how many and which. `NARTHEX_DIFFERENTIAL_ASK` holds queries, one per line, to which both answers
-//! are printed.
+//! The short variant uses a fixed seed. `make differential` runs thousands of queries; `NARTHEX_DIFFERENTIAL_QUERIES`
+//! and `NARTHEX_DIFFERENTIAL_SEED` set their number and seed. For each line of `NARTHEX_DIFFERENTIAL_ASK`, both results
+//! of that query are printed.
 
 mod ask;
 mod blame;
@@ -16,26 +16,26 @@ mod known;
 mod shape;
 
 use anyhow::{Context, ensure};
-use ask::{Asker, Outcome};
+use ask::{Outcome, QueryClient};
 use blame::{Sides, same_bits};
 use compare::{Aspect, differences};
 use dialect::{AGGREGATIONS, Dialect, FUNCTIONS};
 use generate::Generator;
-use loadtest::process::{Launch, PROMETHEUS, Server, installed};
+use loadtest::harness::process::{Launch, PROMETHEUS, Server, installed};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
-/// Questions of the short form, to each peer.
+/// Queries per peer in the short variant.
 const SHORT: usize = 700;
-/// Questions of the long form, to each peer.
+/// Queries per peer in the long variant.
 const LONG: usize = 4_000;
 const SEED: u64 = 20_26;
-/// Why a difference does not count on which the peer does not insist.
-const GIVES_IN: &str = "the peer gives another answer when it is asked again";
-/// Differences without a reason that are told in full.
-const UNKNOWN_TOLD_MAX: usize = 100;
+/// The reason recorded when the peer's own result is not reproducible.
+const NONDETERMINISTIC: &str = "the peer gives another answer when it is asked again";
+/// Maximum number of unexplained differences printed in full.
+const UNKNOWN_PRINTED_MAX: usize = 100;
 
 #[test]
 fn debian_s_prometheus_agrees() -> anyhow::Result<()> {
@@ -81,7 +81,7 @@ fn prometheus_3_agrees_at_length() -> anyhow::Result<()> {
     }
 }
 
-/// What is off by default in the peer and has a counterpart here.
+/// Features that the peer disables by default and that Narthex also supports.
 const NEW_FEATURES: &[&str] = &["--enable-feature=promql-experimental-functions,use-start-timestamps"];
 
 fn number(name: &str, default: u64) -> u64 {
@@ -100,34 +100,34 @@ fn prometheus_3() -> Option<PathBuf> {
     found
 }
 
-/// Everything that was found out about one peer.
+/// The results of the comparison with one peer.
 #[derive(Default)]
 struct Findings {
-    asked: usize,
-    /// Both refuse.
+    total: usize,
+    /// Queries that both sides rejected.
     refused: usize,
-    /// Both answer with something.
-    something: usize,
+    /// Queries with a non-empty result on both sides.
+    non_empty: usize,
     /// Known differences by reason.
     known: BTreeMap<&'static str, usize>,
     unknown: Vec<String>,
-    /// Functions and aggregations in questions that had an answer with something in it.
-    answered: BTreeSet<&'static str>,
+    /// The functions and aggregations used by queries with non-empty results.
+    covered: BTreeSet<&'static str>,
 }
 
-fn run(peer_name: &str, binary: &Path, features: &[&str], questions: usize, seed: u64) -> anyhow::Result<()> {
+fn run(peer_name: &str, binary: &Path, features: &[&str], query_count: usize, seed: u64) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (ours, theirs) = (
         start_narthex(&dir.path().join("narthex"))?,
         start_peer(&dir.path().join("peer"), binary, features)?,
     );
     let mut sides = Sides {
-        us: Asker::new(&ours.launch().url),
-        peer: Asker::new(&theirs.launch().url),
+        us: QueryClient::new(&ours.launch().url),
+        peer: QueryClient::new(&theirs.launch().url),
         peer_process: None,
-        speaks: peer_name == known::NEW,
+        compare_messages: peer_name == known::NEW,
     };
-    let probe = sides.peer.ask("{\"up\"}", ask::Times::Instant(data::start()))?;
+    let probe = sides.peer.query("{\"up\"}", ask::Times::Instant(data::start()))?;
     let series = data::series(matches!(probe, Outcome::Success { .. }));
     for server in [&ours, &theirs] {
         data::load(&mut server.probe(), &series).with_context(|| format!("load {}", server.launch().name))?;
@@ -147,24 +147,24 @@ fn run(peer_name: &str, binary: &Path, features: &[&str], questions: usize, seed
     ensure!(missing.is_empty(), "Narthex does not know {missing:?}");
 
     for query in std::env::var("NARTHEX_DIFFERENTIAL_ASK").unwrap_or_default().lines() {
-        print_answers(query, &mut sides)?;
+        print_results(query, &mut sides)?;
     }
     let mut findings = Findings::default();
     let mut generator = Generator::new(seed, &dialect);
-    for _ in 0..questions {
+    for _ in 0..query_count {
         let query = generator.query();
         findings.add(peer_name, &query, &mut sides)?;
     }
-    findings.tell(peer_name, &dialect, questions)
+    findings.report(peer_name, &dialect, query_count)
 }
 
-fn print_answers(query: &str, sides: &mut Sides) -> anyhow::Result<()> {
+fn print_results(query: &str, sides: &mut Sides) -> anyhow::Result<()> {
     let (start, end, step) = (data::start() + 1_800_000, data::start() + 5_400_000, 60_000);
     for times in [ask::Times::Instant(end), ask::Times::Range { start, end, step }] {
         println!("{times:?} {query}");
-        let (ours, theirs) = sides.ask(query, times)?;
-        for (name, answer) in [("ours", ours), ("theirs", theirs)] {
-            let text: String = format!("{answer:?}").chars().take(1_000).collect();
+        let (ours, theirs) = sides.query(query, times)?;
+        for (name, outcome) in [("ours", ours), ("theirs", theirs)] {
+            let text: String = format!("{outcome:?}").chars().take(1_000).collect();
             println!("  {name:<6} {text}");
         }
     }
@@ -173,39 +173,39 @@ fn print_answers(query: &str, sides: &mut Sides) -> anyhow::Result<()> {
 
 impl Findings {
     fn add(&mut self, peer: &str, query: &generate::Query, sides: &mut Sides) -> anyhow::Result<()> {
-        self.asked += 1;
-        let (ours, theirs) = sides.ask(&query.text, query.times)?;
+        self.total += 1;
+        let (ours, theirs) = sides.query(&query.text, query.times)?;
         match &ours {
             Outcome::Failure { .. } => self.refused += 1,
             Outcome::Success { series, .. } if !series.is_empty() => {
-                self.something += 1;
+                self.non_empty += 1;
                 let names = FUNCTIONS
                     .iter()
                     .map(|(name, _)| *name)
                     .chain(AGGREGATIONS.iter().map(|(name, _)| *name));
-                self.answered
+                self.covered
                     .extend(names.filter(|name| known::calls(&query.text, name)));
             }
             Outcome::Success { .. } => {}
         }
-        for difference in differences(&query.text, &ours, &theirs, sides.speaks) {
+        for difference in differences(&query.text, &ours, &theirs, sides.compare_messages) {
             let Some(case) = sides.narrow(query, &difference)? else {
-                // Where the language leaves it open, a peer may answer otherwise each time. We may not.
-                let again = sides.us.ask(&query.text, query.times)?;
+                // Where PromQL leaves the result unspecified, a peer may be nondeterministic. Narthex must not be.
+                let again = sides.us.query(&query.text, query.times)?;
                 ensure!(
                     same_bits(&ours, &again),
                     "{}: {ours:?}, and later {again:?}",
                     query.text
                 );
-                *self.known.entry(GIVES_IN).or_default() += 1;
+                *self.known.entry(NONDETERMINISTIC).or_default() += 1;
                 continue;
             };
             let mut reason = known::reason(peer, &case);
             if reason.is_none() && !matches!(case.difference.aspect, Aspect::Warnings | Aspect::Infos) {
-                reason = if sides.hangs_on_last_bits(&case)? {
+                reason = if sides.is_sensitive_to_rounding(&case)? {
                     Some("the answer hangs on last bits")
                 } else {
-                    sides.peer_gives_in(&case)?.then_some(GIVES_IN)
+                    sides.peer_is_nondeterministic(&case)?.then_some(NONDETERMINISTIC)
                 };
             }
             match reason {
@@ -219,16 +219,16 @@ impl Findings {
         Ok(())
     }
 
-    fn tell(self, peer: &str, dialect: &Dialect, questions: usize) -> anyhow::Result<()> {
+    fn report(self, peer: &str, dialect: &Dialect, query_count: usize) -> anyhow::Result<()> {
         println!(
             "Prometheus {peer}: {} questions, {} refused by both, {} answered with something; known differences:",
-            self.asked, self.refused, self.something
+            self.total, self.refused, self.non_empty
         );
         for (reason, count) in &self.known {
             println!("{count:>6}  {reason}");
         }
         println!("{:>6}  differences without a reason", self.unknown.len());
-        for unknown in self.unknown.iter().take(UNKNOWN_TOLD_MAX) {
+        for unknown in self.unknown.iter().take(UNKNOWN_PRINTED_MAX) {
             println!("  {unknown}");
         }
         ensure!(
@@ -237,7 +237,7 @@ impl Findings {
             self.unknown.len()
         );
         ensure!(
-            self.something * 10 > self.asked * 4,
+            self.non_empty * 10 > self.total * 4,
             "most answers are empty: this shows little"
         );
         let expected = dialect
@@ -245,13 +245,13 @@ impl Findings {
             .iter()
             .map(|(name, _)| *name)
             .chain(dialect.aggregations.iter().map(|(name, _)| *name));
-        // Native histograms are for modern peers; `absent` of what is there is nothing.
+        // Only modern peers have native histograms, and `absent` of an existing series is empty.
         let may_be_silent = |name: &str| name == "absent" || !dialect.modern && name.starts_with("histogram_");
         let silent: Vec<&str> = expected
-            .filter(|name| !self.answered.contains(name) && !may_be_silent(name))
+            .filter(|name| !self.covered.contains(name) && !may_be_silent(name))
             .collect();
         ensure!(
-            silent.is_empty() || questions < LONG / 2,
+            silent.is_empty() || query_count < LONG / 2,
             "never answered with something: {silent:?}"
         );
         Ok(())

@@ -1,5 +1,5 @@
-//! Debian's Prometheus scrapes itself and the node exporter and writes to Narthex; from then on both must give the same
-//! answers, also after Narthex cut a block, after it started again, and a Prometheus that is given the block agrees too.
+//! Debian's Prometheus scrapes itself and the node exporter and writes to Narthex. Both must return the same results,
+//! also after Narthex cuts a block and restarts. A Prometheus started on that block must agree too.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 pub(crate) mod compare;
@@ -8,85 +8,84 @@ pub(crate) mod queries;
 pub(crate) mod scene;
 
 use anyhow::{Context, ensure};
-use compare::{Question, Reply, Wanted, ask_all, disagreements};
-use loadtest::{
-    api::{Answer, Api, seconds},
+use compare::{Expected, QueryCase, Reply, disagreements, query_all};
+use loadtest::harness::{
+    api::{Api, QueryResult, seconds},
     clock::now_ms,
     process::{Launch, NODE_EXPORTER, PROMETHEUS, PROMTOOL, installed},
 };
-use scene::{Scrapes, ensure_wanted, folder, start_prometheus, wait_for_samples};
+use scene::{Scrapes, ensure_expected, folder, start_prometheus, wait_for_samples};
 use serde::Deserialize;
 use std::{path::Path, process::Command, thread, time::Duration};
 
-/// How long samples are collected. The first seconds are not asked about: a sender's first samples may be older than
-/// its queue.
+/// How long to collect samples. The first seconds are not queried, since a sender may scrape before its queue starts.
 const COLLECT_MS: i64 = 40_000;
-/// Range queries go from so long before the last evaluation time up to it.
+/// Length of range queries, which end at the evaluation time.
 const RANGE_MS: i64 = 10_000;
 
 #[test]
-fn narthex_answers_as_prometheus_does_also_from_its_blocks() -> anyhow::Result<()> {
+fn results_match_prometheus_from_head_and_blocks() -> anyhow::Result<()> {
     if !installed("Prometheus beside Narthex", &[PROMETHEUS, PROMTOOL, NODE_EXPORTER]) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let place = |name: &str| folder(dir.path(), name);
-    let launch = Launch::narthex(&place("narthex")?)?.with("--web.enable-admin-api");
+    let subdir = |name: &str| folder(dir.path(), name);
+    let launch = Launch::narthex(&subdir("narthex")?)?.with("--web.enable-admin-api");
     let narthex = launch.start()?;
-    let exporter = Launch::node_exporter(&place("exporter")?)?.start()?;
+    let exporter = Launch::node_exporter(&subdir("exporter")?)?.start()?;
     let scrapes = Scrapes {
         itself: true,
         replica: None,
     };
-    let prometheus = start_prometheus(&place("prometheus")?, &scrapes, &exporter, narthex.launch())?;
+    let prometheus = start_prometheus(&subdir("prometheus")?, &scrapes, &exporter, narthex.launch())?;
 
     let started = now_ms();
     thread::sleep(Duration::from_millis(COLLECT_MS as u64));
-    let at = quiet_moment(&mut prometheus.api(), started)?;
+    let at = evaluation_time(&mut prometheus.api(), started)?;
     wait_for_samples(&mut narthex.api(), "up", at)?;
 
-    let questions = questions(at);
-    let told = |left: (&str, &[Reply]), right: (&str, &[Reply])| disagreements(&questions, left, right);
-    let expected = ask_all(&mut prometheus.api(), &questions);
-    let mut failures = told(
+    let cases = cases(at);
+    let differences = |left: (&str, &[Reply]), right: (&str, &[Reply])| disagreements(&cases, left, right);
+    let expected = query_all(&mut prometheus.api(), &cases);
+    let mut failures = differences(
         ("Prometheus", &expected),
-        ("Narthex", &ask_all(&mut narthex.api(), &questions)),
+        ("Narthex", &query_all(&mut narthex.api(), &cases)),
     );
-    ensure_wanted(&questions, &expected)?;
+    ensure_expected(&cases, &expected)?;
     println!(
         "{} questions, {} disagreements: {failures:#?}",
-        questions.len(),
+        cases.len(),
         failures.len()
     );
     prometheus.terminate(Duration::from_secs(20))?;
     drop(exporter);
 
-    let before = ask_all(&mut narthex.api(), &questions);
+    let before = query_all(&mut narthex.api(), &cases);
     let everything = everything(&mut narthex.api(), at)?;
     let blocks = cut(&mut narthex.api())?;
-    failures.extend(told(
+    failures.extend(differences(
         ("before the cut", &before),
-        ("after it", &ask_all(&mut narthex.api(), &questions)),
+        ("after it", &query_all(&mut narthex.api(), &cases)),
     ));
     let bucket = launch.data.join("bucket");
-    let copy = copy_blocks(&bucket, &blocks, &place("copy")?)?;
+    let copy = copy_blocks(&bucket, &blocks, &subdir("copy")?)?;
     failures.extend(dump::check_blocks(&copy, &blocks, &everything)?);
 
     let reader = Launch {
         data: copy,
-        ..Launch::prometheus(&place("reader")?, "global: {}\n")?
+        ..Launch::prometheus(&subdir("reader")?, "global: {}\n")?
     };
     let reader = with_data(reader).start()?;
-    failures.extend(told(
+    failures.extend(differences(
         ("Prometheus", &expected),
-        ("Prometheus on the block", &ask_all(&mut reader.api(), &questions)),
+        ("Prometheus on the block", &query_all(&mut reader.api(), &cases)),
     ));
 
     narthex.terminate(Duration::from_secs(10))?;
     let narthex = launch.start()?;
-    failures.extend(told(
+    failures.extend(differences(
         ("before the cut", &before),
-        ("after a restart", &ask_all(&mut narthex.api(), &questions)),
+        ("after a restart", &query_all(&mut narthex.api(), &cases)),
     ));
     assert!(
         failures.is_empty(),
@@ -97,7 +96,7 @@ fn narthex_answers_as_prometheus_does_also_from_its_blocks() -> anyhow::Result<(
     Ok(())
 }
 
-/// Points the flag at the folder that `data` names.
+/// Sets `--storage.tsdb.path` to `launch.data`.
 fn with_data(mut launch: Launch) -> Launch {
     for argument in &mut launch.arguments {
         if argument.starts_with("--storage.tsdb.path=") {
@@ -107,12 +106,12 @@ fn with_data(mut launch: Launch) -> Launch {
     launch
 }
 
-/// An evaluation time a few seconds ago whose millisecond lies as far as can be from those of the samples, since windows
-/// that end on a sample are cut differently by Prometheus 2 and 3.
-fn quiet_moment(api: &mut Api, started: i64) -> anyhow::Result<i64> {
+/// Returns a recent evaluation time whose millisecond offset is as far as possible from those of the samples, since
+/// Prometheus 2 and 3 treat samples on a range boundary differently.
+fn evaluation_time(api: &mut Api, started: i64) -> anyhow::Result<i64> {
     let end = started + COLLECT_MS - 2_000;
-    let answer = api.instant("up[30s]", end)?;
-    let taken: Vec<i64> = answer
+    let result = api.instant("up[30s]", end)?;
+    let taken: Vec<i64> = result
         .series
         .iter()
         .flat_map(|series| &series.samples)
@@ -135,21 +134,21 @@ fn quiet_moment(api: &mut Api, started: i64) -> anyhow::Result<i64> {
     Ok(end / 1000 * 1000 + best - 1000)
 }
 
-fn questions(at: i64) -> Vec<Question> {
+fn cases(at: i64) -> Vec<QueryCase> {
     let lists = [
-        (queries::QUERIES, Wanted::Something),
-        (queries::EMPTY_QUERIES, Wanted::Nothing),
-        (queries::REFUSED_QUERIES, Wanted::Refusal),
+        (queries::QUERIES, Expected::Something),
+        (queries::EMPTY_QUERIES, Expected::Nothing),
+        (queries::REFUSED_QUERIES, Expected::Refusal),
     ];
     let then = seconds(at - 4_000);
     let all = lists
         .into_iter()
         .flat_map(|(queries, wanted)| queries.iter().map(move |query| (query, wanted)));
     let all = all.map(|(query, wanted)| (query.replace("{{at}}", &then), wanted));
-    scene::questions(all, at, RANGE_MS)
+    scene::cases(all, at, RANGE_MS)
 }
 
-/// A block as the cut lists it.
+/// A block in the response of the cut endpoint.
 #[derive(Deserialize)]
 pub(crate) struct Block {
     ulid: String,
@@ -170,8 +169,8 @@ fn cut(api: &mut Api) -> anyhow::Result<Vec<Block>> {
     Ok(cut.blocks)
 }
 
-/// Every sample that Narthex has, before anything is cut.
-fn everything(api: &mut Api, at: i64) -> anyhow::Result<Answer> {
+/// Queries all raw samples.
+fn everything(api: &mut Api, at: i64) -> anyhow::Result<QueryResult> {
     api.instant("{__name__!=\"\"}[1h]", at + 600_000)
 }
 
@@ -182,7 +181,7 @@ fn copy_blocks(bucket: &Path, blocks: &[Block], to: &Path) -> anyhow::Result<std
         let status = Command::new("cp").arg("-r").arg(&from).arg(to).status()?;
         ensure!(status.success(), "copy {}", from.display());
     }
-    // promtool opens a folder only when there is room for a log in it.
+    // promtool opens a data directory only if it has a `wal` subdirectory.
     std::fs::create_dir(to.join("wal"))?;
     Ok(to.to_owned())
 }

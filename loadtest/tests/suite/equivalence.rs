@@ -17,7 +17,7 @@ mod exemplars;
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};
 use deployment::{Deployment, client, cut, eventually, grpc};
-use loadtest::{http::form, process::Server};
+use loadtest::harness::{http::form, process::Server};
 use reads::{Responses, api, check_model, read_everything};
 
 fn data_set() -> DataSet {

@@ -1,17 +1,16 @@
-//! `--enable-feature` on running processes: parts of PromQL that Prometheus has behind a switch are refused without it and answered
-//! with it, those that it has switched on for good are there in any case, and a name that is none ends the start. And what the OpenAPI
-//! document of a process names is served by it, however long its address is.
+//! Tests `--enable-feature` on real processes: experimental PromQL needs its flag, stabilised features do not, and an
+//! unknown name fails startup. Also tests very long URLs, and that every route in the OpenAPI document is served.
 
 use anyhow::{Context, ensure};
-use loadtest::{
+use loadtest::harness::{
     http::Client,
     process::{Launch, Server},
 };
 use serde_json::Value;
 use std::time::Duration;
 
-/// What each switch brings.
-const SWITCHED: &[(&str, &str)] = &[
+/// Feature flags, each with a query that needs it.
+const FLAGGED: &[(&str, &str)] = &[
     ("promql-experimental-functions", "limitk(1, vector(1))"),
     ("promql-experimental-functions", "mad_over_time(x[5m])"),
     ("promql-extended-range-selectors", "rate(x[5m] anchored)"),
@@ -19,7 +18,7 @@ const SWITCHED: &[(&str, &str)] = &[
     ("promql-binop-fill-modifiers", "x + fill(0) y"),
 ];
 
-/// What needs none.
+/// Queries that need no feature flag.
 const ALWAYS: &[&str] = &["x @ 7", "x @ end()", "x offset -1m", "rate(x[5m * 2])"];
 
 fn start(features: &[&str]) -> anyhow::Result<(tempfile::TempDir, Server)> {
@@ -31,20 +30,20 @@ fn start(features: &[&str]) -> anyhow::Result<(tempfile::TempDir, Server)> {
     Ok((dir, server))
 }
 
-fn answers(server: &Server, query: &str) -> bool {
+fn succeeds(server: &Server, query: &str) -> bool {
     server.api().instant(query, 1_000_000).is_ok()
 }
 
 #[test]
-fn what_is_behind_a_switch_is_refused_without_it() -> anyhow::Result<()> {
+fn experimental_promql_requires_its_feature_flag() -> anyhow::Result<()> {
     let (_dir, plain) = start(&[])?;
-    for (feature, query) in SWITCHED {
-        ensure!(!answers(&plain, query), "{query} needs {feature}");
+    for (feature, query) in FLAGGED {
+        ensure!(!succeeds(&plain, query), "{query} needs {feature}");
     }
     for query in ALWAYS {
-        ensure!(answers(&plain, query), "{query} needs nothing");
+        ensure!(succeeds(&plain, query), "{query} needs nothing");
     }
-    // In one argument and in several, beside names that have been switched on for good.
+    // Comma-separated and repeated flags both work, and the names of stabilised features are accepted.
     for features in [
         &["promql-experimental-functions,promql-extended-range-selectors,promql-binop-fill-modifiers"][..],
         &[
@@ -55,43 +54,48 @@ fn what_is_behind_a_switch_is_refused_without_it() -> anyhow::Result<()> {
         ],
     ] {
         let (_dir, all) = start(features)?;
-        for query in SWITCHED.iter().map(|(_, query)| query).chain(ALWAYS) {
-            ensure!(answers(&all, query), "{query} with {features:?}");
+        for query in FLAGGED.iter().map(|(_, query)| query).chain(ALWAYS) {
+            ensure!(succeeds(&all, query), "{query} with {features:?}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn the_step_of_subqueries_without_one_is_a_setting() -> anyhow::Result<()> {
+fn default_subquery_step_is_configurable() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let server = Launch::narthex(dir.path())?
         .with("--query.default-evaluation-interval=1s")
         .start()?;
     let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(30));
-    let answer = client.get("/api/v1/query?time=1000&query=count_over_time(vector(1)[10s:])")?;
-    ensure!(answer.text().contains("[1000,\"10\"]"), "{}", answer.text());
+    let response = client.get("/api/v1/query?time=1000&query=count_over_time(vector(1)[10s:])")?;
+    ensure!(response.text().contains("[1000,\"10\"]"), "{}", response.text());
     Ok(())
 }
 
 #[test]
-fn addresses_may_be_as_long_as_dashboards_make_them() -> anyhow::Result<()> {
+fn very_long_urls_are_accepted() -> anyhow::Result<()> {
     let (_dir, server) = start(&[])?;
     let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(30));
     let pods: Vec<String> = (0..20_000).map(|pod| format!("pod-{pod}")).collect();
-    // On one connection, as Grafana asks: what stands at the end counts, too.
+    // Reuse one connection, as Grafana does. Parameters at the end of the URL must be read too.
     for sum in ["41%2B1", "40%2B2"] {
-        let answer = client.get(&format!("/api/v1/query?x={}&query={sum}", pods.join("|")))?;
-        ensure!(answer.text().contains("\"42\""), "{} {}", answer.status, answer.text());
+        let response = client.get(&format!("/api/v1/query?x={}&query={sum}", pods.join("|")))?;
+        ensure!(
+            response.text().contains("\"42\""),
+            "{} {}",
+            response.status,
+            response.text()
+        );
         let path = format!("/api/v1/label/job/values?match[]=up{{pod=~\"{}\"}}", pods.join("|"));
-        let answer = client.get(&path)?;
-        ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
+        let response = client.get(&path)?;
+        ensure!(response.status == 200, "{} {}", response.status, response.text());
     }
     Ok(())
 }
 
 #[test]
-fn each_step_is_counted_only_where_that_is_switched_on() -> anyhow::Result<()> {
+fn per_step_stats_require_their_feature_flag() -> anyhow::Result<()> {
     let counted = |server: &Server| -> anyhow::Result<bool> {
         let form = [
             ("query", "x"),
@@ -111,7 +115,7 @@ fn each_step_is_counted_only_where_that_is_switched_on() -> anyhow::Result<()> {
 }
 
 #[test]
-fn names_are_searched_only_where_that_is_switched_on() -> anyhow::Result<()> {
+fn search_api_requires_its_feature_flag() -> anyhow::Result<()> {
     let path = "/api/v1/search/label_names";
     let (_plain_dir, plain) = start(&[])?;
     let refused = plain.api().get(path)?;
@@ -121,17 +125,17 @@ fn names_are_searched_only_where_that_is_switched_on() -> anyhow::Result<()> {
         refused.text()
     );
     let (_dir, searching) = start(&["search-api"])?;
-    let answer = searching.api().get(path)?;
+    let response = searching.api().get(path)?;
     ensure!(
-        answer.status == 200 && answer.text() == "{\"status\":\"success\",\"has_more\":false}\n",
+        response.status == 200 && response.text() == "{\"status\":\"success\",\"has_more\":false}\n",
         "{}",
-        answer.text()
+        response.text()
     );
     Ok(())
 }
 
 #[test]
-fn a_name_that_is_no_feature_ends_the_start() -> anyhow::Result<()> {
+fn unknown_feature_name_fails_startup() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let mut server = Launch::narthex(dir.path())?
         .with("--enable-feature=promql-experimental-function")
@@ -145,7 +149,7 @@ fn a_name_that_is_no_feature_ends_the_start() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Paths and methods of a document: its maps are told by their indentation.
+/// Extracts the paths and methods from an OpenAPI document, using its indentation.
 fn documented(yaml: &str) -> Vec<(String, String)> {
     let (mut found, mut path) = (Vec::new(), None);
     let (_, paths) = yaml.split_once("\npaths:\n").unwrap_or_default();
@@ -161,7 +165,7 @@ fn documented(yaml: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn what_the_openapi_document_names_is_served() -> anyhow::Result<()> {
+fn every_openapi_route_is_served() -> anyhow::Result<()> {
     let (_dir, server) = start(&[])?;
     let yaml = server.api().get("/api/v1/openapi.yaml")?.text();
     let calls = documented(&yaml);
@@ -181,11 +185,11 @@ fn what_the_openapi_document_names_is_served() -> anyhow::Result<()> {
     let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(30));
     for (path, method) in calls {
         let filled = path.replace(['{', '}'], "");
-        let answer = client
+        let response = client
             .send(&method, &filled, "", b"")
             .with_context(|| format!("{method} {path}"))?;
-        let known = answer.status != 405 && (answer.status != 404 || answer.text().contains("errorType"));
-        ensure!(known, "{method} {path}: {} {}", answer.status, answer.text());
+        let known = response.status != 405 && (response.status != 404 || response.text().contains("errorType"));
+        ensure!(known, "{method} {path}: {} {}", response.status, response.text());
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! The first minutes of a new user: the server is there at once, says where to send, takes the first sample, stops when
-//! asked, and explains itself.
+//! Tests a new user's first steps: the server starts quickly, prints its write URL, accepts a sample, stops cleanly and
+//! prints help.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, narthex_binary},
@@ -15,10 +15,10 @@ use std::{
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// From nothing to the first accepted sample within a second, and to the first answer within two. Other load on the
-/// machine must not fail this, so the best of a few tries counts.
+/// The first sample must be accepted within one second of startup and be queryable within two. The best of five
+/// attempts counts, so that other load on the machine does not fail the test.
 #[test]
-fn the_first_sample_is_there_within_seconds() -> anyhow::Result<()> {
+fn first_sample_is_queryable_within_two_seconds() -> anyhow::Result<()> {
     let tries: Vec<(Duration, Duration)> = (0..5).map(|_| first_sample()).collect::<anyhow::Result<_>>()?;
     println!("time to the first acknowledgement and to the first answer: {tries:?}");
     let accepted = tries.iter().map(|(accepted, _)| *accepted).min().unwrap_or_default();
@@ -41,7 +41,7 @@ fn first_sample() -> anyhow::Result<(Duration, Duration)> {
     let deadline = started + Duration::from_secs(30);
     while probe
         .push_one("first_sample", timestamp, 42.0)
-        .map_or(0, |answer| answer.status)
+        .map_or(0, |response| response.status)
         != 204
     {
         anyhow::ensure!(
@@ -54,8 +54,8 @@ fn first_sample() -> anyhow::Result<(Duration, Duration)> {
     let accepted = started.elapsed();
     let mut api = server.api();
     loop {
-        let answer = api.instant("first_sample", timestamp)?;
-        if let Some(series) = answer.series.first() {
+        let response = api.instant("first_sample", timestamp)?;
+        if let Some(series) = response.series.first() {
             assert_eq!(series.samples, [(timestamp, 42.0)]);
             return Ok((accepted, started.elapsed()));
         }
@@ -64,7 +64,7 @@ fn first_sample() -> anyhow::Result<(Duration, Duration)> {
 }
 
 #[test]
-fn an_idle_server_is_small() -> anyhow::Result<()> {
+fn idle_server_uses_at_most_60_mib() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let server = Launch::narthex(dir.path())?.start()?;
     thread::sleep(Duration::from_secs(2));
@@ -75,7 +75,7 @@ fn an_idle_server_is_small() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_banner_holds_the_block_to_paste() -> anyhow::Result<()> {
+fn banner_shows_remote_write_config_and_data_dir() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let server = Launch::narthex(dir.path())?.start()?;
     let log = server.log();
@@ -97,7 +97,7 @@ fn the_banner_holds_the_block_to_paste() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_second_process_on_the_same_data_is_refused() -> anyhow::Result<()> {
+fn second_process_on_the_same_data_dir_fails() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let first = Launch::narthex(dir.path())?;
     let mut running = first.start()?;
@@ -120,7 +120,7 @@ fn a_second_process_on_the_same_data_is_refused() -> anyhow::Result<()> {
 }
 
 #[test]
-fn sigterm_ends_it_in_time_and_in_peace() -> anyhow::Result<()> {
+fn sigterm_exits_cleanly_and_keeps_samples() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?;
     let server = launch.start()?;
@@ -128,17 +128,17 @@ fn sigterm_ends_it_in_time_and_in_peace() -> anyhow::Result<()> {
     let mut probe = server.probe();
     assert_eq!(probe.push_one("kept", timestamp, 7.0)?.status, 204);
     let (log, started) = (server.launch().log.clone(), Instant::now());
-    // The probe's connection is still open and idle; it must not hold the server up.
+    // The probe's idle connection is still open and must not delay shutdown.
     let status = server.terminate(STOP_TIMEOUT)?;
     println!("ended {:?} after SIGTERM", started.elapsed());
     assert!(status.success(), "{status}:\n{}", std::fs::read_to_string(log)?);
-    let answer = launch.start()?.api().instant("kept", timestamp)?;
-    assert_eq!(answer.series.len(), 1, "the sample did not outlive a stop in peace");
+    let response = launch.start()?.api().instant("kept", timestamp)?;
+    assert_eq!(response.series.len(), 1, "the sample did not outlive a stop in peace");
     Ok(())
 }
 
 #[test]
-fn probes_get_their_answers() -> anyhow::Result<()> {
+fn health_metrics_and_write_endpoints_respond_to_get() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let server = Launch::narthex(dir.path())?.start()?;
     let mut client = Client::new(&server.launch().url, &[], Duration::from_secs(5));

@@ -4,11 +4,13 @@
 use crate::equivalence::deployment::{Deployment, client, cut, eventually, grpc};
 use anyhow::{Result, ensure};
 use loadtest::{
-    api::seconds,
-    clock::now_ms,
-    http::{Response, form},
-    process::{Launch, PROMETHEUS, Server, free_port, installed},
-    wire::AnySeries,
+    harness::{
+        api::seconds,
+        clock::now_ms,
+        http::{Response, form},
+        process::{Launch, PROMETHEUS, Server, free_port, installed},
+    },
+    workload::wire::AnySeries,
 };
 use model::{matcher::Matcher, select::SelectRequest, tenant::Tenant, time::TimeRange};
 use serde_json::Value;
@@ -287,9 +289,9 @@ fn a_query_over_several_tenants_needs_access_to_each() -> Result<()> {
         &[("__name__", "m_total")],
         &[(graph.start + 40 * MINUTE, 1.0)],
     )];
-    let body = loadtest::probe::compress(&loadtest::wire::encode_v1(&series));
+    let body = loadtest::harness::probe::compress(&loadtest::workload::wire::encode_v1(&series));
     for (tenants, status) in [("a", 204), ("b", 204), ("a|b", 400)] {
-        let headers = headers("both", tenants) + loadtest::wire::Protocol::V1.headers();
+        let headers = headers("both", tenants) + loadtest::workload::wire::Protocol::V1.headers();
         ensure!(node.probe().send(&headers, &body)?.status == status);
     }
     for server in [&node, &frontend] {

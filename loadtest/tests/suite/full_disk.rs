@@ -1,15 +1,19 @@
-//! A server whose disk is full says 503 and goes on answering queries, takes writes again by itself when there is room,
-//! and has lost nothing that it acknowledged.
+//! With a full disk, the server returns 503 for writes and keeps serving queries. It resumes writes when space is freed
+//! and loses no acknowledged sample.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 use anyhow::Context;
 use loadtest::{
-    clock::{now_ms, run_name},
-    ledger::{Ledger, LedgerWorkload, METRIC, Run},
-    outcome::Outcome,
-    process::{Launch, Server},
-    verify::verify,
-    write::{Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, METRIC, Run},
+        outcome::Outcome,
+        verify::verify,
+        write::{Plan, last_scrapes_start, write},
+    },
+    harness::{
+        clock::{now_ms, run_name},
+        process::{Launch, Server},
+    },
 };
 use std::{
     fs::OpenOptions,
@@ -21,14 +25,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Room that the ballast leaves to the server before the load begins.
+/// Free space that the ballast file leaves before the load starts.
 const ROOM_BYTES: u64 = 3 << 20;
 
-/// A small file system in memory, unmounted when dropped.
+/// A small tmpfs, unmounted when dropped.
 struct Mount(PathBuf);
 
 impl Mount {
-    /// `None` when this user may not mount.
+    /// Mounts the file system. Returns `None` if mounting is not permitted.
     fn new(at: PathBuf, size: &str) -> anyhow::Result<Option<Self>> {
         std::fs::create_dir(&at)?;
         let output = Command::new("mount")
@@ -57,7 +61,7 @@ impl Drop for Mount {
 }
 
 #[test]
-fn a_full_disk_is_survived() -> anyhow::Result<()> {
+fn full_disk_returns_503_and_recovers_without_loss() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let Some(mount) = Mount::new(dir.path().join("disk"), "48m")? else {
         return Ok(());
@@ -99,10 +103,10 @@ fn a_full_disk_is_survived() -> anyhow::Result<()> {
                 ended.fetch_add(samples, Ordering::Relaxed);
             })
         });
-        let story = fill_hold_and_free(&mut server, &ballast, ended);
+        let scenario = fill_hold_and_free(&mut server, &ballast, ended);
         stop.store(true, Ordering::Relaxed);
         let outcome = writer.join().expect("the writer does not panic");
-        story?;
+        scenario?;
         outcome
     })?;
     assert_eq!(outcome.refused, 0, "refused: {:?}", outcome.first_refusal);
@@ -123,25 +127,25 @@ fn a_full_disk_is_survived() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The story, told while the load goes on.
+/// Under load, waits for the disk to fill, keeps it full for a while, then frees space and waits for writes to resume.
 fn fill_hold_and_free(server: &mut Server, ballast: &Path, ended: &AtomicU64) -> anyhow::Result<()> {
     let mut probe = server.probe();
-    let push = |probe: &mut loadtest::probe::Probe| probe.push_one("full_disk_probe", now_ms(), 1.0);
+    let push = |probe: &mut loadtest::harness::probe::Probe| probe.push_one("full_disk_probe", now_ms(), 1.0);
     let mut waited = wait_for(server, "503 on a full disk", Duration::from_secs(60), || {
-        let answer = push(&mut probe)?;
-        if answer.status == 503 {
+        let response = push(&mut probe)?;
+        if response.status == 503 {
             assert!(
-                answer.header("retry-after").is_some(),
+                response.header("retry-after").is_some(),
                 "a 503 without Retry-After: {}",
-                answer.text()
+                response.text()
             );
-            println!("while full: {}", answer.text().trim());
+            println!("while full: {}", response.text().trim());
         }
-        Ok(answer.status == 503)
+        Ok(response.status == 503)
     })?;
     println!("full after {waited:?}");
 
-    // Full it stays for a while: the server lives, answers queries, and takes nothing.
+    // While the disk is full, the server must stay alive and serve queries.
     let mut api = server.api();
     let full_until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < full_until {
@@ -150,8 +154,8 @@ fn fill_hold_and_free(server: &mut Server, ballast: &Path, ended: &AtomicU64) ->
             "the server died of a full disk:\n{}",
             server.log_tail()
         );
-        let answer = api.instant(&format!("count(last_over_time({METRIC}[2h]))"), now_ms())?;
-        assert!(!answer.series.is_empty(), "a full disk hides what was stored");
+        let response = api.instant(&format!("count(last_over_time({METRIC}[2h]))"), now_ms())?;
+        assert!(!response.series.is_empty(), "a full disk hides what was stored");
         thread::sleep(Duration::from_millis(200));
     }
     let stored = ended.load(Ordering::Relaxed);

@@ -3,7 +3,7 @@
 
 use crate::interop::fleet::{bucket, eventually};
 use anyhow::{Result, ensure};
-use loadtest::{clock::now_ms, process::Launch};
+use loadtest::harness::{clock::now_ms, process::Launch};
 use std::{fs, process::Command};
 
 #[test]
@@ -15,7 +15,7 @@ fn a_ruler_without_labels_reads_a_quarantined_block_from_the_bucket() -> Result<
     let launch = launch.with(&query).with("--web.enable-admin-api");
     let (ruler, now) = (launch.start()?, now_ms());
     ensure!(ruler.probe().push_one("m", now, 1.0)?.status == 204);
-    let mut cut = Command::new(loadtest::process::narthex_binary()?);
+    let mut cut = Command::new(loadtest::harness::process::narthex_binary()?);
     ensure!(
         cut.args(["tools", "cut", "--server", &launch.url.authority])
             .output()?

@@ -4,10 +4,12 @@
 use crate::interop::fleet::TIMEOUT;
 use anyhow::{Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Client, form},
-    process::{Launch, PROMETHEUS, PROMTOOL, Server, installed, narthex_binary},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        http::{Client, form},
+        process::{Launch, PROMETHEUS, PROMTOOL, Server, installed, narthex_binary},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::json;
 use std::{

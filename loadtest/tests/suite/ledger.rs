@@ -1,14 +1,18 @@
-//! What senders of every habit write is read back sample by sample: both protocol versions, any order, whole catch-ups,
-//! the same samples from two senders at once, and the same again after a restart.
+//! Writes in various ways and verifies every sample: both protocol versions, shuffled order, catch-up batches,
+//! identical samples from two senders at once, and resends after a restart.
 
 use loadtest::{
-    clock::{now_ms, run_name},
-    ledger::{Ledger, LedgerWorkload, Run},
-    outcome::Outcome,
-    process::{Launch, Server},
-    verify::verify,
-    wire::Protocol,
-    write::{Order, Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        outcome::Outcome,
+        verify::verify,
+        write::{Order, Plan, last_scrapes_start, write},
+    },
+    harness::{
+        clock::{now_ms, run_name},
+        process::{Launch, Server},
+    },
+    workload::wire::Protocol,
 };
 use std::{sync::atomic::AtomicBool, thread, time::Duration};
 
@@ -26,7 +30,7 @@ fn plan(server: &Server) -> Plan {
     }
 }
 
-/// Sends a run as the plan says, with everything acknowledged.
+/// Sends a run according to `plan` and asserts that everything is acknowledged.
 fn send(plan: &Plan, ledger: &Ledger) -> anyhow::Result<Outcome> {
     let workload = LedgerWorkload(ledger.run().clone());
     let outcome = write(plan, &workload, ledger, &AtomicBool::new(false), &|_| ())?;
@@ -64,7 +68,7 @@ fn must_hold(server: &Server, ledger: &Ledger, when: &str) -> anyhow::Result<()>
 }
 
 #[test]
-fn every_way_to_send_is_kept_to_the_sample() -> anyhow::Result<()> {
+fn all_samples_are_stored_for_every_protocol_and_order() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?;
     let server = launch.start()?;
@@ -91,10 +95,9 @@ fn every_way_to_send_is_kept_to_the_sample() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Two senders that push the very same samples at once, and a third that repeats all of them after a restart, see
-/// nothing but success, and nothing is doubled.
+/// Two senders push identical samples concurrently, and a third resends them after a restart.
 #[test]
-fn repeated_samples_are_a_success_and_stay_single() -> anyhow::Result<()> {
+fn repeated_samples_succeed_and_are_stored_once() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?;
     let mut server = launch.start()?;
@@ -114,15 +117,15 @@ fn repeated_samples_are_a_success_and_stay_single() -> anyhow::Result<()> {
     must_hold(&server, &ledger, "after a repeat behind a restart")
 }
 
-/// After an outage a sender's backlog arrives behind newer samples of the same series.
+/// After an outage, a sender's backlog arrives after newer samples of the same series.
 #[test]
-fn a_backlog_behind_newer_samples_is_kept() -> anyhow::Result<()> {
+fn backlog_sent_after_newer_samples_is_stored() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?;
     let server = launch.start()?;
     let whole = plan(&server);
     let ledger = ledger(&whole)?;
-    // The run's first half is the backlog; the observer of each half counts scrapes from its own start.
+    // The first half of the run is the backlog. Each half's plan numbers its scrapes from 0.
     let half = SCRAPES / 2;
     let newer = Plan {
         scrapes: half,
@@ -152,7 +155,7 @@ fn a_backlog_behind_newer_samples_is_kept() -> anyhow::Result<()> {
     server.kill()?;
     let server = launch.start()?;
     must_hold(&server, &ledger, "after a crash")?;
-    // Repeated as a whole, as by a sender that lost its notes: success, and nothing is doubled.
+    // Resending everything, like a sender that lost its position, succeeds and creates no duplicates.
     let whole = Plan {
         scrapes: SCRAPES,
         ..older
@@ -161,15 +164,15 @@ fn a_backlog_behind_newer_samples_is_kept() -> anyhow::Result<()> {
     must_hold(&server, &ledger, "after a repeat")
 }
 
-/// Enters what a plan with a later start sends into the ledger of the whole run.
+/// An observer that offsets scrape numbers, to record a plan with a later start in the ledger of the whole run.
 struct Shifted<'a> {
     ledger: &'a Ledger,
     scrapes: u64,
 }
 
 impl Shifted<'_> {
-    fn part<'p>(&self, part: &loadtest::write::Part<'p>) -> loadtest::write::Part<'p> {
-        loadtest::write::Part {
+    fn part<'p>(&self, part: &loadtest::driver::write::Part<'p>) -> loadtest::driver::write::Part<'p> {
+        loadtest::driver::write::Part {
             series: part.series,
             first_scrape: part.first_scrape + self.scrapes,
             scrapes: part.scrapes,
@@ -177,12 +180,12 @@ impl Shifted<'_> {
     }
 }
 
-impl loadtest::write::Observer for Shifted<'_> {
-    fn sending(&self, part: &loadtest::write::Part<'_>) {
+impl loadtest::driver::write::Observer for Shifted<'_> {
+    fn sending(&self, part: &loadtest::driver::write::Part<'_>) {
         self.ledger.sending(&self.part(part));
     }
 
-    fn ended(&self, part: &loadtest::write::Part<'_>, ending: loadtest::write::Ending) {
+    fn ended(&self, part: &loadtest::driver::write::Part<'_>, ending: loadtest::driver::write::Ending) {
         self.ledger.ended(&self.part(part), ending);
     }
 }

@@ -1,7 +1,7 @@
 //! Generates docs/metrics.md from what running processes expose.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     process::{Launch, Server, free_port},
 };

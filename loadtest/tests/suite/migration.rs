@@ -6,7 +6,7 @@ use crate::{
     sidecar::{Prometheus, certificates, column, get},
 };
 use anyhow::Result;
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::{Client, Url},
     probe::Probe,
@@ -22,7 +22,7 @@ const CURL: &str = "/usr/bin/curl";
 
 /// `narthex receive` with Thanos's flags.
 fn receive(dir: &Path, tsdb: &Path) -> Result<Launch> {
-    let mut launch = Launch::thanos_receive(&loadtest::process::narthex_binary()?, dir)?;
+    let mut launch = Launch::thanos_receive(&loadtest::harness::process::narthex_binary()?, dir)?;
     launch.arguments[1] = format!("--tsdb.path={}", tsdb.display());
     Ok(launch)
 }

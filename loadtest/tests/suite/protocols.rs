@@ -5,7 +5,7 @@ mod pushgateway;
 
 use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::{Client, Response, form},
     process::Launch,

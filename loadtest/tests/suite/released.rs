@@ -9,7 +9,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
 use anyhow::{Context, ensure};
-use loadtest::{
+use loadtest::harness::{
     api::Api,
     clock::now_ms,
     process::{Launch, Server, narthex_binary},
@@ -88,7 +88,7 @@ fn launch(dir: &Path, name: &str) -> anyhow::Result<Launch> {
 }
 
 /// The first response that claims to be complete must be the recorded one.
-fn check_answers(release: &Release, server: &Server, setup: &str) -> anyhow::Result<()> {
+fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Result<()> {
     let answers: Value = serde_json::from_str(release.answers)?;
     let time = answers["time"].to_string();
     let parameters = [("query", QUERY), ("time", &time), ("partial_response", "false")];
@@ -149,10 +149,10 @@ fn check_single_node(release: &Release) -> anyhow::Result<()> {
     let dir = unpack(release)?;
     let launch = launch(dir.path(), "one")?;
     let server = launch.start()?;
-    check_answers(release, &server, "one")?;
+    check_results(release, &server, "one")?;
     check_surface(release, &server)?;
     server.kill()?;
-    check_answers(release, &launch.start()?, "one")
+    check_results(release, &launch.start()?, "one")
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn check_ring(release: &Release) -> anyhow::Result<()> {
     }
     for server in &mut servers {
         server.wait_ready(TIMEOUT)?;
-        check_answers(release, server, "ring")?;
+        check_results(release, server, "ring")?;
         let ring = server.api().get("/ring")?.text();
         assert!(
             ring.contains("copies 3") && RING.iter().all(|address| ring.contains(address)),
@@ -217,7 +217,7 @@ fn check_ring(release: &Release) -> anyhow::Result<()> {
     servers.remove(0).kill()?;
     servers
         .iter()
-        .try_for_each(|server| check_answers(release, server, "ring"))
+        .try_for_each(|server| check_results(release, server, "ring"))
 }
 
 #[test]

@@ -3,10 +3,12 @@
 
 use anyhow::{Context, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Client, Response, form},
-    process::{Launch, PROMETHEUS, Server, installed, narthex_binary},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        http::{Client, Response, form},
+        process::{Launch, PROMETHEUS, Server, installed, narthex_binary},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{
@@ -314,7 +316,7 @@ fn the_separate_role_queues_its_output_through_a_kill() -> anyhow::Result<()> {
         // The first querier is down.
         launch.with(&format!(
             "--query=127.0.0.1:{},{}",
-            loadtest::process::free_port().unwrap(),
+            loadtest::harness::process::free_port().unwrap(),
             source.launch().url.authority
         ))
     };

@@ -6,13 +6,15 @@
 //! differences in `docs/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-use crate::differential::chance::Chance;
+use crate::differential::chance::Rng;
 use anyhow::{Context, Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Client, form},
-    process::{Launch, PROMETHEUS, Server, installed},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        http::{Client, form},
+        process::{Launch, PROMETHEUS, Server, installed},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{
@@ -40,7 +42,7 @@ const STEADY: RangeInclusive<i64> = 5..=12;
 const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 const TIMEOUT: Duration = Duration::from_secs(45);
 
-fn expression(chance: &mut Chance, metric: &str) -> String {
+fn expression(rng: &mut Rng, metric: &str) -> String {
     let shapes = [
         "M",
         "sum by (job) (M)",
@@ -52,40 +54,37 @@ fn expression(chance: &mut Chance, metric: &str) -> String {
         "M - on (job) group_left min by (job) (M)",
         "label_replace(M, 'copy', 'x$1', 'job', '(.*)') <= N",
     ];
-    (chance.of(&shapes).replace('N', &(2 + chance.below(5)).to_string())).replace('M', metric)
+    (rng.of(&shapes).replace('N', &(2 + rng.below(5)).to_string())).replace('M', metric)
 }
 
 /// The rule file before and after the reload.
-fn rule_files(chance: &mut Chance) -> [String; 2] {
+fn rule_files(rng: &mut Rng) -> [String; 2] {
     let record = |name: &str, expr: &str| json!({"record": name, "expr": expr});
     let mut files = [Vec::new(), Vec::new()];
     for group in 0..GROUPS {
         let (first, input) = (format!("r{group}_first"), format!("r{group}_state"));
-        let source = chance.of(&["level", "level", "max_over_time(level[4s])"]);
+        let source = rng.of(&["level", "level", "max_over_time(level[4s])"]);
         let mut rules = vec![
             record(&format!("r{group}_slot"), "floor(vector(time() / 2))"),
             json!({"record": first, "expr": source, "labels": {"group": group.to_string()}}),
-            record(&format!("r{group}_chained"), &expression(chance, &first)),
+            record(&format!("r{group}_chained"), &expression(rng, &first)),
             record(&input, "state"),
-            record(&format!("r{group}_late"), &expression(chance, "late")),
+            record(&format!("r{group}_late"), &expression(rng, "late")),
             json!({"alert": format!("Late{group}"), "expr": "last_over_time(late[2s]) >= 0", "for": "4s"}),
         ];
         for number in 0..3 {
-            let metric = chance.of(&["state", &input]);
+            let metric = rng.of(&["state", &input]);
             rules.push(json!({
                 "alert": format!("A{group}_{number}"),
-                "expr": format!("({}) > {} and on () running", expression(chance, metric), chance.below(5)),
-                "for": chance.of(&["0s", "2s", "4s", "8s"]),
-                "keep_firing_for": chance.of(&["0s", "0s", "2s"]),
-                "labels": {"severity": chance.of(&["page", "{{ if gt $value 5.0 }}page{{ else }}ticket{{ end }}"])},
+                "expr": format!("({}) > {} and on () running", expression(rng, metric), rng.below(5)),
+                "for": rng.of(&["0s", "2s", "4s", "8s"]),
+                "keep_firing_for": rng.of(&["0s", "0s", "2s"]),
+                "labels": {"severity": rng.of(&["page", "{{ if gt $value 5.0 }}page{{ else }}ticket{{ end }}"])},
                 "annotations": {"summary": "{{ $labels.job }} is at {{ $value | humanize }}"},
             }));
         }
         for (version, file) in files.iter_mut().enumerate() {
-            let changed = [record(
-                &format!("r{group}_changed{version}"),
-                &expression(chance, "level"),
-            )];
+            let changed = [record(&format!("r{group}_changed{version}"), &expression(rng, "level"))];
             let rules = [&rules[..], &changed[..group % 2]].concat();
             file.push(json!({"name": format!("g{group}"), "interval": "2s", "rules": rules}));
             let rules = [record(&format!("r{group}_renamed"), "running")];
@@ -97,15 +96,15 @@ fn rule_files(chance: &mut Chance) -> [String; 2] {
 
 /// The samples of `metric` in `slots`, which are the same whenever they are asked for.
 fn samples(seed: u64, start: i64, metric: &str, slots: RangeInclusive<i64>) -> Vec<AnySeries> {
-    let mut chance = Chance::new(metric.bytes().fold(seed, |seed, byte| seed * 31 + u64::from(byte)));
+    let mut rng = Rng::new(metric.bytes().fold(seed, |seed, byte| seed * 31 + u64::from(byte)));
     let series = [("a", "0"), ("a", "1"), ("b", "0"), ("b", "1")].map(|(job, instance)| {
         let mut value = 1.0;
         let mut points = Vec::new();
         for slot in 0..SLOTS {
-            let is_steady = metric == "running" || metric == "state" && (STEADY.contains(&slot) || chance.percent(40));
+            let is_steady = metric == "running" || metric == "state" && (STEADY.contains(&slot) || rng.percent(40));
             if !is_steady {
-                let ends = metric != "late" && chance.percent(15);
-                value = if ends { STALE } else { chance.below(10) as f64 };
+                let ends = metric != "late" && rng.percent(15);
+                value = if ends { STALE } else { rng.below(10) as f64 };
             }
             points.extend(slots.contains(&slot).then_some((start + slot * SLOT_MS, value)));
         }
@@ -292,7 +291,7 @@ fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers
 /// Returns false if a server skipped an evaluation for lack of CPU, which shifts its alerts.
 fn run(seed: u64) -> Result<bool> {
     let (dir, runtime) = (tempfile::tempdir()?, tokio::runtime::Runtime::new()?);
-    let ([before, after], rules) = (rule_files(&mut Chance::new(seed)), dir.path().join("rules.yml"));
+    let ([before, after], rules) = (rule_files(&mut Rng::new(seed)), dir.path().join("rules.yml"));
     std::fs::write(&rules, before)?;
     let (address, posted) = alertmanager(&runtime)?;
     let Servers {

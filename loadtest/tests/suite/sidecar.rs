@@ -4,10 +4,12 @@
 use crate::interop::fleet::{Node, TIMEOUT, bucket, eventually};
 use anyhow::{Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Client, form},
-    process::{Launch, PROMETHEUS, PROMTOOL, installed},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        http::{Client, form},
+        process::{Launch, PROMETHEUS, PROMTOOL, installed},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{

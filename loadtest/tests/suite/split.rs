@@ -1,19 +1,21 @@
-//! The whole of it, as a cluster is run: two Prometheus scrape the same target and write to three receivers with three copies, which ship to
-//! S3; a querier answers over the ring and a store gateway. Its answers are those of one Prometheus, over what is in the bucket, what is
-//! in the heads, and the seam between, while the receivers are killed in turn; and an answer is marked as partial exactly when it may be.
+//! Tests a complete split deployment. Two Prometheus servers scrape one target and write to three receivers with three
+//! replicas, which upload to S3; a querier reads from the ring and a store gateway.
+//!
+//! Results must match one Prometheus for data in the bucket, in the heads and across the boundary, while the receivers
+//! are killed in turn. A response is marked as partial exactly when it may be incomplete.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
 use crate::end_to_end::{compare, queries, scene};
 
 use anyhow::{Context, ensure};
-use compare::{Question, Wanted, ask_all, disagreements};
-use loadtest::{
-    api::Answer,
+use compare::{Expected, QueryCase, disagreements, query_all};
+use loadtest::harness::{
+    api::QueryResult,
     clock::now_ms,
     process::{Launch, NODE_EXPORTER, PROMETHEUS, Server, installed},
     s3::{self, Bucket},
 };
-use scene::{Scrapes, ensure_wanted, folder, start_prometheus, wait_for_samples};
+use scene::{Scrapes, ensure_expected, folder, start_prometheus, wait_for_samples};
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -23,81 +25,81 @@ use std::{
 
 /// How long samples are collected before the cut, and again after it.
 const COLLECT: Duration = Duration::from_secs(30);
-/// Range queries go from so long before the last evaluation time up to it.
+/// Length of range queries, which end at the evaluation time.
 const RANGE_MS: i64 = 10_000;
-/// The longest look back of a question: its range and the widest window in it.
+/// The furthest that a query looks back: `RANGE_MS` plus its longest range selector.
 const REACH_MS: i64 = 24_000;
-/// Longest wait for anything.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for the querier to rediscover its sources.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Everything that runs.
-struct World {
+/// All processes of the deployment.
+struct Deployment {
     receivers: Vec<(Launch, Option<Server>)>,
     store: Option<Server>,
     querier: Server,
-    /// The pair; the first one speaks where both have samples.
+    /// The Prometheus HA pair. Deduplication prefers the first where both have samples.
     pair: [Server; 2],
     _exporter: Server,
     bucket: Bucket,
 }
 
 #[test]
-fn a_pair_of_prometheus_is_answered_for_as_one() -> anyhow::Result<()> {
+fn ha_pair_through_split_cluster_matches_one_prometheus() -> anyhow::Result<()> {
     if !installed("a pair of Prometheus before a ring", &[PROMETHEUS, NODE_EXPORTER]) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let mut world = World::start(dir.path())?;
-    println!("the bucket is {}", world.bucket.name);
+    let mut deployment = Deployment::start(dir.path())?;
+    println!("the bucket is {}", deployment.bucket.name);
     let begun = now_ms();
     thread::sleep(COLLECT);
-    let in_bucket = world.quiet_moment(begun)?;
-    world.wait_for_samples(in_bucket)?;
-    let before = world.check("before the cut", in_bucket)?;
-    let by_replica = world.ask_by_replica(in_bucket)?;
+    let in_bucket = deployment.evaluation_time(begun)?;
+    deployment.wait_for_samples(in_bucket)?;
+    let before = deployment.check("before the cut", in_bucket)?;
+    let by_replica = deployment.query_by_replica(in_bucket)?;
 
-    world.cut()?;
+    deployment.cut()?;
     let cut_at = now_ms();
     thread::sleep(COLLECT);
-    let on_seam = world.quiet_moment(cut_at - RANGE_MS)?;
-    world.wait_for_samples(on_seam)?;
-    world.check("over the seam", on_seam)?;
-    let after = world.check("from bucket and heads", in_bucket)?;
+    let on_seam = deployment.evaluation_time(cut_at - RANGE_MS)?;
+    deployment.wait_for_samples(on_seam)?;
+    deployment.check("over the seam", on_seam)?;
+    let after = deployment.check("from bucket and heads", in_bucket)?;
     assert_eq!(before, after, "as many questions were asked");
 
-    // Each receiver in turn: two of three have everything.
+    // Kill each receiver in turn; the other two have all data.
     for number in 0..3 {
-        world.kill(number)?;
-        let questions = world.check(&format!("without receiver {number}"), on_seam)?;
-        assert!(questions > 40, "only {questions} questions");
-        world.restart(number)?;
-        world.settle(on_seam)?;
+        deployment.kill(number)?;
+        let cases = deployment.check(&format!("without receiver {number}"), on_seam)?;
+        assert!(cases > 40, "only {cases} questions");
+        deployment.restart(number)?;
+        deployment.settle(on_seam)?;
     }
-    world.raw_samples_are_all_there(begun + 5_000, on_seam)?;
+    deployment.raw_samples_are_all_there(begun + 5_000, on_seam)?;
 
-    // With two gone, or without the store, something may be missing, and the answer says so.
-    world.kill(0)?;
-    world.kill(1)?;
-    world.assert_marked("two receivers are gone", on_seam)?;
-    world.restart(0)?;
-    world.restart(1)?;
-    world.settle(on_seam)?;
-    world.store = None;
-    world.assert_marked("the store is gone", on_seam)?;
+    // With two receivers or the store down, results may be incomplete and must be marked.
+    deployment.kill(0)?;
+    deployment.kill(1)?;
+    deployment.assert_marked("two receivers are gone", on_seam)?;
+    deployment.restart(0)?;
+    deployment.restart(1)?;
+    deployment.settle(on_seam)?;
+    deployment.store = None;
+    deployment.assert_marked("the store is gone", on_seam)?;
 
     // A new process with an empty head has only the bucket.
-    world.receivers.clear();
+    deployment.receivers.clear();
     let alone = Launch::narthex(&folder(dir.path(), "alone")?)?.with("--query.replica-label=replica");
-    world.querier = alone
-        .with(&format!("--objstore.config={}", world.bucket.document))
+    deployment.querier = alone
+        .with(&format!("--objstore.config={}", deployment.bucket.document))
         .start()?;
-    world.settle(in_bucket)?;
-    world.check("from the bucket alone", in_bucket)?;
-    assert_eq!(world.ask_by_replica(in_bucket)?, by_replica);
+    deployment.settle(in_bucket)?;
+    deployment.check("from the bucket alone", in_bucket)?;
+    assert_eq!(deployment.query_by_replica(in_bucket)?, by_replica);
     Ok(())
 }
 
-/// Narthex with a role; gives where it is reached over gRPC as well.
+/// Returns the launch settings for Narthex in a role, and its gRPC address.
 fn narthex(dir: &Path, name: &str, role: &str) -> anyhow::Result<(Launch, String)> {
     let mut launch = Launch::narthex(&folder(dir, name)?)?;
     launch.name = name.to_owned();
@@ -110,7 +112,7 @@ fn narthex(dir: &Path, name: &str, role: &str) -> anyhow::Result<(Launch, String
     Ok((launch, address))
 }
 
-impl World {
+impl Deployment {
     fn start(dir: &Path) -> anyhow::Result<Self> {
         let bucket = s3::any(&folder(dir, "s3")?)?;
         let objstore = format!("--objstore.config={}", bucket.document);
@@ -133,7 +135,7 @@ impl World {
             receivers.push((launch, Some(server)));
         }
         let (store, store_address) = narthex(dir, "store", "store")?;
-        // With a filter of its own, the receivers cannot replace it.
+        // The time filter keeps the receivers' own gateways from substituting for this store.
         let store = store.with("--store.min-time=2000-01-01T00:00:00Z");
         let store = store.with(&objstore).with("--store.sync-interval=1s").start()?;
         let (querier, _) = narthex(dir, "query", "query")?;
@@ -173,65 +175,66 @@ impl World {
         Ok(())
     }
 
-    /// Waits until the querier has found everybody again. One that is missing is not told, so there is time for it to be found.
+    /// Waits until the querier has rediscovered all sources. An undiscovered source causes no warning, hence the fixed
+    /// delay.
     fn settle(&self, at: i64) -> anyhow::Result<()> {
         thread::sleep(Duration::from_secs(3));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let answer = self.ask("count(up)", at)?;
-            if answer.warnings.is_empty() {
+            let result = self.instant("count(up)", at)?;
+            if result.warnings.is_empty() {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "answers stay marked: {:?}", answer.warnings);
+            ensure!(Instant::now() < deadline, "answers stay marked: {:?}", result.warnings);
             thread::sleep(Duration::from_millis(200));
         }
     }
 
-    /// Every receiver ships what it has.
+    /// Makes every receiver cut and upload its head.
     fn cut(&mut self) -> anyhow::Result<()> {
         for (launch, server) in &self.receivers {
             let mut api = server.as_ref().context("the receiver runs")?.api();
-            let answer: (serde_json::Value, _) = api.call("/api/v1/admin/cut", &[])?;
-            let blocks = answer.0["blocks"].as_array().map_or(0, Vec::len);
-            ensure!(blocks > 0, "{} cut nothing: {}", launch.name, answer.0);
+            let result: (serde_json::Value, _) = api.call("/api/v1/admin/cut", &[])?;
+            let blocks = result.0["blocks"].as_array().map_or(0, Vec::len);
+            ensure!(blocks > 0, "{} cut nothing: {}", launch.name, result.0);
         }
         Ok(())
     }
 
-    fn ask(&self, query: &str, at: i64) -> anyhow::Result<Answer> {
+    fn instant(&self, query: &str, at: i64) -> anyhow::Result<QueryResult> {
         self.querier.api().instant(query, at)
     }
 
-    /// Asks the querier and the pair's first; gives how many questions agreed.
-    fn check(&self, story: &str, at: i64) -> anyhow::Result<usize> {
-        let questions = questions(at);
-        let expected = ask_all(&mut self.pair[0].api(), &questions);
-        let got = ask_all(&mut self.querier.api(), &questions);
-        ensure_wanted(&questions, &expected).with_context(|| story.to_owned())?;
-        let told = disagreements(&questions, ("Prometheus", &expected), ("the querier", &got));
+    /// Checks that the querier agrees with the first Prometheus. Returns the number of queries.
+    fn check(&self, scenario: &str, at: i64) -> anyhow::Result<usize> {
+        let cases = cases(at);
+        let expected = query_all(&mut self.pair[0].api(), &cases);
+        let got = query_all(&mut self.querier.api(), &cases);
+        ensure_expected(&cases, &expected).with_context(|| scenario.to_owned())?;
+        let differences = disagreements(&cases, ("Prometheus", &expected), ("the querier", &got));
         ensure!(
-            told.is_empty(),
-            "{story}: {} of {}: {told:#?}",
-            told.len(),
-            questions.len()
+            differences.is_empty(),
+            "{scenario}: {} of {}: {differences:#?}",
+            differences.len(),
+            cases.len()
         );
-        for (question, reply) in questions.iter().zip(&got) {
-            // What the language warns of has nothing to do with what is missing.
+        for (case, reply) in cases.iter().zip(&got) {
+            // PromQL annotations are unrelated to missing data.
             let of_sources = |warning: &&String| !warning.starts_with("PromQL");
-            let warnings = reply.iter().flat_map(|answer| &answer.warnings);
+            let warnings = reply.iter().flat_map(|result| &result.warnings);
             let warnings: Vec<&String> = warnings.filter(of_sources).collect();
             ensure!(
                 warnings.is_empty(),
-                "{story}: {question} is marked: {warnings:?}\n{}",
+                "{scenario}: {case} is marked: {warnings:?}\n{}",
                 self.querier.log_tail()
             );
         }
-        println!("{story}: {} questions agree", questions.len());
-        Ok(questions.len())
+        println!("{scenario}: {} questions agree", cases.len());
+        Ok(cases.len())
     }
 
     /// Results of selectors on `replica`, each checked against the Prometheus that it selects.
-    fn ask_by_replica(&self, at: i64) -> anyhow::Result<Vec<Answer>> {
+    fn query_by_replica(&self, at: i64) -> anyhow::Result<Vec<QueryResult>> {
         let mut results = Vec::new();
         for (matcher, number) in [
             ("replica=\"0\"", 0),
@@ -240,7 +243,7 @@ impl World {
         ] {
             let query = |matcher: &str| format!("node_time_seconds{{{matcher}}}[10s]");
             let (result, expected) = (
-                self.ask(&query(matcher), at)?,
+                self.instant(&query(matcher), at)?,
                 self.pair[number].api().instant(&query(""), at)?,
             );
             ensure!(
@@ -252,10 +255,10 @@ impl World {
         Ok(results)
     }
 
-    /// An answer that may lack something is marked, and refused to who wants it whole.
-    fn assert_marked(&self, story: &str, at: i64) -> anyhow::Result<()> {
-        let answer = self.ask("count(up)", at)?;
-        ensure!(!answer.warnings.is_empty(), "{story}, and the answer is not marked");
+    /// Checks that a partial response has a warning, and fails with `partial_response=false`.
+    fn assert_marked(&self, scenario: &str, at: i64) -> anyhow::Result<()> {
+        let result = self.instant("count(up)", at)?;
+        ensure!(!result.warnings.is_empty(), "{scenario}, and the answer is not marked");
         let strict = self
             .querier
             .api()
@@ -263,13 +266,13 @@ impl World {
             .instant("count(up)", at);
         ensure!(
             strict.is_err(),
-            "{story}, and a strict question is answered: {strict:?}"
+            "{scenario}, and a strict question is answered: {strict:?}"
         );
-        println!("{story}: {:?}", answer.warnings);
+        println!("{scenario}: {:?}", result.warnings);
         Ok(())
     }
 
-    /// Every sample that each Prometheus stored is found under its replica label, once.
+    /// Checks that every sample of each Prometheus is stored exactly once under its replica label.
     fn raw_samples_are_all_there(&self, from: i64, to: i64) -> anyhow::Result<()> {
         let query = format!("{{__name__=~\"node_.*|up\"}}[{}ms]", to - from);
         let mut api = self.querier.api().with("dedup", "false");
@@ -297,14 +300,15 @@ impl World {
         Ok(())
     }
 
-    /// An evaluation time some seconds ago that is clear of the samples of both, with no scrape missed in the reach of a question.
-    fn quiet_moment(&self, not_before: i64) -> anyhow::Result<i64> {
+    /// Returns a recent evaluation time that is off both replicas' sample times and has no missed scrape within
+    /// `REACH_MS`.
+    fn evaluation_time(&self, not_before: i64) -> anyhow::Result<i64> {
         let now = now_ms();
         let scrapes = |server: &Server| -> anyhow::Result<Vec<i64>> {
-            let answer = server
+            let result = server
                 .api()
                 .instant(&format!("up{{job=\"node\"}}[{}ms]", now - not_before), now)?;
-            let samples = answer.series.into_iter().flat_map(|series| series.samples);
+            let samples = result.series.into_iter().flat_map(|series| series.samples);
             Ok(samples.map(|(at, _)| at).collect())
         };
         let (first, second) = (scrapes(&self.pair[0])?, scrapes(&self.pair[1])?);
@@ -334,24 +338,25 @@ impl World {
     }
 }
 
-fn by_labels(answer: Answer) -> BTreeMap<loadtest::api::Labels, Vec<(i64, f64)>> {
-    answer
+fn by_labels(result: QueryResult) -> BTreeMap<loadtest::harness::api::Labels, Vec<(i64, f64)>> {
+    result
         .series
         .into_iter()
         .map(|series| (series.labels, series.samples))
         .collect()
 }
 
-/// Questions about the exporter, whose series all come from the same scrapes, and those that have no answer.
-fn questions(at: i64) -> Vec<Question> {
+/// Returns the queries on node exporter metrics, which all come from the same scrapes, plus the empty and invalid
+/// queries.
+fn cases(at: i64) -> Vec<QueryCase> {
     let others = ["prometheus", "go_", "process_", "up", "scrape_", "offset", "{{at}}"];
     let about_node = |query: &&&str| query.contains("node_") && !others.iter().any(|other| query.contains(other));
-    let answered = queries::QUERIES
+    let non_empty = queries::QUERIES
         .iter()
         .filter(about_node)
-        .map(|query| (query, Wanted::Something));
-    let nothing = queries::EMPTY_QUERIES.iter().map(|query| (query, Wanted::Nothing));
-    let refused = queries::REFUSED_QUERIES.iter().map(|query| (query, Wanted::Refusal));
-    let all = answered.chain(nothing).chain(refused);
-    scene::questions(all.map(|(query, wanted)| ((*query).to_owned(), wanted)), at, RANGE_MS)
+        .map(|query| (query, Expected::Something));
+    let nothing = queries::EMPTY_QUERIES.iter().map(|query| (query, Expected::Nothing));
+    let refused = queries::REFUSED_QUERIES.iter().map(|query| (query, Expected::Refusal));
+    let all = non_empty.chain(nothing).chain(refused);
+    scene::cases(all.map(|(query, wanted)| ((*query).to_owned(), wanted)), at, RANGE_MS)
 }

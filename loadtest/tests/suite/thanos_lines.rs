@@ -7,11 +7,13 @@ use crate::interop::{
 };
 use anyhow::{Context as _, Result, ensure};
 use loadtest::{
-    api::seconds,
-    clock::now_ms,
-    probe::{Probe, compress},
-    process::narthex_binary,
-    wire::Protocol,
+    harness::{
+        api::seconds,
+        clock::now_ms,
+        probe::{Probe, compress},
+        process::narthex_binary,
+    },
+    workload::wire::Protocol,
 };
 use model::{
     label::Labels,

@@ -42,10 +42,10 @@ impl Log {
         }
         self.next.0 += 1;
         // An unchanged value takes only the tag byte.
-        let behind = change.trailing_zeros().min(63) / 8;
-        let bytes = change >> (8 * behind);
+        let trailing = change.trailing_zeros().min(63) / 8;
+        let bytes = change >> (8 * trailing);
         let len = (71 - bytes.leading_zeros()) / 8;
-        self.record.push((behind << 4 | len) as u8);
+        self.record.push((trailing << 4 | len) as u8);
         let end = self.record.len() + len as usize;
         self.record.extend_from_slice(&bytes.to_le_bytes());
         self.record.truncate(end);

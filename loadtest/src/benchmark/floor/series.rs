@@ -36,9 +36,9 @@ impl Table {
     /// Stores all samples of a request. Returns `None` if the message is malformed.
     pub(super) fn take(&mut self, mut message: &[u8], log: &mut Log) -> Option<()> {
         while let Some((&SERIES, rest)) = message.split_first() {
-            let (series, behind) = prefixed(rest)?;
+            let (series, remaining) = prefixed(rest)?;
             self.series(series, log)?;
-            message = behind;
+            message = remaining;
         }
         message.is_empty().then_some(())
     }
@@ -51,11 +51,11 @@ impl Table {
         self.next = number + 1;
         let series = &mut self.series[number as usize];
         while let Some((&SAMPLE, rest)) = samples.split_first() {
-            let (sample, behind) = prefixed(rest)?;
+            let (sample, remaining) = prefixed(rest)?;
             let (at, bits) = read_sample(sample)?;
             log.push(number, at, bits ^ series.bits);
             series.append(at, bits, &mut self.sealed);
-            samples = behind;
+            samples = remaining;
         }
         samples.is_empty().then_some(())
     }

@@ -10,15 +10,15 @@ use std::{
 };
 
 /// Buffers left by earlier runs. Each one's length is the most bytes it ever held.
-static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
-fn spare() -> MutexGuard<'static, Vec<Vec<u8>>> {
-    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+fn pool() -> MutexGuard<'static, Vec<Vec<u8>>> {
+    POOL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the total size of the pooled buffers.
-pub(super) fn spare_bytes() -> u64 {
-    spare().iter().map(|bytes| bytes.len() as u64).sum()
+pub(super) fn pooled_bytes() -> u64 {
+    pool().iter().map(|bytes| bytes.len() as u64).sum()
 }
 
 /// The concatenated request bodies of one connection.
@@ -31,30 +31,30 @@ pub(super) struct Bodies {
 impl Bodies {
     /// Returns an empty list backed by the largest pooled buffer.
     pub(super) fn new() -> Self {
-        let mut spare = spare();
-        spare.sort_by_key(Vec::len);
+        let mut pool = pool();
+        pool.sort_by_key(Vec::len);
         Self {
-            bytes: spare.pop().unwrap_or_default(),
+            bytes: pool.pop().unwrap_or_default(),
             end: 0,
         }
     }
 
     /// Appends a body and returns its byte range.
     pub(super) fn add(&mut self, body: &[u8]) -> Range<usize> {
-        let place = self.end..self.end + body.len();
-        self.end = place.end;
+        let range = self.end..self.end + body.len();
+        self.end = range.end;
         self.bytes.resize(self.bytes.len().max(self.end), 0);
-        self.bytes[place.clone()].copy_from_slice(body);
-        place
+        self.bytes[range.clone()].copy_from_slice(body);
+        range
     }
 
-    pub(super) fn get(&self, place: Range<usize>) -> &[u8] {
-        &self.bytes[place]
+    pub(super) fn get(&self, range: Range<usize>) -> &[u8] {
+        &self.bytes[range]
     }
 }
 
 impl Drop for Bodies {
     fn drop(&mut self) {
-        spare().push(std::mem::take(&mut self.bytes));
+        pool().push(std::mem::take(&mut self.bytes));
     }
 }

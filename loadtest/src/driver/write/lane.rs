@@ -23,7 +23,7 @@ use std::{
 };
 
 /// One connection with its share of the series.
-pub(super) struct Lane<'a, W> {
+pub(super) struct Connection<'a, W> {
     plan: &'a Plan,
     workload: &'a W,
     observer: &'a dyn Observer,
@@ -41,12 +41,12 @@ pub(super) struct Lane<'a, W> {
     encoder: snap::raw::Encoder,
     compressed: Vec<u8>,
     /// The prebuilt requests, if any.
-    made: Option<(Vec<Made>, Bodies)>,
+    built: Option<(Vec<Request>, Bodies)>,
     tally: Tally,
 }
 
 /// The metadata of a request that is ready to send.
-struct Made {
+struct Request {
     /// The body's byte range in `Bodies`, if prebuilt.
     body: Range<usize>,
     message_bytes: u64,
@@ -58,7 +58,7 @@ struct Made {
     regular: bool,
 }
 
-impl Made {
+impl Request {
     fn part(&self) -> Part<'_> {
         Part {
             series: &self.series,
@@ -69,7 +69,7 @@ impl Made {
 }
 
 /// A reusable request body, with its series and the sum of their generations when it was built.
-struct Ready {
+struct CachedBody {
     series: Arc<[usize]>,
     body: Body,
     template: Option<Template>,
@@ -101,7 +101,7 @@ impl<W: Workload> Samples<'_, W> {
     }
 }
 
-impl<'a, W: Workload> Lane<'a, W> {
+impl<'a, W: Workload> Connection<'a, W> {
     pub(super) fn new(
         plan: &'a Plan,
         workload: &'a W,
@@ -135,7 +135,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             client: Client::new(&plan.url, &plan.headers, plan.timeout),
             encoder: snap::raw::Encoder::new(),
             compressed: Vec::new(),
-            made: None,
+            built: None,
             tally: Tally::new(),
         }
     }
@@ -146,17 +146,17 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     pub(super) fn make_ahead(&mut self) {
-        self.made = Some((Vec::new(), Bodies::new()));
-        self.walk();
+        self.built = Some((Vec::new(), Bodies::new()));
+        self.build_requests();
     }
 
     pub(super) fn run(mut self, started: Instant) -> Tally {
         self.started = started;
-        let Some((made, bodies)) = self.made.take() else {
-            self.walk();
+        let Some((built, bodies)) = self.built.take() else {
+            self.build_requests();
             return self.tally;
         };
-        for request in made {
+        for request in built {
             if !self.send(bodies.get(request.body.clone()), &request) {
                 break;
             }
@@ -165,9 +165,9 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     /// Builds all requests in order, and sends or stores each.
-    fn walk(&mut self) {
+    fn build_requests(&mut self) {
         let mut members: Vec<u32> = (0..self.series.len() as u32).collect();
-        let mut ready: Vec<Ready> = Vec::new();
+        let mut ready: Vec<CachedBody> = Vec::new();
         let mut batches = self.batches(&members);
         for first_scrape in (0..self.plan.scrapes).step_by(self.plan.samples_each) {
             let scrapes = (self.plan.samples_each as u64).min(self.plan.scrapes - first_scrape);
@@ -217,22 +217,22 @@ impl<'a, W: Workload> Lane<'a, W> {
         number: usize,
         first_scrape: u64,
         scrapes: u64,
-        ready: &mut Vec<Ready>,
+        ready: &mut Vec<CachedBody>,
     ) -> bool {
         let generations = self.generations(members, first_scrape);
         if ready.get(number).is_none_or(|ready| ready.generations != generations) {
             let body = self.body(members, first_scrape, scrapes as usize, generations);
             let patched = self.plan.snappy == Snappy::Patched;
             let template = patched.then(|| Template::new(&body));
-            let made = Ready {
+            let built = CachedBody {
                 series: self.numbers(members),
                 body,
                 template,
                 generations,
             };
             match ready.get_mut(number) {
-                Some(old) => *old = made,
-                None => ready.push(made),
+                Some(old) => *old = built,
+                None => ready.push(built),
             }
         }
         self.deliver(&mut ready[number], first_scrape, scrapes, true)
@@ -257,7 +257,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             for range in self.batches(&members) {
                 let members = &members[range];
                 let generations = self.generations(members, old);
-                let mut ready = Ready {
+                let mut ready = CachedBody {
                     series: self.numbers(members),
                     body: self.body(members, old, 1, generations),
                     template: None,
@@ -292,12 +292,12 @@ impl<'a, W: Workload> Lane<'a, W> {
     }
 
     /// Fills in a request's samples, then sends or stores it. Returns `false` if the run is stopped.
-    fn deliver(&mut self, ready: &mut Ready, first_scrape: u64, scrapes: u64, regular: bool) -> bool {
+    fn deliver(&mut self, ready: &mut CachedBody, first_scrape: u64, scrapes: u64, regular: bool) -> bool {
         // Unless prebuilding, do not build the request before it is due.
-        if self.made.is_none() && !self.wait_until(self.due()) {
+        if self.built.is_none() && !self.wait_until(self.due()) {
             return false;
         }
-        let mut request = Made {
+        let mut request = Request {
             body: 0..0,
             message_bytes: ready.body.bytes().len() as u64,
             samples: ready.body.samples() as u64,
@@ -309,16 +309,16 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.fill(ready, &request.part(), if regular { 0 } else { -self.plan.step / 2 });
         let compressed = std::mem::take(&mut self.compressed);
         let body = ready.template.as_ref().map_or(&compressed[..], Template::bytes);
-        let goes_on = match &mut self.made {
-            Some((made, bodies)) => {
+        let keep_going = match &mut self.built {
+            Some((built, bodies)) => {
                 request.body = bodies.add(body);
-                made.push(request);
+                built.push(request);
                 !self.stop.load(Ordering::Relaxed)
             }
             None => self.send(body, &request),
         };
         self.compressed = compressed;
-        goes_on
+        keep_going
     }
 
     /// Returns when the next request is due.
@@ -329,7 +329,7 @@ impl<'a, W: Workload> Lane<'a, W> {
 
     /// Sends a request when it is due and retries until it is acknowledged, rejected or abandoned. Returns `false` if
     /// the run is stopped.
-    fn send(&mut self, body: &[u8], request: &Made) -> bool {
+    fn send(&mut self, body: &[u8], request: &Request) -> bool {
         let due = self.due();
         if !self.wait_until(due) {
             return false;
@@ -341,7 +341,7 @@ impl<'a, W: Workload> Lane<'a, W> {
             self.observer.sending(&request.part());
         }
         let tenant = request.series.first().and_then(|&series| self.workload.tenant(series));
-        let ending = self.attempt_all(body, tenant);
+        let ending = self.post_with_retries(body, tenant);
         if request.regular {
             self.observer.ended(&request.part(), ending);
         }
@@ -351,7 +351,7 @@ impl<'a, W: Workload> Lane<'a, W> {
 
     /// Writes values and timestamps into the body and compresses it, or patches its template. `shift` is added to all
     /// timestamps.
-    fn fill(&mut self, ready: &mut Ready, part: &Part<'_>, shift: i64) {
+    fn fill(&mut self, ready: &mut CachedBody, part: &Part<'_>, shift: i64) {
         let samples = Samples {
             workload: self.workload,
             part,
@@ -371,7 +371,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         self.compressed.truncate(length);
     }
 
-    fn tally_ending(&mut self, ending: Ending, request: &Made, due: Instant) {
+    fn tally_ending(&mut self, ending: Ending, request: &Request, due: Instant) {
         let samples = request.samples;
         match ending {
             Ending::Acknowledged => {
@@ -391,7 +391,7 @@ impl<'a, W: Workload> Lane<'a, W> {
         (self.progress)(samples);
     }
 
-    fn attempt_all(&mut self, body: &[u8], tenant: Option<usize>) -> Ending {
+    fn post_with_retries(&mut self, body: &[u8], tenant: Option<usize>) -> Ending {
         let backoff = Backoff::new(Duration::from_millis(30), self.plan.backoff_max);
         let mut retry = 0;
         let mut always = self.plan.protocol.headers().to_owned();
@@ -403,18 +403,18 @@ impl<'a, W: Workload> Lane<'a, W> {
             if attempt > 0 {
                 headers.push_str(&format!("Retry-Attempt: {attempt}\r\n"));
             }
-            let answer = self.client.post(&self.plan.url.path, &headers, body);
+            let response = self.client.post(&self.plan.url.path, &headers, body);
             let mut wait = backoff.delay(retry);
-            match answer {
-                Ok(answer) if (200..300).contains(&answer.status) => return Ending::Acknowledged,
-                Ok(answer) if answer.status >= 500 || answer.status == 429 => {
-                    self.tally.count_error(answer.status.to_string());
-                    let asked = answer.header("retry-after").and_then(|value| value.parse().ok());
-                    wait = asked.map_or(wait, Duration::from_secs).min(self.plan.backoff_max);
+            match response {
+                Ok(response) if (200..300).contains(&response.status) => return Ending::Acknowledged,
+                Ok(response) if response.status >= 500 || response.status == 429 => {
+                    self.tally.count_error(response.status.to_string());
+                    let retry_after = response.header("retry-after").and_then(|value| value.parse().ok());
+                    wait = retry_after.map_or(wait, Duration::from_secs).min(self.plan.backoff_max);
                 }
-                Ok(answer) => {
-                    self.tally.count_error(answer.status.to_string());
-                    self.tally.first_refusal.get_or_insert_with(|| answer.text());
+                Ok(response) => {
+                    self.tally.count_error(response.status.to_string());
+                    self.tally.first_refusal.get_or_insert_with(|| response.text());
                     return Ending::Refused;
                 }
                 Err(error) => self.tally.count_error(format!("connection: {}", error.kind())),

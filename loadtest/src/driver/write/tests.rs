@@ -41,13 +41,13 @@ fn serve(statuses: Vec<u16>) -> (Url, std::sync::Arc<Mutex<Vec<Vec<u8>>>>) {
                     if status == 0 {
                         return;
                     }
-                    let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\nno");
-                    let answer = if status == 204 {
+                    let response = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\nno");
+                    let response = if status == 204 {
                         "HTTP/1.1 204 X\r\n\r\n".to_owned()
                     } else {
-                        answer
+                        response
                     };
-                    stream.get_mut().write_all(answer.as_bytes()).unwrap();
+                    stream.get_mut().write_all(response.as_bytes()).unwrap();
                 }
             });
         }

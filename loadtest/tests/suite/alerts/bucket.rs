@@ -6,7 +6,7 @@ use super::{
 };
 use crate::history::History;
 use anyhow::{Result, ensure};
-use loadtest::process::{Launch, Server};
+use loadtest::harness::process::{Launch, Server};
 use std::{fs, path::Path, time::Duration};
 
 pub(super) const NO_CACHES: [&str; 3] = [

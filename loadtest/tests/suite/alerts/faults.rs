@@ -3,7 +3,7 @@
 use super::rig::Rig;
 use crate::history::History;
 use anyhow::{Context, Result, ensure};
-use loadtest::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server};
 use std::{
     fs::{self, File},
     io::Write,

@@ -6,7 +6,7 @@ use super::{
     rules::{query_flag, rule_file},
 };
 use anyhow::Result;
-use loadtest::process::{Launch, Server};
+use loadtest::harness::process::{Launch, Server};
 use std::path::Path;
 
 pub(super) fn lost_endpoint(rig: &Rig) -> Result<()> {

@@ -2,11 +2,13 @@
 
 use anyhow::{Context, Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Client, Response, Url},
-    probe::Probe,
-    process::{Launch, Server},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        http::{Client, Response, Url},
+        probe::Probe,
+        process::{Launch, Server},
+    },
+    workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{
@@ -133,8 +135,8 @@ impl Rig {
 
     /// The values of an instant query to the Prometheus.
     pub(super) fn values(&self, query: &str) -> Result<Vec<f64>> {
-        let answer = self.prometheus.api().instant(query, now_ms())?;
-        Ok(answer.series.iter().map(|series| series.samples[0].1).collect())
+        let response = self.prometheus.api().instant(query, now_ms())?;
+        Ok(response.series.iter().map(|series| series.samples[0].1).collect())
     }
 
     /// The alerts in the Prometheus that are pending or firing, or only the latter.

@@ -5,7 +5,7 @@ use super::{
     rig::{Rig, eventually, grpc_flag, post, write},
 };
 use anyhow::{Result, ensure};
-use loadtest::process::{Launch, Server, narthex_binary};
+use loadtest::harness::process::{Launch, Server, narthex_binary};
 use std::process::Command;
 
 /// The founder of a ring with `copies` of each series.

@@ -7,7 +7,7 @@ use super::{
 };
 use anyhow::{Context, Result, ensure};
 use axum::{Router, http::StatusCode};
-use loadtest::process::{Launch, Server, free_port};
+use loadtest::harness::process::{Launch, Server, free_port};
 use std::{
     fs,
     sync::{

@@ -1,8 +1,8 @@
-//! Deleting series and making a snapshot on a real server, as an operator does with curl; a Prometheus is started on the snapshot.
+//! Tests series deletion and snapshots through the admin API of a real server, and starts Prometheus on a snapshot.
 
 use crate::clients::{Fleet, SAMPLES};
 use anyhow::ensure;
-use loadtest::{
+use loadtest::harness::{
     http::{Client, form},
     process::{Launch, PROMETHEUS, Server, installed},
 };
@@ -15,21 +15,21 @@ use std::{path::Path, time::Duration};
 
 const DELETE: &str = "/api/v1/admin/tsdb/delete_series";
 const SNAPSHOT: &str = "/api/v1/admin/tsdb/snapshot";
-const SWITCH: &str = "--web.enable-admin-api";
+const ADMIN_FLAG: &str = "--web.enable-admin-api";
 
 fn client(server: &Server) -> Client {
     Client::new(&server.launch().url, &[], Duration::from_secs(60))
 }
 
 #[test]
-fn without_the_switch_nothing_can_be_deleted() -> anyhow::Result<()> {
+fn admin_api_is_disabled_without_its_flag() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     let mut client = client(&fleet.server);
     for path in [DELETE, SNAPSHOT, "/api/v1/admin/tsdb/clean_tombstones"] {
-        let answer = client.post(&format!("{path}?match[]=up"), "", b"")?;
+        let response = client.post(&format!("{path}?match[]=up"), "", b"")?;
         assert_eq!(
-            (answer.status, answer.text().as_str()),
+            (response.status, response.text().as_str()),
             (
                 500,
                 r#"{"status":"error","errorType":"unavailable","error":"admin APIs disabled"}"#
@@ -42,22 +42,22 @@ fn without_the_switch_nothing_can_be_deleted() -> anyhow::Result<()> {
 }
 
 #[test]
-fn what_was_deleted_is_gone_for_every_reader_and_stays_gone() -> anyhow::Result<()> {
+fn deleted_samples_stay_gone_for_promql_and_remote_read() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let fleet = Fleet::start(dir.path(), &[SWITCH])?;
-    // All of one series, and the later half of another.
-    let later = loadtest::api::seconds(fleet.newest - 300_000);
+    let fleet = Fleet::start(dir.path(), &[ADMIN_FLAG])?;
+    // Delete all of one series and the second half of another.
+    let later = loadtest::harness::api::seconds(fleet.newest - 300_000);
     let mut client = client(&fleet.server);
     for parameters in [
         vec![("match[]", "up{instance=\"a:1\"}")],
         vec![("match[]", "http_requests_total{code=\"500\"}"), ("start", &later)],
     ] {
         let path = format!("{DELETE}?{}", form(&parameters));
-        let answer = client.post(&path, "", b"")?;
-        assert_eq!(answer.status, 204, "{}", answer.text());
+        let response = client.post(&path, "", b"")?;
+        assert_eq!(response.status, 204, "{}", response.text());
     }
-    seen(&fleet, &fleet.server)?;
-    // After a crash as well.
+    check_deleted(&fleet, &fleet.server)?;
+    // The deletion survives a crash.
     let launch = fleet.server.launch().clone();
     let newest = fleet.newest;
     fleet.server.kill()?;
@@ -65,7 +65,7 @@ fn what_was_deleted_is_gone_for_every_reader_and_stays_gone() -> anyhow::Result<
         server: launch.start()?,
         newest,
     };
-    seen(&fleet, &fleet.server)?;
+    check_deleted(&fleet, &fleet.server)?;
     let cleaned = Client::new(&launch.url, &[], Duration::from_secs(60)).send(
         "PUT",
         "/api/v1/admin/tsdb/clean_tombstones",
@@ -73,11 +73,11 @@ fn what_was_deleted_is_gone_for_every_reader_and_stays_gone() -> anyhow::Result<
         b"",
     )?;
     assert_eq!(cleaned.status, 204, "{}", cleaned.text());
-    seen(&fleet, &fleet.server)
+    check_deleted(&fleet, &fleet.server)
 }
 
-/// What is left, by PromQL and by remote read.
-fn seen(fleet: &Fleet, server: &Server) -> anyhow::Result<()> {
+/// Checks through PromQL and remote read that exactly the deleted samples are gone.
+fn check_deleted(fleet: &Fleet, server: &Server) -> anyhow::Result<()> {
     let mut api = server.api();
     let up = api.instant("count_over_time(up[20m])", fleet.newest)?;
     ensure!(up.series.len() == 1, "the deleted series is still there: {up:?}");
@@ -107,7 +107,7 @@ fn seen(fleet: &Fleet, server: &Server) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The instances of `up`, and the time of the last sample of the series that was deleted half, in streamed chunks.
+/// Returns, via streamed remote read, the instances of `up` and the last timestamp of the half-deleted series.
 fn read_remotely(server: &Server, fleet: &Fleet) -> anyhow::Result<(Vec<String>, i64)> {
     let query = |name: &str, value: &str, label: &str, wanted: &str| Query {
         range: TimeRange::new(fleet.newest - 1_200_000, fleet.newest),
@@ -130,10 +130,10 @@ fn read_remotely(server: &Server, fleet: &Fleet) -> anyhow::Result<(Vec<String>,
         accepted: vec![1],
     };
     let headers = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n";
-    let answer = client(server).post("/api/v1/read", headers, &snappy(&request.encode()))?;
-    ensure!(answer.status == 200, "{}", answer.text());
+    let response = client(server).post("/api/v1/read", headers, &snappy(&request.encode()))?;
+    ensure!(response.status == 200, "{}", response.text());
     let (mut instances, mut latest) = (Vec::new(), i64::MIN);
-    let mut rest = &answer.body[..];
+    let mut rest = &response.body[..];
     while let Some(frame) = read_frame(&mut rest, 1 << 20)? {
         let label = |name: &str| {
             frame
@@ -154,10 +154,10 @@ fn read_remotely(server: &Server, fleet: &Fleet) -> anyhow::Result<(Vec<String>,
 #[test]
 fn a_prometheus_starts_on_a_snapshot() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let fleet = Fleet::start(dir.path(), &[SWITCH])?;
-    let answer = client(&fleet.server).post(SNAPSHOT, "", b"")?;
-    ensure!(answer.status == 200, "{}", answer.text());
-    let json: serde_json::Value = serde_json::from_slice(&answer.body)?;
+    let fleet = Fleet::start(dir.path(), &[ADMIN_FLAG])?;
+    let response = client(&fleet.server).post(SNAPSHOT, "", b"")?;
+    ensure!(response.status == 200, "{}", response.text());
+    let json: serde_json::Value = serde_json::from_slice(&response.body)?;
     let name = json["data"]["name"].as_str().unwrap_or_default();
     ensure!(!name.is_empty(), "{json}");
     let snapshot = fleet.server.launch().data.join("snapshots").join(name);
@@ -165,9 +165,9 @@ fn a_prometheus_starts_on_a_snapshot() -> anyhow::Result<()> {
     if !installed("a Prometheus on a snapshot", &[PROMETHEUS]) {
         return Ok(());
     }
-    let place = dir.path().join("prometheus");
-    std::fs::create_dir(&place)?;
-    let prometheus = start_on(&place, &snapshot)?;
+    let home = dir.path().join("prometheus");
+    std::fs::create_dir(&home)?;
+    let prometheus = start_on(&home, &snapshot)?;
     for query in ["up", "http_requests_total", "histogram_count(latency_seconds)"] {
         let theirs = prometheus.api().instant(query, fleet.newest)?;
         let ours = fleet.server.api().instant(query, fleet.newest)?;
@@ -179,8 +179,8 @@ fn a_prometheus_starts_on_a_snapshot() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start_on(place: &Path, data: &Path) -> anyhow::Result<Server> {
-    let mut launch = Launch::prometheus(place, "global: {}\n")?;
+fn start_on(home: &Path, data: &Path) -> anyhow::Result<Server> {
+    let mut launch = Launch::prometheus(home, "global: {}\n")?;
     let own = format!("--storage.tsdb.path={}", launch.data.display());
     for argument in &mut launch.arguments {
         if *argument == own {

@@ -1,34 +1,34 @@
-//! Prometheus servers that scrape `/federate`.
+//! Tests `/federate` with real Prometheus servers.
 
 use crate::clients::{Fleet, remote_read::each_prometheus};
 use anyhow::bail;
-use loadtest::process::Launch;
+use loadtest::harness::process::Launch;
 use std::{
     path::{Path, PathBuf},
     thread::sleep,
     time::Duration,
 };
 
-/// How often it is looked whether the newest samples have been scraped, every 200 ms.
-const LOOKS: usize = 150;
+/// Maximum number of polls, 200 ms apart, for the scraped samples to appear.
+const POLLS_MAX: usize = 150;
 
 #[test]
 fn prometheus_scrapes_newest_samples_of_every_kind() -> anyhow::Result<()> {
     each_prometheus(&[], scraped_by).map(drop)
 }
 
-fn scraped_by(fleet: &Fleet, binary: PathBuf, place: &Path) -> anyhow::Result<()> {
+fn scraped_by(fleet: &Fleet, binary: PathBuf, dir: &Path) -> anyhow::Result<()> {
     let configuration = format!(
         "scrape_configs:\n  - job_name: federation\n    scrape_interval: 1s\n    honor_labels: true\n    metrics_path: /federate\n    \
          params: {{'match[]': ['{{__name__=~\".+\"}}']}}\n    static_configs: [{{targets: ['{}']}}]\n",
         fleet.server.launch().url.authority
     );
-    let mut launch = Launch::prometheus(place, &configuration)?.with("--enable-feature=native-histograms");
+    let mut launch = Launch::prometheus(dir, &configuration)?.with("--enable-feature=native-histograms");
     launch.binary = binary;
     let prometheus = launch.start()?;
     let (mut theirs, mut ours) = (prometheus.api(), fleet.server.api());
     let at = fleet.newest;
-    // Sums, since versions part buckets in different ways.
+    // Compare counts and sums, since versions represent buckets differently.
     for (scraped, original) in [
         ("histogram_count(latency_seconds)", "histogram_count(latency_seconds)"),
         ("histogram_sum(latency_seconds)", "histogram_sum(latency_seconds)"),
@@ -37,7 +37,7 @@ fn scraped_by(fleet: &Fleet, binary: PathBuf, place: &Path) -> anyhow::Result<()
             "sum by (instance, job) (up)",
         ),
         ("http_requests_total", "http_requests_total"),
-        // Prometheus names no other alphabet when it asks for protobuf.
+        // Prometheus does not negotiate UTF-8 names when it requests protobuf, so they are escaped.
         (
             "sum(dotted_name{http_status=\"5\\\"0\"})",
             "sum({\"dotted.name\", \"http.status\"=\"5\\\"0\"})",
@@ -45,14 +45,14 @@ fn scraped_by(fleet: &Fleet, binary: PathBuf, place: &Path) -> anyhow::Result<()
     ] {
         let expected = ours.range(original, at, at, 15_000)?.series;
         assert!(!expected.is_empty(), "{original}");
-        let mut looks = 0;
+        let mut polls = 0;
         loop {
             let found = theirs.range(scraped, at, at, 15_000)?.series;
             if format!("{found:?}") == format!("{expected:?}") {
                 break;
             }
-            looks += 1;
-            if looks == LOOKS {
+            polls += 1;
+            if polls == POLLS_MAX {
                 bail!("{scraped}: {found:?} instead of {expected:?}");
             }
             sleep(Duration::from_millis(200));

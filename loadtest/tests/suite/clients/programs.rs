@@ -1,8 +1,8 @@
-//! Programs that ask and write as their users do: promtool, and vmalert with a rule group whose results come back to us.
+//! Tests with real client programs: promtool, and vmalert with rules whose results it writes back.
 
 use crate::clients::Fleet;
 use anyhow::{Context, ensure};
-use loadtest::{
+use loadtest::harness::{
     api::seconds,
     process::{Launch, PROMTOOL, free_port, installed},
 };
@@ -16,7 +16,7 @@ use std::{
 /// Debian's vmalert.
 const VMALERT: &str = "/usr/bin/vmalert";
 
-/// Debian's promtool, and the newer one beside the peers if there is one.
+/// Returns Debian's promtool and any newer one under `NARTHEX_PEERS`.
 fn promtools() -> Vec<PathBuf> {
     let mut found = Vec::new();
     if installed("queries by promtool", &[PROMTOOL]) {
@@ -40,7 +40,7 @@ fn run(program: &Path, arguments: &[&str]) -> anyhow::Result<(bool, String)> {
 }
 
 #[test]
-fn promtool_asks_and_understands() -> anyhow::Result<()> {
+fn promtool_query_commands_work() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     let server = format!("http://{}", fleet.server.launch().url.authority);
@@ -88,13 +88,13 @@ groups:
 "#;
 
 #[test]
-fn vmalert_evaluates_here_and_writes_back() -> anyhow::Result<()> {
+fn vmalert_evaluates_rules_and_writes_results_back() -> anyhow::Result<()> {
     if !installed("rules by vmalert", &[VMALERT]) {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
-    // It starts twice: the second one restores the state of alerts from what the first one wrote.
+    // The second run restores alert state from what the first wrote.
     for round in 1..=2 {
         let vmalert = start_vmalert(&fleet, dir.path())?;
         let written = wait_for_rules(&fleet).with_context(|| format!("round {round}; vmalert says: {}", vmalert.log()));
@@ -107,14 +107,14 @@ fn vmalert_evaluates_here_and_writes_back() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start_vmalert(fleet: &Fleet, dir: &Path) -> anyhow::Result<loadtest::process::Server> {
+fn start_vmalert(fleet: &Fleet, dir: &Path) -> anyhow::Result<loadtest::harness::process::Server> {
     let rules = dir.join("rules.yml");
     std::fs::write(&rules, RULES)?;
     let server = format!("http://{}", fleet.server.launch().url.authority);
     let mut launch = Launch::narthex(dir)?;
     launch.name = "vmalert".to_owned();
     launch.binary = VMALERT.into();
-    launch.url = loadtest::http::Url::parse(&format!("http://127.0.0.1:{}", free_port()?))?;
+    launch.url = loadtest::harness::http::Url::parse(&format!("http://127.0.0.1:{}", free_port()?))?;
     launch.ready_path = "/health";
     launch.log = dir.join("vmalert.log");
     launch.arguments = vec![
@@ -124,7 +124,7 @@ fn start_vmalert(fleet: &Fleet, dir: &Path) -> anyhow::Result<loadtest::process:
         format!("-remoteWrite.url={server}"),
         "-remoteWrite.flushInterval=500ms".to_owned(),
         "-remoteRead.ignoreRestoreErrors=false".to_owned(),
-        // Nobody listens there: alerts are only looked at through what is written back.
+        // Nothing listens on this port: alerts are checked only through the series that vmalert writes back.
         format!("-notifier.url=http://127.0.0.1:{}", free_port()?),
         "-evaluationInterval=1s".to_owned(),
         format!("-httpListenAddr={}", launch.url.authority),
@@ -132,13 +132,13 @@ fn start_vmalert(fleet: &Fleet, dir: &Path) -> anyhow::Result<loadtest::process:
     launch.start()
 }
 
-/// Waits until recorded series and alerts of this round are there.
+/// Waits until recorded series and alerts newer than this call appear.
 fn wait_for_rules(fleet: &Fleet) -> anyhow::Result<()> {
-    let since = loadtest::clock::now_ms();
+    let since = loadtest::harness::clock::now_ms();
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut api = fleet.server.api();
     loop {
-        let now = loadtest::clock::now_ms();
+        let now = loadtest::harness::clock::now_ms();
         let fresh = |query: &str| format!("{query} and timestamp({query}) > {}", seconds(since));
         let recorded = api.instant(&fresh("job:up:sum{source=\"vmalert\",job=\"node\"}"), now)?;
         let alerts = api.instant(

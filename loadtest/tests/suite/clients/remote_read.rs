@@ -1,18 +1,18 @@
-//! Prometheus servers that keep nothing themselves and read everything from here.
+//! Tests remote read with Prometheus servers that have no local data.
 
 use crate::clients::Fleet;
 use anyhow::{Context, ensure};
-use loadtest::{
-    api::Answer,
+use loadtest::harness::{
+    api::QueryResult,
     process::{Launch, PROMETHEUS, installed},
 };
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// The name of the variable for a folder with newer peers, one unpacked package each.
+/// The environment variable that names a directory of unpacked, newer peer packages.
 const PEERS: &str = "NARTHEX_PEERS";
 
-/// Debian's Prometheus, and the newer one that the operator of the tests may have unpacked.
+/// Returns Debian's Prometheus and any newer one under `NARTHEX_PEERS`.
 fn prometheus_binaries() -> Vec<PathBuf> {
     let mut found = Vec::new();
     if installed("reading by a Prometheus", &[PROMETHEUS]) {
@@ -32,8 +32,8 @@ fn prometheus_binaries() -> Vec<PathBuf> {
     found
 }
 
-/// Has each Prometheus at hand work with one server of ours, which gets these arguments more. Gives the server and its folder; nothing where
-/// there is no Prometheus.
+/// Starts one server with extra `arguments` and runs `work` for each installed Prometheus. Returns the server and its
+/// directory, or `None` if no Prometheus is installed.
 pub(crate) fn each_prometheus(
     arguments: &[&str],
     work: fn(&Fleet, PathBuf, &Path) -> anyhow::Result<()>,
@@ -47,19 +47,19 @@ pub(crate) fn each_prometheus(
     std::fs::create_dir(&ours)?;
     let fleet = Fleet::start(&ours, arguments)?;
     for (index, binary) in binaries.into_iter().enumerate() {
-        let place = dir.path().join(format!("prometheus-{index}"));
-        std::fs::create_dir(&place)?;
+        let home = dir.path().join(format!("prometheus-{index}"));
+        std::fs::create_dir(&home)?;
         let shown = binary.display().to_string();
-        work(&fleet, binary, &place).with_context(|| format!("with {shown}"))?;
+        work(&fleet, binary, &home).with_context(|| format!("with {shown}"))?;
     }
     Ok(Some((fleet, dir)))
 }
 
-/// Labels that our server adds, and that the reader takes as its own and hides.
+/// An external label of both the server and the reading Prometheus, which strips it from results.
 const REGION: &str = "--label=region=eu";
 
 #[test]
-fn prometheus_answers_from_what_it_reads_here() -> anyhow::Result<()> {
+fn prometheus_queries_over_remote_read_match_direct_queries() -> anyhow::Result<()> {
     let Some((fleet, _dir)) = each_prometheus(&[REGION], read_by)? else {
         return Ok(());
     };
@@ -69,18 +69,18 @@ fn prometheus_answers_from_what_it_reads_here() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_by(fleet: &Fleet, binary: PathBuf, place: &Path) -> anyhow::Result<()> {
+fn read_by(fleet: &Fleet, binary: PathBuf, home: &Path) -> anyhow::Result<()> {
     let configuration = format!(
         "global:\n  external_labels: {{region: eu}}\nremote_read:\n  - url: http://{}/api/v1/read\n    read_recent: true\n",
         fleet.server.launch().url.authority
     );
-    let mut launch = Launch::prometheus(place, &configuration)?;
+    let mut launch = Launch::prometheus(home, &configuration)?;
     launch.binary = binary;
     let prometheus = launch.start()?;
     let (mut theirs, mut ours) = (prometheus.api(), fleet.server.api());
     let (start, end) = (fleet.newest - 300_000, fleet.newest);
     let build = theirs.get("/api/v1/status/buildinfo")?.text();
-    // Older ones ask for samples only, and look at floats only; newer ones ask for streamed chunks.
+    // Prometheus 2 requests samples and reads only floats; Prometheus 3 requests streamed chunks.
     let takes_histograms = build.contains("\"version\":\"3.");
     for query in [
         "up",
@@ -110,15 +110,15 @@ fn read_by(fleet: &Fleet, binary: PathBuf, place: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Series by labels without the one that only one side shows.
-fn without_region(answer: &Answer) -> Vec<String> {
-    let mut all: Vec<String> = answer
+/// Formats the series for comparison: sorted, and without the `region` label that only one side returns.
+fn without_region(result: &QueryResult) -> Vec<String> {
+    let mut all: Vec<String> = result
         .series
         .iter()
         .map(|series| {
             let mut labels = series.labels.clone();
             labels.remove("region");
-            // Versions add up in different orders, so the last digits differ.
+            // Round values, since versions sum in different orders.
             let samples: Vec<String> = series
                 .samples
                 .iter()

@@ -1,19 +1,19 @@
-//! What clients ask, one row after the other: Grafana's Prometheus source first, in the order in which it uses the calls, then the
-//! others. Each row is a request as the client makes it, with what the client needs of the answer.
+//! Replays the requests of known clients: first Grafana's Prometheus data source, in the order it makes them, then the
+//! others. Each row has a request and a check of what the client needs from the response.
 
 use crate::clients::Fleet;
 use anyhow::{Context, ensure};
-use loadtest::{
+use loadtest::harness::{
     api::seconds,
     http::{Client, Response, form},
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, thread, time::Duration};
 
-/// A call of a client.
+/// One request of a client and the check of its response.
 struct Row {
     client: &'static str,
-    /// What the client wants to know.
+    /// The purpose of the request.
     about: &'static str,
     method: &'static str,
     path: String,
@@ -54,7 +54,7 @@ fn post(client: &'static str, about: &'static str, path: &str, parameters: &[(&s
     }
 }
 
-/// The data of a success is as `check` wants it.
+/// Checks for a successful JSON response whose `data` satisfies `check`.
 fn data(check: impl Fn(&Value) -> bool + 'static) -> Check {
     Box::new(move |response| {
         ensure!(response.status == 200, "status {}", response.status);
@@ -89,7 +89,7 @@ fn status(wanted: u16) -> Check {
     })
 }
 
-/// Both must hold.
+/// Combines two checks.
 fn and(first: Check, second: impl Fn(&Response) -> anyhow::Result<()> + 'static) -> Check {
     Box::new(move |response| {
         first(response)?;
@@ -98,7 +98,7 @@ fn and(first: Check, second: impl Fn(&Response) -> anyhow::Result<()> + 'static)
 }
 
 #[test]
-fn every_known_call_of_every_known_client_is_answered() -> anyhow::Result<()> {
+fn known_client_requests_get_expected_responses() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     let connect = || Client::new(&fleet.server.launch().url, &[], Duration::from_secs(20));
@@ -107,7 +107,7 @@ fn every_known_call_of_every_known_client_is_answered() -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for row in grafana(&fleet).into_iter().chain(others(&fleet)) {
         if row.client == "curl" {
-            // Each call is a process of its own.
+            // Each curl call is a new process, and so a new connection.
             client = connect();
         }
         let response = client
@@ -136,9 +136,9 @@ fn every_known_call_of_every_known_client_is_answered() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Grafana asks for ten panels at once, and merges what it gets by labels and times: they must be the same each time.
+/// Grafana sends ten panel queries at once and merges results by labels and timestamps, so these must be stable.
 #[test]
-fn ten_panels_at_once_get_the_same_grid() -> anyhow::Result<()> {
+fn concurrent_range_queries_return_identical_results() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     let (start, end) = (seconds(fleet.newest - 300_000), fleet.seconds());
@@ -160,12 +160,12 @@ fn ten_panels_at_once_get_the_same_grid() -> anyhow::Result<()> {
             })
         })
         .collect();
-    let mut answers = Vec::new();
+    let mut bodies = Vec::new();
     for panel in panels {
-        answers.push(panel.join().expect("no panic")?);
+        bodies.push(panel.join().expect("no panic")?);
     }
-    assert!(answers.iter().all(|answer| *answer == answers[0]));
-    let first: Value = serde_json::from_slice(&answers[0])?;
+    assert!(bodies.iter().all(|body| *body == bodies[0]));
+    let first: Value = serde_json::from_slice(&bodies[0])?;
     assert_eq!(first["data"]["result"].as_array().map(Vec::len), Some(2));
     Ok(())
 }
@@ -255,7 +255,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     });
     rows.push(post(grafana, "numbers that JSON lacks", "/api/v1/query", &odd, special));
 
-    // query_exemplars: the probe at start sends milliseconds where seconds belong.
+    // query_exemplars: the startup probe sends milliseconds instead of seconds.
     let probe = [
         ("query", "test"),
         ("start", millis[0].as_str()),
@@ -300,7 +300,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         cut,
     ));
 
-    // label values: the metric list, and variables. Names beyond the old alphabet are escaped.
+    // label values: the metric list and variables. UTF-8 names are escaped.
     let metrics = is(json!(["dotted.name", "http_requests_total", "latency_seconds", "up"]));
     let recent = [times[0], times[1], ("limit", "40000")];
     rows.push(get(
@@ -327,18 +327,18 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         is(json!(["200", "500"])),
     ));
 
-    // series: old sources and classic variables.
+    // series: older data sources and classic variables.
     let all = [("match[]", "{__name__!=\"\"}"), ("limit", "40000"), times[0], times[1]];
     rows.push(post(grafana, "series", "/api/v1/series", &all, list_of(6)));
 
-    // metadata: at start, and metric by metric.
-    let told = data(|data| data["up"] == json!([{"type": "gauge", "unit": "", "help": "Whether it is up"}]));
+    // metadata: at startup, and per metric.
+    let has_metadata = data(|data| data["up"] == json!([{"type": "gauge", "unit": "", "help": "Whether it is up"}]));
     rows.push(get(
         grafana,
         "metadata",
         "/api/v1/metadata",
         &[("limit", "40000")],
-        told,
+        has_metadata,
     ));
     let one = data(|data| data.as_object().is_some_and(|all| all.len() == 1));
     rows.push(get(
@@ -349,11 +349,11 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         one,
     ));
 
-    // rules and alerts: at start and in the alert list.
+    // rules and alerts: at startup and in the alert list.
     rows.push(get(grafana, "rules", "/api/v1/rules", &[], is(json!({"groups": []}))));
     rows.push(get(grafana, "alerts", "/api/v1/alerts", &[], is(json!({"alerts": []}))));
 
-    // buildinfo: no features, or we are taken for Mimir; a version below 2.24 means slow calls.
+    // buildinfo: with a `features` field Grafana assumes Mimir; with a version below 2.24 it uses slower calls.
     let prometheus = data(|data| {
         let parts: Vec<u32> = data["version"]
             .as_str()
@@ -377,12 +377,12 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         &[],
         data(|data| data["query.timeout"].is_string()),
     ));
-    // Rule editing is optional, and 404 says that it is not there.
+    // Rule editing is optional; 404 means unsupported.
     for path in ["/rules", "/config/v1/rules"] {
         rows.push(get(grafana, "rule editing", path, &[], status(404)));
     }
 
-    // Further habits: parameters of the URL beside a form, parameters that nobody knows, statistics.
+    // Also: URL parameters together with a form, unknown parameters, and statistics.
     let mut custom = post(
         grafana,
         "custom parameters",
@@ -394,7 +394,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     let counted = data(|data| data["stats"]["samples"]["totalQueryableSamples"].as_u64() > Some(0));
     let with_stats = [("query", "up"), ("time", end.as_str()), ("stats", "all")];
     rows.push(post(grafana, "statistics", "/api/v1/query", &with_stats, counted));
-    custom = get(grafana, "gzip", "/api/v1/labels", &[], packed("gzip"));
+    custom = get(grafana, "gzip", "/api/v1/labels", &[], compressed("gzip"));
     custom.headers = "Accept-Encoding: gzip, deflate, br\r\n";
     rows.push(custom);
     let plain = and(list_of(5), |response| {
@@ -408,7 +408,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     rows
 }
 
-fn packed(encoding: &'static str) -> Check {
+fn compressed(encoding: &'static str) -> Check {
     Box::new(move |response| {
         ensure!(response.status == 200, "status {}", response.status);
         ensure!(response.header("content-encoding") == Some(encoding), "not packed");
@@ -421,7 +421,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
     let end = fleet.seconds();
     let mut rows = Vec::new();
 
-    // curl: addresses as people type them, with quotes and brackets as they are.
+    // curl: URLs as typed, with unescaped quotes and brackets.
     let typed = "/api/v1/series?match[]=http_requests_total{job=\"api\",code=~\"200|500\"}";
     let some = |data: &Value| data.as_array().is_some_and(|list| !list.is_empty());
     rows.push(get("curl", "series", typed, &[], data(some)));
@@ -435,7 +435,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
     let typed = "/api/v1/query?query=vector(2)>1<3";
     rows.push(get("curl", "comparisons", typed, &[], vector_of(1)));
 
-    // promtool asks with windows of years, also into the future.
+    // promtool uses time ranges of many years that extend into the future.
     let years = [
         ("match[]", "up"),
         ("start", "2000-01-01T00:00:00Z"),
@@ -456,7 +456,8 @@ fn others(fleet: &Fleet) -> Vec<Row> {
         is(json!(["api", "node"])),
     ));
 
-    // vmalert posts everything in the URL, calls the empty body JSON, and restores its state.
+    // vmalert posts with all parameters in the URL and a JSON content type on an empty body. It also restores its
+    // state.
     for (about, query, found) in [
         ("evaluation", "up == 1", 2),
         (
@@ -477,7 +478,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
         rows.push(row);
     }
 
-    // Prometheus reads remotely; the real one is tested beside this. A body that is none is refused, not retried.
+    // Remote read: an invalid body gets 400, so it is not retried. `remote_read.rs` tests a real Prometheus.
     let mut read = post("Prometheus", "remote read", "/api/v1/read", &[], status(400));
     read.headers = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n";
     rows.push(read);
@@ -521,7 +522,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
         vector_of(1),
     ));
 
-    // mimirtool and other clients of Mimir look below /prometheus.
+    // mimirtool and other Mimir clients use the /prometheus prefix.
     let everything = [("match[]", "{__name__!=\"\"}")];
     let below = "/prometheus/api/v1/series";
     rows.push(get("mimirtool", "series", below, &everything, list_of(6)));
@@ -598,7 +599,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
     });
     rows.push(get("Prometheus UI", "OpenAPI", "/api/v1/openapi.yaml", &[], document));
 
-    // Autoscalers name a tenant and need an answer at once; a tenant without data has none.
+    // Autoscalers send a tenant header; a tenant without data gets an empty result.
     let scaler = [("query", "sum(up)")];
     let mut mine = get("KEDA", "own tenant", "/api/v1/query", &scaler, vector_of(1));
     mine.headers = "X-Scope-OrgID: default-tenant\r\n";
@@ -607,7 +608,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
     foreign.headers = "X-Scope-OrgID: somebody-else\r\n";
     rows.push(foreign);
 
-    // Scripts and assistants post whatever they ask.
+    // Scripts and assistants use POST for every call.
     for path in ["/api/v1/labels", "/api/v1/series"] {
         let some = data(|data| data.as_array().is_some_and(|list| !list.is_empty()));
         rows.push(post("scripts", "lookup by POST", path, &[("match[]", "up")], some));

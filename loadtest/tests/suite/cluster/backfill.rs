@@ -1,11 +1,13 @@
 //! A ring accepts history of any age beside live writes, unless a window is set.
 
-use crate::cluster::ring::{Cluster, PATIENCE};
+use crate::cluster::ring::{Cluster, TIMEOUT};
 use anyhow::{Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    process::{Launch, Server},
-    wire::AnySeries,
+    harness::{
+        clock::now_ms,
+        process::{Launch, Server},
+    },
+    workload::wire::AnySeries,
 };
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,7 @@ fn write(server: &Server, name: &str, at: i64) -> Result<u16> {
     let started = Instant::now();
     loop {
         match server.probe().push(&(0..20).map(series).collect::<Vec<_>>())?.status {
-            503 if started.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(100)),
+            503 if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
             status => return Ok(status),
         }
     }
@@ -44,7 +46,7 @@ fn backfill_is_replicated_and_survives_a_crash_of_every_node() -> Result<()> {
     let started = Instant::now();
     let complete = loop {
         match server.api().with("partial_response", "false").instant(query, now + 100) {
-            Err(_) if started.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(100)),
+            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
             response => break response?,
         }
     };

@@ -1,6 +1,6 @@
-//! What stands before a cluster in production: a load balancer that gives each new connection to the next node in rotation.
+//! A TCP load balancer that assigns new connections to nodes round-robin.
 
-use loadtest::population::mix;
+use loadtest::workload::population::mix;
 use std::{
     io::{Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Passes connections on until it is dropped.
+/// Forwards connections until dropped.
 pub(crate) struct Balancer {
     pub(crate) address: SocketAddr,
     shared: Arc<Shared>,
@@ -21,10 +21,10 @@ pub(crate) struct Balancer {
 struct Shared {
     /// Nodes and whether they are in rotation.
     nodes: Mutex<Vec<(SocketAddr, bool)>>,
-    turn: AtomicUsize,
-    /// Connections that are open: their number, the node, and both ends.
+    counter: AtomicUsize,
+    /// Open connections: id, node, and the client and server sockets.
     open: Mutex<Vec<(usize, SocketAddr, [TcpStream; 2])>>,
-    /// Of a thousand pieces of answers, how many are lost with their connection.
+    /// Of every 1,000 reads of response data, how many are dropped by closing the connection.
     lost_of_thousand: AtomicUsize,
     ended: AtomicBool,
 }
@@ -35,7 +35,7 @@ impl Balancer {
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
             nodes: Mutex::new(nodes.into_iter().map(|node| (node, true)).collect()),
-            turn: AtomicUsize::new(0),
+            counter: AtomicUsize::new(0),
             open: Mutex::default(),
             lost_of_thousand: AtomicUsize::new(0),
             ended: AtomicBool::new(false),
@@ -47,7 +47,7 @@ impl Balancer {
                     return;
                 }
                 let shared = Arc::clone(&accepting);
-                thread::spawn(move || pass(&shared, &stream));
+                thread::spawn(move || forward(&shared, &stream));
             }
         });
         Ok(Self { address, shared })
@@ -57,7 +57,7 @@ impl Balancer {
         self.shared.nodes.lock().unwrap().push((node, true));
     }
 
-    /// Takes a node out of rotation or back in. Connections that are open stay; [`Balancer::evict`] ends them.
+    /// Removes a node from rotation or adds it back. Open connections stay; [`Balancer::evict`] closes them.
     pub(crate) fn set(&self, node: SocketAddr, in_rotation: bool) {
         for (address, state) in self.shared.nodes.lock().unwrap().iter_mut() {
             if *address == node {
@@ -68,19 +68,19 @@ impl Balancer {
 }
 
 impl Balancer {
-    /// Takes a node out of rotation and ends the connections to it, as a balancer does whose health check failed.
+    /// Removes a node from rotation and closes its connections, as after a failed health check.
     pub(crate) fn evict(&self, node: SocketAddr) {
         self.set(node, false);
         for (_, _, ends) in self.shared.open.lock().unwrap().iter().filter(|open| open.1 == node) {
             for end in ends {
-                // It may have ended by itself.
+                // The connection may already be closed.
                 let _ = end.shutdown(Shutdown::Both);
             }
         }
     }
 
-    /// From now on so many of a thousand answers never arrive: their connection breaks instead.
-    pub(crate) fn lose_answers(&self, of_thousand: usize) {
+    /// Drops this many of every 1,000 responses by closing their connections.
+    pub(crate) fn drop_responses(&self, of_thousand: usize) {
         self.shared.lost_of_thousand.store(of_thousand, Ordering::Relaxed);
     }
 }
@@ -88,12 +88,12 @@ impl Balancer {
 impl Drop for Balancer {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts.
+        // Wake the accepting thread.
         drop(TcpStream::connect(self.address));
     }
 }
 
-fn pass(shared: &Shared, client: &TcpStream) {
+fn forward(shared: &Shared, client: &TcpStream) {
     let nodes: Vec<SocketAddr> = {
         let nodes = shared.nodes.lock().unwrap();
         nodes
@@ -102,7 +102,7 @@ fn pass(shared: &Shared, client: &TcpStream) {
             .map(|(node, _)| *node)
             .collect()
     };
-    let first = shared.turn.fetch_add(1, Ordering::Relaxed);
+    let first = shared.counter.fetch_add(1, Ordering::Relaxed);
     let reached = (0..nodes.len()).find_map(|step| {
         let node = nodes[(first + step) % nodes.len()];
         Some((node, TcpStream::connect_timeout(&node, Duration::from_secs(1)).ok()?))
@@ -116,7 +116,7 @@ fn pass(shared: &Shared, client: &TcpStream) {
         scope.spawn(|| copy(client, &server, &|| false));
         copy(&server, client, &|| {
             let lost = shared.lost_of_thousand.load(Ordering::Relaxed) as u64;
-            lost > 0 && mix(shared.turn.fetch_add(1, Ordering::Relaxed) as u64) % 1000 < lost
+            lost > 0 && mix(shared.counter.fetch_add(1, Ordering::Relaxed) as u64) % 1000 < lost
         });
     });
     shared.open.lock().unwrap().retain(|(number, _, _)| *number != first);
@@ -129,7 +129,7 @@ fn copy(mut from: &TcpStream, mut to: &TcpStream, is_lost: &dyn Fn() -> bool) {
             break;
         }
     }
-    // Whichever way ends first ends the other.
+    // When either direction ends, close both.
     let _ = from.shutdown(Shutdown::Both);
     let _ = to.shutdown(Shutdown::Both);
 }

@@ -1,7 +1,8 @@
-//! The ring changes under load: nodes join, leave, are lost and replaced; the number of copies changes. Nothing is lost or refused.
+//! Changes the ring under load: nodes join, drain, fail and are replaced, and the replication factor changes. No write
+//! may be lost or rejected.
 
 use crate::cluster::ring::{Cluster, Load, under_load};
-use loadtest::clock::now_ms;
+use loadtest::harness::clock::now_ms;
 use std::time::Duration;
 
 const SAMPLES: u64 = 15_000;
@@ -12,7 +13,7 @@ fn state_of<'a>(ring: &'a serde_json::Value, address: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn nodes_come_and_go_under_load() -> anyhow::Result<()> {
+fn join_reweight_and_drain_under_load_lose_nothing() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 2)?;
     let load = Load {
         retries: 2,
@@ -20,14 +21,14 @@ fn nodes_come_and_go_under_load() -> anyhow::Result<()> {
     };
     let written = under_load(&mut cluster, &load, |cluster, progress| {
         progress.wait(SAMPLES)?;
-        // Another one joins, and every series gets a copy more.
+        // A fourth node joins, and the replication factor rises to three.
         cluster.join(2)?;
         cluster.wait_active(4)?;
         progress.wait(SAMPLES)?;
         cluster.nodes[1].tools_ring(&["replication-factor", "3"])?;
         cluster.wait("there are three copies", |ring| ring["replication_factor"] == 3)?;
         progress.wait(SAMPLES)?;
-        // One gets half of what the others get.
+        // Halve one node's weight.
         let light = cluster.nodes[3].grpc.clone();
         cluster.nodes[3].tools_ring(&["weight", &light, "50"])?;
         cluster.wait("a weight has changed", |ring| {
@@ -39,10 +40,10 @@ fn nodes_come_and_go_under_load() -> anyhow::Result<()> {
         let shown = cluster.nodes[0].tools_ring(&["show"])?;
         anyhow::ensure!(shown.matches("ACTIVE").count() == 4, "{shown}");
         progress.wait(SAMPLES)?;
-        // One leaves: it ships all it has and is gone, its process stops in peace. Who answers is not struck off as if it were lost.
+        // Drain one node: it uploads its data and leaves. A reachable node cannot be removed as if it were lost.
         let leaving = cluster.nodes[2].grpc.clone();
-        let struck_off = cluster.nodes[0].tools_ring(&["remove", &leaving]);
-        anyhow::ensure!(struck_off.is_err_and(|error| error.to_string().contains("tools ring drain")));
+        let removed = cluster.nodes[0].tools_ring(&["remove", &leaving]);
+        anyhow::ensure!(removed.is_err_and(|error| error.to_string().contains("tools ring drain")));
         let hurried = cluster.nodes[0].tools_ring(&["drain", &leaving, "--wait", "--timeout=0s"]);
         anyhow::ensure!(hurried.is_err_and(|error| error.to_string().contains("has not left")));
         cluster.nodes[0].tools_ring(&["drain", &leaving, "--wait", "--timeout=90s"])?;
@@ -85,13 +86,13 @@ fn a_lost_node_is_replaced_under_load() -> anyhow::Result<()> {
 }
 
 #[test]
-fn who_had_one_copy_is_missed_after_there_are_three() -> anyhow::Result<()> {
+fn dead_node_warns_if_older_data_is_under_replicated() -> anyhow::Result<()> {
     let warnings = |cluster: &Cluster| -> anyhow::Result<Vec<String>> {
         let server = cluster.nodes[0].server.as_ref().expect("it runs");
-        let answer = server.api().instant("count({__name__=~\".+\"})", now_ms())?;
-        Ok(answer.warnings)
+        let result = server.api().instant("count({__name__=~\".+\"})", now_ms())?;
+        Ok(result.warnings)
     };
-    // With three copies from the beginning one member may be away.
+    // If the replication factor was always three, one member may be down without a warning.
     let mut whole = Cluster::start(3, 3)?;
     whole.kill(2)?;
     assert_eq!(warnings(&whole)?, Vec::<String>::new());
@@ -103,11 +104,11 @@ fn who_had_one_copy_is_missed_after_there_are_three() -> anyhow::Result<()> {
     let shown = raised.nodes[0].tools_ring(&["show"])?;
     anyhow::ensure!(shown.contains("is under-replicated"), "{shown}");
     raised.kill(2)?;
-    let told = warnings(&raised)?;
+    let reported = warnings(&raised)?;
     let address = &raised.nodes[2].grpc;
     anyhow::ensure!(
-        told.iter().any(|warning| warning.contains(address.as_str())),
-        "{told:?}"
+        reported.iter().any(|warning| warning.contains(address.as_str())),
+        "{reported:?}"
     );
     Ok(())
 }

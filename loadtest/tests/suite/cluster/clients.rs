@@ -2,7 +2,7 @@
 
 use super::ring::{Cluster, Node};
 use anyhow::{Result, ensure};
-use loadtest::http::{Client, form};
+use loadtest::harness::http::{Client, form};
 use serde_json::Value;
 use std::{
     io::{BufRead as _, BufReader, ErrorKind, Write as _},
@@ -69,7 +69,7 @@ fn totals_of_the_official_clients_are_exact_through_a_kill() -> Result<()> {
         return Ok(());
     };
     let check_groups = |node: &Node| {
-        let since = loadtest::clock::now_ms() as f64 / 1000.0 + 1.0;
+        let since = loadtest::harness::clock::now_ms() as f64 / 1000.0 + 1.0;
         expect(node, &format!("count(timestamp(pushed_total) > {since})"), 2)?;
         expect(node, r#"pushed_total{job="nightly/backup"}"#, 120)?;
         expect(node, r#"pushed_total{job="round"}"#, 120)?;

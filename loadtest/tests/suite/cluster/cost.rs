@@ -1,20 +1,20 @@
-//! What three copies of a sample cost: processor time over all nodes, and bytes between them.
+//! Measures the cost of three replicas: CPU time over all nodes and bytes sent between them.
 
 use crate::cluster::ring::Cluster;
 use loadtest::{
-    clock::now_ms,
-    http::Url,
-    outcome::Outcome,
-    population::Population,
-    process::Server,
-    write::{Plan, write},
+    driver::{
+        outcome::Outcome,
+        write::{Plan, write},
+    },
+    harness::{clock::now_ms, http::Url, process::Server},
+    workload::population::Population,
 };
 use std::sync::atomic::AtomicBool;
 
-/// Promised for each million samples, summed over the nodes.
+/// Limit on CPU seconds per million samples, summed over the nodes.
 const CPU_SECONDS_MAX: f64 = 1.2;
 
-/// Promised for each sample and copy on another node.
+/// Limit on bytes per sample sent to each remote replica.
 const BYTES_MAX: f64 = 10.0;
 
 fn cpu(cluster: &Cluster) -> anyhow::Result<f64> {
@@ -36,7 +36,7 @@ fn sum(cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
     running.map(|server| counter(server, name)).sum()
 }
 
-/// Sends so many scrapes of what agents send, one sample of each series per request, as fast as it is taken.
+/// Sends `scrapes` scrapes at full speed with one sample per series and request, as agents do.
 fn send(cluster: &Cluster, start: i64, scrapes: u64) -> anyhow::Result<Outcome> {
     let url = Url::parse(&format!("http://{}/api/v1/write", cluster.balancer.address))?;
     let plan = Plan {
@@ -55,10 +55,10 @@ const STEP: i64 = 15_000;
 
 #[test]
 #[ignore = "a measurement, of the release binary on an idle machine; make cluster runs it"]
-fn three_copies_cost_less_than_one_elsewhere() -> anyhow::Result<()> {
+fn replication_cpu_and_network_cost_stay_within_limits() -> anyhow::Result<()> {
     let cluster = Cluster::start(3, 3)?;
     let start = now_ms() - 110 * STEP;
-    // The first scrapes register the series and are not counted.
+    // The first scrapes create the series and are not measured.
     send(&cluster, start, 3)?;
     let (before, bytes_before) = (cpu(&cluster)?, sum(&cluster, "narthex_receiver_peer_sent_bytes_total")?);
     let samples_before = sum(&cluster, "narthex_receiver_peer_sent_samples_total")?;

@@ -1,11 +1,11 @@
-//! Rings from a file in Thanos's schema, in real processes: nodes with different versions of the file lose nothing and send nothing round
-//! in circles, and a changed file is followed.
+//! Tests rings defined by a Thanos hashring file. Nodes with different versions of the file lose nothing and do not
+//! forward in loops, and changes to the file are picked up.
 
 use crate::cluster::{
     balancer::Balancer,
     ring::{Cluster, Load, Node, grpc_of, under_load},
 };
-use loadtest::process::Launch;
+use loadtest::harness::process::Launch;
 use std::{
     path::Path,
     thread,
@@ -14,13 +14,13 @@ use std::{
 
 const COPIES: usize = 3;
 
-/// A ring file that names the first `count` nodes.
+/// Writes a ring file that lists the first `count` nodes.
 fn write_file(path: &Path, nodes: &[String], count: usize) -> anyhow::Result<()> {
     let file = serde_json::json!([{"hashring": "all", "algorithm": "ketama", "endpoints": nodes[..count]}]);
     Ok(std::fs::write(path, file.to_string())?)
 }
 
-/// Four nodes, each with a file of its own.
+/// Starts four nodes, each with its own ring file.
 fn start() -> anyhow::Result<(Cluster, Vec<String>)> {
     let dir = tempfile::tempdir()?;
     let mut launches = Vec::new();
@@ -41,7 +41,7 @@ fn start() -> anyhow::Result<(Cluster, Vec<String>)> {
     let balancer = Balancer::start(Vec::new())?;
     let mut nodes = Vec::new();
     for (number, (launch, file)) in launches.into_iter().enumerate() {
-        // The first two know nothing of the fourth yet.
+        // The first two nodes do not know the fourth yet.
         write_file(&file, &addresses, if number < 2 { 3 } else { 4 })?;
         let mut node = Node {
             grpc: addresses[number].clone(),
@@ -84,7 +84,7 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
             hashes[0] == hashes[1] && hashes[2] == hashes[3] && hashes[0] != hashes[2],
             "{hashes:?}"
         );
-        // A file that cannot work changes nothing; a good one is followed.
+        // An invalid file is ignored; a valid one is loaded.
         let file = |number: usize| cluster.dir.path().join(format!("node{number}/ring.json"));
         std::fs::write(file(0), r#"[{"endpoints": ["a:1"], "algorithm": "ketama"}]"#)?;
         thread::sleep(Duration::from_secs(3));
@@ -108,15 +108,15 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
     })?;
     let stored: f64 = metric(&cluster, "narthex_ingest_samples_written_total ")?.iter().sum();
     let copies = stored / written.outcome.samples as f64;
-    let story = format!("two versions of a ring for {length:?}, {copies:.2} copies each");
-    cluster.check(&story, &written, 2)?;
-    // What is forwarded twice would be stored more often than there are copies; substitutes of slow nodes are some more.
+    let scenario = format!("two versions of a ring for {length:?}, {copies:.2} copies each");
+    cluster.check(&scenario, &written, 2)?;
+    // Forwarding twice would store more copies than the replication factor. Substitutes for slow nodes add a few.
     assert!(copies <= COPIES as f64 + 0.5, "{copies}");
     Ok(())
 }
 
 #[test]
-fn two_versions_of_a_ring_lose_nothing() -> anyhow::Result<()> {
+fn mismatched_ring_files_lose_nothing() -> anyhow::Result<()> {
     two_versions(
         Duration::from_secs(4),
         &Load {
@@ -129,7 +129,7 @@ fn two_versions_of_a_ring_lose_nothing() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes more than a minute; make cluster runs it"]
-fn two_versions_of_a_ring_for_a_minute_lose_nothing() -> anyhow::Result<()> {
+fn mismatched_ring_files_for_a_minute_lose_nothing() -> anyhow::Result<()> {
     two_versions(
         Duration::from_secs(60),
         &Load {

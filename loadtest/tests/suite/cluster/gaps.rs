@@ -2,15 +2,17 @@
 
 use crate::cluster::{
     balancer::Balancer,
-    ring::{Cluster, Node, PATIENCE, grpc_of},
+    ring::{Cluster, Node, TIMEOUT, grpc_of},
 };
 use anyhow::{Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::Client,
-    probe::compress,
-    process::{Launch, Server},
-    wire::{AnySeries, Protocol},
+    harness::{
+        clock::now_ms,
+        http::Client,
+        probe::compress,
+        process::{Launch, Server},
+    },
+    workload::wire::{AnySeries, Protocol},
 };
 use serde_json::{Value, json};
 use std::{
@@ -26,7 +28,7 @@ pub(super) fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started.elapsed() < PATIENCE => std::thread::sleep(Duration::from_millis(100)),
+            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
             result => return result,
         }
     }
@@ -48,8 +50,8 @@ pub(super) fn write(server: &Server, name: &str) -> Result<()> {
 
 /// The number of series in the first response that claims to be complete.
 pub(super) fn count(server: &Server, name: &str) -> Result<usize> {
-    let answer = eventually(|| server.api().with("partial_response", "false").instant(name, now_ms()))?;
-    Ok(answer.series.len())
+    let response = eventually(|| server.api().with("partial_response", "false").instant(name, now_ms()))?;
+    Ok(response.series.len())
 }
 
 /// Every read API warns with `phrase`, and fails where the response must be complete.
@@ -69,7 +71,7 @@ fn warns(server: &Server, phrase: &str) -> Result<()> {
     }
     // A ReadRequest for {__name__="m"} from 0 to 2^42 ms.
     let request = b"\x0a\x17\x10\x80\x80\x80\x80\x80\x80\x01\x1a\x0d\x12\x08__name__\x1a\x01m";
-    let mut client = Client::new(&server.launch().url, &[], PATIENCE);
+    let mut client = Client::new(&server.launch().url, &[], TIMEOUT);
     let read = client.post("/api/v1/read", "Content-Encoding: snappy\r\n", &compress(request))?;
     for response in [read, server.api().get("/federate?match[]=m")?] {
         ensure!(response.status >= 500, "{}: {}", response.status, response.text());

@@ -1,8 +1,8 @@
 //! A member that missed writes copies them from the others, so that queries read one copy of each series again.
 
-use crate::cluster::ring::{Cluster, Load, Node, PATIENCE, under_load};
+use crate::cluster::ring::{Cluster, Load, Node, TIMEOUT, under_load};
 use anyhow::{Context as _, ensure};
-use loadtest::{
+use loadtest::harness::{
     api::Api,
     clock::now_ms,
     http::{Client, form},
@@ -18,7 +18,7 @@ const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 const FILLED: &str = "narthex_ingest_samples_filled_total";
 
 fn eventually(mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match check() {
             Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(100)),
@@ -35,7 +35,7 @@ fn headers(tenant: &str) -> [(String, String); 1] {
 fn total(nodes: &[Node], name: &str) -> anyhow::Result<f64> {
     let mut total = 0.0;
     for node in nodes {
-        let page = Client::new(&node.launch.url, &[], PATIENCE).get("/metrics")?.text();
+        let page = Client::new(&node.launch.url, &[], TIMEOUT).get("/metrics")?.text();
         for line in page.lines().filter(|line| line.starts_with(name)) {
             total += line.rsplit(' ').next().context("a value")?.parse::<f64>()?;
         }
@@ -51,9 +51,9 @@ fn wait_connected(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Result<f64> {
-    let answer = Api::new(&launch.url, &headers(tenant), PATIENCE).instant(query, now_ms())?;
-    ensure!(answer.warnings.is_empty(), "{:?}", answer.warnings);
-    Ok(answer.series.first().context("no result")?.samples[0].1)
+    let response = Api::new(&launch.url, &headers(tenant), TIMEOUT).instant(query, now_ms())?;
+    ensure!(response.warnings.is_empty(), "{:?}", response.warnings);
+    Ok(response.series.first().context("no result")?.samples[0].1)
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_member_waits_for_a_dead_peer_and_leaves_out_deleted_samples() -> anyhow::Re
     let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());
     let post = |tenant: &str, path: &str, body: &str| {
         eventually(|| {
-            let response = Client::new(&url, &headers(tenant), PATIENCE).post(path, "", body.as_bytes())?;
+            let response = Client::new(&url, &headers(tenant), TIMEOUT).post(path, "", body.as_bytes())?;
             ensure!(response.status < 300, "{}", response.text());
             Ok(())
         })

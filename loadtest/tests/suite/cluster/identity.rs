@@ -4,11 +4,11 @@ use crate::cluster::{
     gaps::{
         SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
     },
-    ring::{Cluster, PATIENCE, grpc_of},
+    ring::{Cluster, TIMEOUT, grpc_of},
     wires::Wires,
 };
 use anyhow::{Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, Server, free_port},
@@ -36,7 +36,7 @@ fn shows(server: &Server, path: &str, phrase: &str) -> Result<String> {
 }
 
 fn delete(server: &Server, name: &str) -> Result<(u16, String)> {
-    let mut client = Client::new(&server.launch().url, &[], PATIENCE);
+    let mut client = Client::new(&server.launch().url, &[], TIMEOUT);
     let response = client.post(&format!("/api/v1/admin/tsdb/delete_series?match[]={name}"), "", b"")?;
     Ok((response.status, response.text()))
 }
@@ -145,7 +145,7 @@ fn a_member_that_is_restored_in_place_counts_as_a_lost_disk() -> Result<()> {
     let backup = copy_of(&cluster, 1)?.data;
     cluster.restart(1)?;
     write(server(&cluster, 0), "m")?;
-    cluster.nodes[1].server.take().unwrap().terminate(PATIENCE)?;
+    cluster.nodes[1].server.take().unwrap().terminate(TIMEOUT)?;
     let _restored = set(&cluster.nodes[1].launch, "--data.dir", &backup.display().to_string()).start()?;
     shows(
         server(&cluster, 0),
@@ -183,7 +183,7 @@ fn all_members_can_move_at_once_also_to_each_others_addresses() -> Result<()> {
 #[test]
 fn a_cut_off_member_warns_soon_and_sends_its_senders_elsewhere() -> Result<()> {
     let wires = Wires::default();
-    let cluster = Cluster::start_over(Some(wires.clone()), 3, 3)?;
+    let cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     let alone = server(&cluster, 0);
     write(alone, "m")?;
     assert_eq!(count(alone, "m")?, SERIES);
@@ -201,7 +201,7 @@ fn a_cut_off_member_warns_soon_and_sends_its_senders_elsewhere() -> Result<()> {
     let refused = alone.probe().push_one("m", now_ms(), 1.0)?;
     assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
     assert_eq!(server(&cluster, 1).api().get("/-/ready")?.status, 200);
-    wires.mend();
+    wires.heal();
     shows(alone, "/-/ready", "is ready").map(drop)
 }
 
@@ -217,7 +217,7 @@ fn members_with_their_own_buckets_warn_and_delete_from_each() -> Result<()> {
     shows(&first, "/metrics", "narthex_ring_members_with_other_bucket 1")?;
     write(&first, "m")?;
     for node in [&first, &second] {
-        let cut = Client::new(&node.launch().url, &[], PATIENCE).post("/api/v1/admin/cut", "", b"")?;
+        let cut = Client::new(&node.launch().url, &[], TIMEOUT).post("/api/v1/admin/cut", "", b"")?;
         assert!(cut.text().contains("ulid"), "{}", cut.text());
     }
     assert_eq!(delete(&first, "m")?, (204, String::new()));

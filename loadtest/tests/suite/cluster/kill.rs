@@ -1,18 +1,19 @@
-//! Nodes die. With one of three gone, writes go on; with all three gone, what was acknowledged is there when they are back.
+//! Kills nodes. Writes continue with one of three down, and acknowledged samples survive killing all three.
 
 use crate::cluster::ring::{Cluster, Load, under_load};
 use std::time::Duration;
 
-/// Samples that must be acknowledged while a node is gone, and again when it is back.
+/// Samples that must be acknowledged while a node is down, and again after it restarts.
 const SAMPLES: u64 = 20_000;
 
-/// A killed node must take writes again after so long.
+/// Time limit for a killed node to become ready again.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
-/// Writes may take `slack` times as long as in a healthy ring, and `more` milliseconds.
+/// Kills and restarts the nodes in turn. The p99 write latency may be `slack` times that of a healthy ring plus `more`
+/// milliseconds.
 fn one_after_the_other(rounds: usize, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
-    // Everything is warm before anything is measured.
+    // Warm up before measuring.
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
     let healthy = under_load(&mut cluster, load, |_, progress| progress.wait(20 * SAMPLES))?;
     let mut slowest = Duration::ZERO;
@@ -28,9 +29,9 @@ fn one_after_the_other(rounds: usize, load: &Load, slack: f64, more: f64) -> any
         Ok(())
     })?;
     let healthy = healthy.outcome.ack_ms.p99;
-    let story =
+    let scenario =
         format!("{rounds} nodes killed one after the other (healthy p99 {healthy} ms, slowest recovery {slowest:?})");
-    cluster.check(&story, &written, 2)?;
+    cluster.check(&scenario, &written, 2)?;
     assert!(slowest <= RECOVERY_MAX, "{slowest:?}");
     let (p99, bound) = (written.outcome.ack_ms.p99, slack * healthy + more);
     assert!(p99 <= bound, "{p99} ms of {bound} ms");
@@ -64,24 +65,24 @@ fn all_at_once(rounds: usize, load: &Load) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_killed_node_costs_no_sample_and_no_refusal() -> anyhow::Result<()> {
-    // Beside other tests on a busy machine: this is to find waits of seconds, the long form measures.
+fn killing_one_node_loses_and_rejects_nothing() -> anyhow::Result<()> {
+    // Loose limits, since other tests load the machine: this detects stalls of seconds. The long variant is stricter.
     one_after_the_other(3, &Load::default(), 3.0, 1000.0)
 }
 
 #[test]
-fn a_killed_ring_keeps_what_it_acknowledged() -> anyhow::Result<()> {
+fn killing_all_nodes_keeps_acknowledged_samples() -> anyhow::Result<()> {
     all_at_once(2, &Load::default())
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn fifty_nodes_killed_one_after_the_other() -> anyhow::Result<()> {
+fn fifty_single_node_kills_lose_nothing() -> anyhow::Result<()> {
     one_after_the_other(50, &Load::full(), 2.0, 25.0)
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn fifty_rings_killed() -> anyhow::Result<()> {
+fn fifty_whole_ring_kills_lose_nothing() -> anyhow::Result<()> {
     all_at_once(50, &Load::default())
 }

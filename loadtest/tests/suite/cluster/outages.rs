@@ -5,7 +5,7 @@ use crate::{
     rules::{ALERTMANAGER, alertmanager, call, file, firing, home, wait},
 };
 use anyhow::{Context as _, ensure};
-use loadtest::{
+use loadtest::harness::{
     process::{Launch, NODE_EXPORTER, PROMETHEUS, Server, installed},
     s3,
 };

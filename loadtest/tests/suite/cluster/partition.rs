@@ -1,10 +1,11 @@
-//! The network falls apart. Whoever cannot reach a quorum acknowledges nothing; the rest goes on; when it is whole again, so are writes.
+//! Tests network partitions. A node without a quorum acknowledges nothing, the majority keeps accepting writes, and all
+//! nodes recover when the partition heals.
 
 use crate::cluster::{
-    ring::{Cluster, Load, PATIENCE, under_load},
+    ring::{Cluster, Load, TIMEOUT, under_load},
     wires::Wires,
 };
-use loadtest::clock::now_ms;
+use loadtest::harness::clock::now_ms;
 use std::{
     thread,
     time::{Duration, Instant},
@@ -12,33 +13,29 @@ use std::{
 
 const SAMPLES: u64 = 10_000;
 
-/// After the network is whole again, every node must take writes within so long.
+/// Time limit for every node to accept writes after a partition heals.
 const HEALING_MAX: Duration = Duration::from_secs(30);
 
-/// Sends one sample to a node itself, past the balancer; whether it is acknowledged.
+/// Sends one sample directly to a node, bypassing the balancer. Returns whether it was acknowledged.
 fn acknowledges(cluster: &Cluster, number: usize) -> bool {
     let server = cluster.nodes[number].server.as_ref().expect("the node runs");
-    let answer = server.probe().push_one("partition_probe", now_ms(), 1.0);
-    answer.is_ok_and(|answer| answer.status == 204)
+    let response = server.probe().push_one("partition_probe", now_ms(), 1.0);
+    response.is_ok_and(|response| response.status == 204)
 }
 
 fn until_all_acknowledge(cluster: &Cluster) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     while !(0..3).all(|number| acknowledges(cluster, number)) {
-        anyhow::ensure!(
-            begun.elapsed() < PATIENCE,
-            "writes do not come back\n{}",
-            cluster.logs()
-        );
+        anyhow::ensure!(begun.elapsed() < TIMEOUT, "writes do not come back\n{}", cluster.logs());
         thread::sleep(Duration::from_millis(100));
     }
     Ok(begun.elapsed())
 }
 
-/// A network that falls apart again and again: each time one is cut off from two, then everyone from everyone.
+/// Isolates one node from the other two `rounds` times under load, then isolates all three as often.
 fn partitions(rounds: usize, load: &Load) -> anyhow::Result<()> {
     let wires = Wires::default();
-    let mut cluster = Cluster::start_over(Some(wires.clone()), 3, 3)?;
+    let mut cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     let written = under_load(&mut cluster, load, |cluster, progress| {
         for round in 0..rounds {
             progress.wait(SAMPLES)?;
@@ -60,7 +57,7 @@ fn partitions(rounds: usize, load: &Load) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Cuts a node off from both others, while writes go on through those.
+/// Isolates one node while `meanwhile` runs and writes continue through the others, then heals the partition.
 fn one_cut_off(
     cluster: &Cluster,
     wires: &Wires,
@@ -74,7 +71,7 @@ fn one_cut_off(
         assert!(!acknowledges(cluster, alone), "acknowledged by one node of three");
     }
     meanwhile()?;
-    wires.mend();
+    wires.heal();
     let healed = until_all_acknowledge(cluster)?;
     println!("node {alone} cut off from two: whole again after {healed:?}");
     assert!(healed < HEALING_MAX);
@@ -82,7 +79,7 @@ fn one_cut_off(
     Ok(())
 }
 
-/// Everyone alone: nobody acknowledges anything.
+/// Isolates every node, checks that none acknowledges a write, then heals the partition.
 fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<()> {
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         wires.cut(one, other);
@@ -90,7 +87,7 @@ fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<()> {
     for number in 0..3 {
         assert!(!acknowledges(cluster, number), "node {number} acknowledged alone");
     }
-    wires.mend();
+    wires.heal();
     let healed = until_all_acknowledge(cluster)?;
     println!("all cut off from each other: whole again after {healed:?}");
     assert!(healed < HEALING_MAX);
@@ -98,7 +95,7 @@ fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<()> {
 }
 
 #[test]
-fn who_cannot_reach_a_quorum_acknowledges_nothing() -> anyhow::Result<()> {
+fn node_without_quorum_acknowledges_nothing() -> anyhow::Result<()> {
     partitions(
         1,
         &Load {

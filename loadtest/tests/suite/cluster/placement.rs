@@ -1,7 +1,7 @@
-//! Where series lie in a ring of real processes: evenly, and a newcomer takes its share and no more.
+//! Tests series placement in a ring of real processes: it is balanced, and a new node takes only its share.
 
 use crate::cluster::ring::{Cluster, Load, write_again};
-use loadtest::process::Server;
+use loadtest::harness::process::Server;
 
 const SERIES: usize = 20_000;
 
@@ -25,7 +25,7 @@ fn imbalance(series: &[f64]) -> f64 {
 }
 
 #[test]
-fn a_newcomer_takes_its_share_and_no_more() -> anyhow::Result<()> {
+fn new_node_takes_an_even_share_of_series() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 1)?;
     let load = Load {
         series: SERIES,
@@ -36,7 +36,7 @@ fn a_newcomer_takes_its_share_and_no_more() -> anyhow::Result<()> {
     let before = series(&cluster)?;
     cluster.join(1)?;
     cluster.wait_active(4)?;
-    // Another run has other series, and lies on all four.
+    // A new run has new series, which are spread over all four nodes.
     write_again(&cluster, &load, 2, 1)?;
     let all = series(&cluster)?;
     let fresh: Vec<f64> = (0..4)
@@ -49,7 +49,7 @@ fn a_newcomer_takes_its_share_and_no_more() -> anyhow::Result<()> {
         imbalance(&fresh) * 100.0,
         moved * 100.0
     );
-    // What moves at a join is what the newcomer gets: the placement's own test holds that nothing else does.
+    // The new node's share is all that moves on a join; the placement's unit tests check that.
     assert!(moved <= 1.0 / 4.0 + 0.05, "{moved}");
     assert!(imbalance(&before) <= 0.1 && imbalance(&fresh) <= 0.1);
     Ok(())

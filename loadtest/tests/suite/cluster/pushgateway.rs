@@ -5,7 +5,7 @@ use super::{
     ring::{Cluster, Node},
 };
 use anyhow::Result;
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::{Client, form},
 };

@@ -1,8 +1,8 @@
-//! More nodes are away than a majority can spare: what is left takes writes by the last ring as long as there is a quorum of disks. When
-//! they are lost for ever, `narthex tools ring recover` lets one that is left go on, and others join it.
+//! Tests the loss of the Raft majority. The remaining nodes accept writes with the last known ring as long as they have
+//! a write quorum. After a permanent loss, `narthex tools ring recover` lets one survivor continue and others join it.
 
 use crate::cluster::ring::{Cluster, tools_ring};
-use loadtest::{api::seconds, clock::now_ms, process::Launch};
+use loadtest::harness::{api::seconds, clock::now_ms, process::Launch};
 use std::{
     path::Path,
     thread,
@@ -13,16 +13,16 @@ fn recover(data: &Path) -> anyhow::Result<(bool, String)> {
     tools_ring(&["recover", "--data.dir", &data.display().to_string()])
 }
 
-/// Changes the ring until it is changed: a member that was just started needs a moment to lead.
+/// Retries a ring change until it succeeds, since a restarted member needs a moment to become leader.
 fn change(launch: &Launch, arguments: &[&str]) -> anyhow::Result<()> {
     let url = format!("http://{}", launch.url.authority);
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let (done, said) = tools_ring(&[arguments, &["--server", &url]].concat())?;
+        let (done, output) = tools_ring(&[arguments, &["--server", &url]].concat())?;
         if done {
             return Ok(());
         }
-        anyhow::ensure!(Instant::now() < deadline, "{arguments:?}: {said}");
+        anyhow::ensure!(Instant::now() < deadline, "{arguments:?}: {output}");
         thread::sleep(Duration::from_millis(200));
     }
 }
@@ -32,7 +32,7 @@ fn push(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<u16> {
     Ok(server.probe().push_one(name, now_ms(), 1.0)?.status)
 }
 
-/// Waits until a node itself has a series.
+/// Waits until a query to the given node returns the series.
 fn wait_for(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<()> {
     let server = cluster.nodes[number].server.as_ref().expect("the node runs");
     let deadline = Instant::now() + Duration::from_secs(10);
@@ -45,22 +45,22 @@ fn wait_for(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<()> 
 }
 
 #[test]
-fn the_last_of_three_goes_on_alone() -> anyhow::Result<()> {
+fn recover_lets_the_last_of_three_nodes_continue() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     assert_eq!(push(&cluster, 0, "before")?, 204);
     let (launch, data) = (cluster.nodes[0].launch.clone(), cluster.nodes[0].launch.data.clone());
-    let (done, said) = recover(&data)?;
-    assert!(!done && said.contains("is its process still running?"), "{said}");
-    let (done, said) = recover(&cluster.dir.path().join("nowhere"))?;
-    assert!(!done && said.contains("contains no ring state"), "{said}");
+    let (done, output) = recover(&data)?;
+    assert!(!done && output.contains("is its process still running?"), "{output}");
+    let (done, output) = recover(&cluster.dir.path().join("nowhere"))?;
+    assert!(!done && output.contains("contains no ring state"), "{output}");
 
     let lost = [1, 2].map(|number| cluster.nodes[number].grpc.clone());
     cluster.kill(1)?;
     cluster.kill(2)?;
     assert_eq!(push(&cluster, 0, "alone")?, 503, "one disk of three is no quorum");
     cluster.kill(0)?;
-    let (done, said) = recover(&data)?;
-    assert!(done && said.contains("is now the only voter"), "{said}");
+    let (done, output) = recover(&data)?;
+    assert!(done && output.contains("is now the only voter"), "{output}");
     cluster.restart(0)?;
     assert_eq!(push(&cluster, 0, "alone")?, 503, "the ring is still one of three");
     for member in &lost {
@@ -73,7 +73,7 @@ fn the_last_of_three_goes_on_alone() -> anyhow::Result<()> {
         wait_for(&cluster, 0, name)?;
     }
 
-    // It grows again.
+    // The ring can grow again.
     cluster.join(1)?;
     cluster.wait_active(2)?;
     change(&launch, &["replication-factor", "2"])?;
@@ -83,8 +83,8 @@ fn the_last_of_three_goes_on_alone() -> anyhow::Result<()> {
 }
 
 #[test]
-fn without_a_leader_writes_and_reads_go_on() -> anyhow::Result<()> {
-    // Of two copies, one is enough.
+fn writes_and_reads_continue_without_a_leader() -> anyhow::Result<()> {
+    // With two replicas, the write quorum is one.
     let mut cluster = Cluster::start(3, 2)?;
     assert_eq!(push(&cluster, 0, "before")?, 204);
     cluster.kill(1)?;
@@ -93,7 +93,7 @@ fn without_a_leader_writes_and_reads_go_on() -> anyhow::Result<()> {
         assert_eq!(push(&cluster, 0, name)?, 204, "{name}");
         wait_for(&cluster, 0, name)?;
     }
-    // Nor is it forgotten when the process begins anew without anybody to ask.
+    // The ring is also known after a restart with no other member reachable.
     cluster.kill(0)?;
     cluster.restart(0)?;
     assert_eq!(push(&cluster, 0, "anew")?, 204);

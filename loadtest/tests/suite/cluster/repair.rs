@@ -4,10 +4,10 @@ use crate::cluster::{
     gaps::{
         SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
     },
-    ring::{Cluster, Load, Node, PATIENCE, under_load},
+    ring::{Cluster, Load, Node, TIMEOUT, under_load},
 };
 use anyhow::{Result, ensure};
-use loadtest::{clock::now_ms, http::Client, process::Server};
+use loadtest::harness::{clock::now_ms, http::Client, process::Server};
 
 /// Restarts a member on an empty disk.
 fn replace_disk(cluster: &mut Cluster, number: usize, by_consensus: bool) -> Result<()> {
@@ -148,7 +148,7 @@ fn a_deletion_waits_for_a_former_member_that_still_has_samples() -> Result<()> {
     })?;
     let url = cluster.nodes[0].launch.url.clone();
     let delete = || {
-        let response = Client::new(&url, &[], PATIENCE).post("/api/v1/admin/tsdb/delete_series?match[]=m", "", b"")?;
+        let response = Client::new(&url, &[], TIMEOUT).post("/api/v1/admin/tsdb/delete_series?match[]=m", "", b"")?;
         ensure!(response.status == 204, "{}", response.text());
         Ok(())
     };
@@ -177,7 +177,7 @@ fn a_repair_does_not_upload_deleted_series() -> Result<()> {
                 "{metrics}"
             );
         }
-        let mut client = Client::new(&cluster.nodes[0].launch.url, &[], PATIENCE);
+        let mut client = Client::new(&cluster.nodes[0].launch.url, &[], TIMEOUT);
         let response = client.post("/api/v1/admin/tsdb/delete_series?match[]=deleted", "", b"")?;
         ensure!(response.status == 204, "{}", response.text());
         Ok(())
@@ -221,7 +221,7 @@ fn a_node_that_does_not_know_its_ring_refuses_deletions() -> Result<()> {
     std::fs::remove_dir_all(&launch.data)?;
     let _joining = launch.spawn()?;
     eventually(|| {
-        let mut client = Client::new(&launch.url, &[], PATIENCE);
+        let mut client = Client::new(&launch.url, &[], TIMEOUT);
         let response = client.post("/api/v1/admin/tsdb/delete_series?match[]=m", "", b"")?;
         let is_refused = response.status == 503 && response.text().contains("has not joined a ring");
         ensure!(is_refused, "{} {}", response.status, response.text());

@@ -1,9 +1,9 @@
-//! The same again: senders that repeat what they sent, or never get their answers, change nothing and are told that all is well.
+//! Resent requests, including retries after lost responses, succeed and create no duplicates.
 
 use crate::cluster::ring::{Cluster, Load, under_load, write_again};
 
 #[test]
-fn what_is_sent_three_times_is_there_once() -> anyhow::Result<()> {
+fn samples_sent_three_times_are_stored_once() -> anyhow::Result<()> {
     let cluster = Cluster::start(3, 3)?;
     let load = Load {
         series: 1_000,
@@ -26,17 +26,17 @@ fn what_is_sent_three_times_is_there_once() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The last hour, with a sample each second, three times, while one of seven answers never arrives.
+/// Sends an hour of one-second scrapes three times while 15 % of the responses are lost.
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn the_last_hour_sent_three_times_is_there_once() -> anyhow::Result<()> {
+fn hour_sent_three_times_with_lost_responses_is_stored_once() -> anyhow::Result<()> {
     let cluster = Cluster::start(3, 3)?;
     let load = Load {
         series: 1_000,
         retries: 50,
         ..Load::default()
     };
-    cluster.balancer.lose_answers(150);
+    cluster.balancer.drop_responses(150);
     for (time, written) in write_again(&cluster, &load, 3_500, 3)?.into_iter().enumerate() {
         let outcome = &written.outcome;
         println!(
@@ -49,7 +49,7 @@ fn the_last_hour_sent_three_times_is_there_once() -> anyhow::Result<()> {
             "{:?}",
             outcome.first_refusal
         );
-        // Nothing but lost connections: every answer that arrived was a 2xx.
+        // The only errors are lost connections: every response that arrived was a 2xx.
         assert!(outcome.errors.keys().all(|error| error.starts_with("connection")));
         let findings = cluster.verify(&written.ledger, 2)?;
         println!("{findings}");
@@ -59,17 +59,17 @@ fn the_last_hour_sent_three_times_is_there_once() -> anyhow::Result<()> {
 }
 
 #[test]
-fn lost_answers_leave_no_duplicates() -> anyhow::Result<()> {
+fn lost_responses_cause_no_duplicates() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     let load = Load {
         retries: 20,
         ..Load::default()
     };
     let written = under_load(&mut cluster, &load, |cluster, progress| {
-        cluster.balancer.lose_answers(150);
+        cluster.balancer.drop_responses(150);
         progress.wait(60_000)?;
-        cluster.balancer.lose_answers(0);
-        // Requests whose answers were lost wait before they are sent again; the load must not end meanwhile.
+        cluster.balancer.drop_responses(0);
+        // Keep the load running until the requests with lost responses have been retried.
         progress.wait(60_000)?;
         Ok(())
     })?;

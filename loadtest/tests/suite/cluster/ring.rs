@@ -1,16 +1,20 @@
-//! A ring of real processes, and load on it.
+//! Starts a ring of real processes and generates load on it.
 
 use crate::cluster::{balancer::Balancer, wires::Wires};
 use anyhow::{Context, ensure};
 use loadtest::{
-    api::Api,
-    clock::{now_ms, run_name},
-    http::{Client, Url},
-    ledger::{Ledger, LedgerWorkload, Run},
-    outcome::Outcome,
-    process::{Launch, Server, narthex_binary},
-    verify::{Findings, verify_nodes},
-    write::{Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        outcome::Outcome,
+        verify::{Findings, verify_nodes},
+        write::{Plan, last_scrapes_start, write},
+    },
+    harness::{
+        api::Api,
+        clock::{now_ms, run_name},
+        http::{Client, Url},
+        process::{Launch, Server, narthex_binary},
+    },
 };
 use std::{
     net::SocketAddr,
@@ -21,10 +25,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longest wait for anything.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout for every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Runs `narthex tools ring …`; whether it went well, and what it said.
+/// Runs `narthex tools ring …`. Returns whether it succeeded, and its output.
 pub(crate) fn tools_ring(arguments: &[&str]) -> anyhow::Result<(bool, String)> {
     let output = Command::new(narthex_binary()?)
         .args(["tools", "ring"])
@@ -34,7 +38,7 @@ pub(crate) fn tools_ring(arguments: &[&str]) -> anyhow::Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// A member: how it is started, and its process while it runs.
+/// A ring member: its launch settings and, while it runs, its process.
 pub(crate) struct Node {
     pub(crate) launch: Launch,
     pub(crate) grpc: String,
@@ -49,17 +53,17 @@ impl Node {
     /// The ring as this node sees it.
     pub(crate) fn ring(&self) -> anyhow::Result<serde_json::Value> {
         let mut client = Client::new(&self.launch.url, &[], Duration::from_secs(10));
-        let answer = client.get("/api/v1/cluster/ring")?;
-        ensure!(answer.status == 200, "{}: {}", answer.status, answer.text());
-        Ok(serde_json::from_str(&answer.text())?)
+        let response = client.get("/api/v1/cluster/ring")?;
+        ensure!(response.status == 200, "{}: {}", response.status, response.text());
+        Ok(serde_json::from_str(&response.text())?)
     }
 
-    /// Runs `narthex tools ring …` against this node; gives what it prints.
+    /// Runs `narthex tools ring …` against this node and returns the output.
     pub(crate) fn tools_ring(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let url = format!("http://{}", self.launch.url.authority);
-        let (done, said) = tools_ring(&[arguments, &["--server", &url]].concat())?;
-        ensure!(done, "tools ring {arguments:?}: {said}");
-        Ok(said)
+        let (done, output) = tools_ring(&[arguments, &["--server", &url]].concat())?;
+        ensure!(done, "tools ring {arguments:?}: {output}");
+        Ok(output)
     }
 
     pub(crate) fn start(&mut self) -> anyhow::Result<()> {
@@ -72,29 +76,29 @@ impl Node {
     }
 }
 
-/// A ring and the balancer before it.
+/// A ring with a load balancer in front.
 pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) nodes: Vec<Node>,
     pub(crate) balancer: Balancer,
-    /// When nodes reach each other through wires that can be cut.
+    /// The proxies between nodes, if the test injects network faults.
     pub(crate) wires: Option<Wires>,
     /// More flags for every node.
     pub(crate) flags: &'static [&'static str],
 }
 
 impl Cluster {
-    /// Starts a ring of `size` nodes with so many copies of each series, and waits until all are active.
+    /// Starts `size` nodes with replication factor `copies` and waits until all are active.
     pub(crate) fn start(size: usize, copies: usize) -> anyhow::Result<Self> {
-        Self::start_over(None, size, copies)
+        Self::start_with_wires(None, size, copies)
     }
 
-    /// The same over wires.
-    pub(crate) fn start_over(wires: Option<Wires>, size: usize, copies: usize) -> anyhow::Result<Self> {
+    /// Like `start`, with traffic between nodes routed through `wires`.
+    pub(crate) fn start_with_wires(wires: Option<Wires>, size: usize, copies: usize) -> anyhow::Result<Self> {
         Self::launch(wires, size, copies, &[])
     }
 
-    /// The same with more flags for every node.
+    /// Like `start`, with extra flags for every node.
     pub(crate) fn start_with(size: usize, copies: usize, flags: &'static [&'static str]) -> anyhow::Result<Self> {
         Self::launch(None, size, copies, flags)
     }
@@ -120,12 +124,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts one more node, which joins.
+    /// Starts another node, which joins the ring.
     pub(crate) fn join(&mut self, copies: usize) -> anyhow::Result<()> {
         self.join_with(narthex_binary()?, copies)
     }
 
-    /// The same with another version of the program.
+    /// Like `join`, with the given binary.
     pub(crate) fn join_with(&mut self, binary: PathBuf, copies: usize) -> anyhow::Result<()> {
         let number = self.nodes.len();
         let home = self.dir.path().join(format!("node{number}"));
@@ -162,14 +166,14 @@ impl Cluster {
         }
         node.server = Some(server);
         if let Some(server) = &mut node.server {
-            server.wait_ready(PATIENCE)?;
+            server.wait_ready(TIMEOUT)?;
         }
         self.balancer.add(node.http());
         self.nodes.push(node);
         Ok(())
     }
 
-    /// Waits until all nodes see so many active members.
+    /// Waits until every running node sees `active` active members.
     pub(crate) fn wait_active(&self, active: usize) -> anyhow::Result<()> {
         self.wait("all members are active", |ring| {
             let members = ring["members"].as_array().map_or(&[][..], Vec::as_slice);
@@ -177,9 +181,9 @@ impl Cluster {
         })
     }
 
-    /// Waits until every running node's ring is as wanted.
+    /// Waits until `holds` is true for the ring as seen by every running node.
     pub(crate) fn wait(&self, what: &str, holds: impl Fn(&serde_json::Value) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let running = || self.nodes.iter().filter(|node| node.server.is_some());
         while !running().all(|node| node.ring().is_ok_and(|ring| holds(&ring))) {
             if Instant::now() > deadline {
@@ -201,7 +205,7 @@ impl Cluster {
         self.nodes[number].kill()
     }
 
-    /// Starts a node again; gives how long it took until it was ready.
+    /// Restarts a node and returns the time until it was ready.
     pub(crate) fn restart(&mut self, number: usize) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         self.nodes[number].start()?;
@@ -210,8 +214,8 @@ impl Cluster {
         Ok(taken)
     }
 
-    /// Compares what the running nodes hold with the ledger: each is asked for what it has itself, through a querier of its own, since its
-    /// own API answers with what all of them hold. What is acknowledged must be on at least `copies_min` nodes.
+    /// Verifies each running node's local data against the ledger. Each is read through a dedicated querier, since its
+    /// own API returns the whole ring's data. Acknowledged samples must be on at least `copies_min` nodes.
     pub(crate) fn verify(&self, ledger: &Ledger, copies_min: usize) -> anyhow::Result<Findings> {
         let running = self.nodes.iter().filter(|node| node.server.is_some());
         let queriers: Vec<Server> = running
@@ -222,23 +226,23 @@ impl Cluster {
         verify_nodes(&mut apis, copies_min, ledger, &|_| ())
     }
 
-    /// Tells how a story went that may neither refuse nor lose anything, and checks that it did not: what is acknowledged must be on at
-    /// least `copies_min` of the running nodes.
-    pub(crate) fn check(&self, story: &str, written: &Written, copies_min: usize) -> anyhow::Result<()> {
+    /// Prints a scenario's results, and asserts that no write failed and that every acknowledged sample is on at least
+    /// `copies_min` running nodes.
+    pub(crate) fn check(&self, scenario: &str, written: &Written, copies_min: usize) -> anyhow::Result<()> {
         let outcome = &written.outcome;
         println!(
-            "{story}: {} samples, p50 {} ms, p99 {} ms, longest {} ms, failed attempts {:?}",
+            "{scenario}: {} samples, p50 {} ms, p99 {} ms, longest {} ms, failed attempts {:?}",
             outcome.samples, outcome.ack_ms.p50, outcome.ack_ms.p99, outcome.ack_ms.max, outcome.errors
         );
-        let told = (outcome.refused, outcome.unknown);
-        assert_eq!(told, (0, 0), "{:?}\n{}", outcome.first_refusal, self.logs());
+        let result = (outcome.refused, outcome.unknown);
+        assert_eq!(result, (0, 0), "{:?}\n{}", outcome.first_refusal, self.logs());
         let findings = self.verify(&written.ledger, copies_min)?;
         println!("{findings}");
         assert!(findings.is_clean(), "{findings}\n{}", self.logs());
         Ok(())
     }
 
-    /// A querier that asks this node alone: to others a member shows only what it has itself.
+    /// Starts a querier with only this node as endpoint. Over gRPC, a member serves only its local data.
     fn querier_of(&self, number: usize, node: &Node) -> anyhow::Result<Server> {
         let home = self.dir.path().join(format!("querier{number}-{}", run_name()));
         std::fs::create_dir(&home)?;
@@ -251,7 +255,7 @@ impl Cluster {
         launch.start()
     }
 
-    /// Compares what each running node answers for the whole ring with the ledger.
+    /// Verifies that every running node returns the whole ring's data.
     pub(crate) fn verify_whole(&self, ledger: &Ledger) -> anyhow::Result<Findings> {
         let running = self.nodes.iter().filter_map(|node| node.server.as_ref());
         let mut apis: Vec<Api> = running.map(Server::api).collect();
@@ -275,13 +279,13 @@ pub(crate) fn grpc_of(launch: &Launch) -> anyhow::Result<String> {
     Ok(flag.context("the launch names its gRPC address")?.to_owned())
 }
 
-/// How hard to write.
+/// The parameters of the write load.
 #[derive(Clone)]
 pub(crate) struct Load {
     pub(crate) series: usize,
     pub(crate) batch: usize,
     pub(crate) rate: f64,
-    /// How often a request may be sent again.
+    /// Maximum retries per request.
     pub(crate) retries: u32,
 }
 
@@ -297,8 +301,8 @@ impl Default for Load {
 }
 
 impl Load {
-    /// 50,000 samples per second in requests as large as senders make them. Smaller ones would measure how often the disk can sync: each
-    /// connection has one request under way.
+    /// 50,000 samples per second in requests of realistic size. Smaller requests would measure the disk's fsync rate,
+    /// since each connection has one request in flight.
     pub(crate) fn full() -> Self {
         Self {
             series: 10_000,
@@ -309,23 +313,23 @@ impl Load {
     }
 }
 
-/// What a run of load came to.
+/// The outcome and ledger of a write run.
 pub(crate) struct Written {
     pub(crate) outcome: Outcome,
     pub(crate) ledger: Ledger,
 }
 
-/// Counts what is acknowledged while the load runs.
+/// The number of samples in completed requests, updated while the load runs.
 pub(crate) struct Progress<'a>(&'a AtomicU64);
 
 impl Progress<'_> {
-    /// Waits until so many more samples are acknowledged.
+    /// Waits until requests with `samples` more samples have completed.
     pub(crate) fn wait(&self, samples: u64) -> anyhow::Result<()> {
-        let (before, deadline) = (self.0.load(Ordering::Relaxed), Instant::now() + PATIENCE);
+        let (before, deadline) = (self.0.load(Ordering::Relaxed), Instant::now() + TIMEOUT);
         while self.0.load(Ordering::Relaxed) < before + samples {
             ensure!(
                 Instant::now() < deadline,
-                "only {} of {samples} samples acknowledged in {PATIENCE:?}",
+                "only {} of {samples} samples acknowledged in {TIMEOUT:?}",
                 self.0.load(Ordering::Relaxed) - before
             );
             thread::sleep(Duration::from_millis(5));
@@ -334,11 +338,11 @@ impl Progress<'_> {
     }
 }
 
-/// Writes through the balancer while `story` goes on.
+/// Writes through the balancer while `scenario` runs.
 pub(crate) fn under_load(
     cluster: &mut Cluster,
     load: &Load,
-    story: impl FnOnce(&mut Cluster, &Progress<'_>) -> anyhow::Result<()>,
+    scenario: impl FnOnce(&mut Cluster, &Progress<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<Written> {
     let run = new_run(load);
     let plan = plan(cluster, load, &run)?;
@@ -352,10 +356,10 @@ pub(crate) fn under_load(
                 ended.fetch_add(samples, Ordering::Relaxed);
             })
         });
-        let told = story(cluster, &Progress(ended));
+        let result = scenario(cluster, &Progress(ended));
         stop.store(true, Ordering::Relaxed);
         let outcome = writer.join().expect("the writer does not panic")?;
-        told?;
+        result?;
         Ok(outcome)
     })?;
     Ok(Written { outcome, ledger })
@@ -389,7 +393,7 @@ fn plan(cluster: &Cluster, load: &Load, run: &Run) -> anyhow::Result<Plan> {
     })
 }
 
-/// Writes `scrapes` scrapes, all of them so many times; each time has a ledger of its own.
+/// Writes the same `scrapes` scrapes `times` times, each time with a new ledger.
 pub(crate) fn write_again(cluster: &Cluster, load: &Load, scrapes: u64, times: usize) -> anyhow::Result<Vec<Written>> {
     let run = new_run(load);
     let plan = Plan {

@@ -1,11 +1,11 @@
-//! A rolling restart is uneventful, and a ring with a dead member answers whole.
+//! Rolling restarts fail no writes, and a ring with a dead member returns complete results.
 
 use crate::cluster::ring::{Cluster, Load, under_load};
 use std::time::{Duration, Instant};
 
 const SAMPLES: u64 = 10_000;
 
-/// SIGTERM must end a node by then; nothing is uploaded on the way out.
+/// Time limit for a node to exit after SIGTERM; it uploads nothing at shutdown.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
 fn rolling_restart(rounds: usize, load: &Load) -> anyhow::Result<()> {
@@ -27,25 +27,25 @@ fn rolling_restart(rounds: usize, load: &Load) -> anyhow::Result<()> {
         progress.wait(SAMPLES)
     })?;
     let healthy = healthy.outcome.ack_ms.p99;
-    let story =
+    let scenario =
         format!("{rounds} nodes restarted one after the other (healthy p99 {healthy} ms, longest stop {longest:?})");
-    cluster.check(&story, &written, 2)?;
+    cluster.check(&scenario, &written, 2)?;
     Ok(())
 }
 
 #[test]
-fn a_rolling_restart_is_uneventful() -> anyhow::Result<()> {
+fn rolling_restart_loses_and_rejects_nothing() -> anyhow::Result<()> {
     rolling_restart(3, &Load::default())
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn many_rolling_restarts_are_uneventful() -> anyhow::Result<()> {
+fn many_rolling_restarts_lose_and_reject_nothing() -> anyhow::Result<()> {
     rolling_restart(15, &Load::full())
 }
 
 #[test]
-fn a_ring_with_a_dead_member_answers_whole() -> anyhow::Result<()> {
+fn ring_with_a_dead_member_returns_complete_results() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     let load = Load {
         retries: 2,
@@ -56,7 +56,7 @@ fn a_ring_with_a_dead_member_answers_whole() -> anyhow::Result<()> {
         cluster.kill(1)?;
         progress.wait(SAMPLES)
     })?;
-    // Each of the others answers for all of it, alone and at once.
+    // Each remaining node returns all samples immediately.
     let begun = Instant::now();
     let findings = cluster.verify_whole(&written.ledger)?;
     println!("with one of three dead, read in {:?}: {findings}", begun.elapsed());

@@ -1,8 +1,9 @@
-//! Nodes hang: a stopped process keeps its connections and says nothing. Writes go on beside it, and it comes back as if nothing was.
+//! Tests hung nodes. A process paused with SIGSTOP keeps its connections open but does not respond. Writes continue
+//! without it, and it recovers when resumed.
 //!
-//! A sender whose own connection leads to the stopped node waits until somebody ends that connection; no cluster can answer in its place.
-//! So the promise is measured for writes that enter through nodes that live, and those that entered through the stopped one are
-//! measured apart, with a balancer whose health check takes a second to notice.
+//! A sender connected to the paused node waits until that connection is closed, which the cluster cannot prevent. The
+//! latency limit therefore applies to writes that enter through running nodes. Writes that enter through the paused
+//! node are measured separately, with a balancer that evicts it after a second.
 
 use crate::cluster::{
     ring::{Cluster, Load, Written, under_load},
@@ -16,18 +17,18 @@ use std::{
 
 const SAMPLES: u64 = 20_000;
 
-/// How long a balancer needs to notice that a node hangs.
+/// Time until the balancer's health check detects a hung node.
 const HEALTH_CHECK: Duration = Duration::from_secs(1);
 
-/// A stopped node is as good as any again by then.
+/// Time limit for a resumed node to be reachable again.
 const RETURN_MAX: Duration = Duration::from_secs(10);
 
-/// Where writes come in when the node stops.
+/// The nodes that receive client writes when one is paused.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Entry {
-    /// At the others alone.
-    Living,
-    /// At the stopped one as well, until the balancer notices.
+    /// Only the running nodes.
+    Running,
+    /// Also the paused node, until the balancer evicts it.
     All,
 }
 
@@ -40,10 +41,10 @@ fn signal(cluster: &Cluster, number: usize, signal: Signal) -> anyhow::Result<()
     )?)
 }
 
-/// Writes while node 1 is stopped for so long; it runs again afterwards.
+/// Writes while node 1 is paused for `length`, then resumes it.
 fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -> anyhow::Result<Written> {
     let http = cluster.nodes[1].http();
-    if entry == Entry::Living {
+    if entry == Entry::Running {
         cluster.balancer.evict(http);
     }
     let written = under_load(cluster, load, |cluster, progress| {
@@ -69,10 +70,11 @@ fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -
     Ok(written)
 }
 
-/// Writes through living nodes may take `slack` times as long as in a healthy ring, and `more` milliseconds.
+/// Pauses one node. The p99 latency of writes through the others may be `slack` times that of a healthy ring plus
+/// `more` milliseconds.
 fn one_stopped(length: Duration, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
-    // Everything is warm before anything is measured.
+    // Warm up before measuring.
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
     let http = cluster.nodes[1].http();
     cluster.balancer.set(http, false);
@@ -82,38 +84,38 @@ fn one_stopped(length: Duration, load: &Load, slack: f64, more: f64) -> anyhow::
     })?;
     cluster.balancer.set(http, true);
     let healthy = healthy.outcome.ack_ms.p99;
-    let living = stopped(&mut cluster, Entry::Living, length, load)?;
-    let story = format!("one of three stopped for {length:?}, entry at the others (healthy p99 {healthy} ms)");
-    cluster.check(&story, &living, 2)?;
+    let living = stopped(&mut cluster, Entry::Running, length, load)?;
+    let scenario = format!("one of three stopped for {length:?}, entry at the others (healthy p99 {healthy} ms)");
+    cluster.check(&scenario, &living, 2)?;
     let all = stopped(&mut cluster, Entry::All, length, load)?;
-    let story = format!("the same, entry at all three, the balancer notices after {HEALTH_CHECK:?}");
-    cluster.check(&story, &all, 2)?;
+    let scenario = format!("the same, entry at all three, the balancer notices after {HEALTH_CHECK:?}");
+    cluster.check(&scenario, &all, 2)?;
     let bound = slack * healthy + more;
     let p99 = living.outcome.ack_ms.p99;
     assert!(p99 <= bound, "{p99} ms of {bound} ms");
     Ok(())
 }
 
-/// A node that everything takes long to and from, while it is alive by every sign of life.
+/// Delays all traffic to and from one node, which still appears healthy. The latency limit is as in `one_stopped`.
 fn one_slow(delay: Duration, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
     let wires = Wires::default();
-    let mut cluster = Cluster::start_over(Some(wires.clone()), 3, 3)?;
+    let mut cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
     cluster.balancer.set(cluster.nodes[1].http(), false);
     let healthy = under_load(&mut cluster, load, |_, progress| progress.wait(10 * SAMPLES))?;
     let healthy = healthy.outcome.ack_ms.p99;
     wires.slow_down(1, delay);
     let written = under_load(&mut cluster, load, |_, progress| progress.wait(10 * SAMPLES))?;
-    wires.mend();
-    let story = format!("everything to and from one of three takes {delay:?} more (healthy p99 {healthy} ms)");
-    cluster.check(&story, &written, 2)?;
+    wires.heal();
+    let scenario = format!("everything to and from one of three takes {delay:?} more (healthy p99 {healthy} ms)");
+    cluster.check(&scenario, &written, 2)?;
     let (p99, bound) = (written.outcome.ack_ms.p99, slack * healthy + more);
     assert!(p99 <= bound, "{p99} ms of {bound} ms");
     Ok(())
 }
 
 #[test]
-fn a_slow_node_holds_nobody_up() -> anyhow::Result<()> {
+fn slow_node_does_not_delay_writes() -> anyhow::Result<()> {
     let load = Load {
         retries: 3,
         ..Load::default()
@@ -123,7 +125,7 @@ fn a_slow_node_holds_nobody_up() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn a_slow_node_costs_nothing() -> anyhow::Result<()> {
+fn slow_node_does_not_delay_writes_at_full_load() -> anyhow::Result<()> {
     for delay in [5, 50, 400, 2_000] {
         let load = Load {
             retries: 3,
@@ -135,8 +137,8 @@ fn a_slow_node_costs_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_stopped_node_holds_nobody_up() -> anyhow::Result<()> {
-    // Beside other tests on a busy machine: this is to find waits of seconds, the long form measures.
+fn paused_node_does_not_delay_writes() -> anyhow::Result<()> {
+    // Loose limits, since other tests load the machine: this detects stalls of seconds. The long variant is stricter.
     one_stopped(
         Duration::from_secs(5),
         &Load {
@@ -150,7 +152,7 @@ fn a_stopped_node_holds_nobody_up() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn a_node_stopped_for_half_a_minute_holds_nobody_up() -> anyhow::Result<()> {
+fn node_paused_for_30_seconds_does_not_delay_writes() -> anyhow::Result<()> {
     one_stopped(
         Duration::from_secs(30),
         &Load {

@@ -1,13 +1,18 @@
-//! One tenant sends ten times what it may, and its neighbour notices nothing; and a limit is that of the ring, wherever samples enter.
+//! Tests tenant limits: a tenant at ten times its limit does not affect another, and limits apply to the whole ring
+//! regardless of which node receives the writes.
 
 use crate::cluster::ring::Cluster;
 use loadtest::{
-    clock::{now_ms, run_name},
-    http::Client,
-    ledger::{Ledger, LedgerWorkload, Run},
-    outcome::Outcome,
-    process::{Launch, Server},
-    write::{Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        outcome::Outcome,
+        write::{Plan, last_scrapes_start, write},
+    },
+    harness::{
+        clock::{now_ms, run_name},
+        http::Client,
+        process::{Launch, Server},
+    },
 };
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -18,16 +23,16 @@ use std::{
 /// Samples per second that the noisy tenant may send.
 const LIMIT: f64 = 5_000.0;
 
-/// The buckets of tenants hold so many seconds' worth.
+/// Capacity of a tenant's token bucket, in seconds at its rate limit.
 const BURST_SECONDS: f64 = 10.0;
 
-/// Samples per request of whoever floods or is measured against a limit.
+/// Samples per request of the rate-limited tenants.
 const BATCH: usize = 200;
 
-/// Of the bystander, whose waiting times are to be many: a percentile of a hundred requests is chance.
+/// Samples per request of the bystander. Small, so that there are enough requests for a stable percentile.
 const BYSTANDER_BATCH: usize = 40;
 
-/// Sends at this pace as `tenant` until `stop`.
+/// Writes as `tenant` at `rate` samples per second until `stop` is set.
 fn send(server: &Server, tenant: &str, rate: f64, batch: usize, stop: &AtomicBool) -> anyhow::Result<Outcome> {
     let (scrapes, step) = (3_500, 1_000);
     let run = Run {
@@ -52,8 +57,8 @@ fn send(server: &Server, tenant: &str, rate: f64, batch: usize, stop: &AtomicBoo
     write(&plan, &LedgerWorkload(run), &ledger, stop, &|_| ())
 }
 
-/// What the bystander sees for so long, with a noisy neighbour or without.
-fn beside(server: &Server, noise: Option<f64>, length: Duration) -> anyhow::Result<(Outcome, Option<Outcome>)> {
+/// Runs the bystander for `length`, with a noisy tenant at rate `noise` if given. Returns the outcomes of both.
+fn run_bystander(server: &Server, noise: Option<f64>, length: Duration) -> anyhow::Result<(Outcome, Option<Outcome>)> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let bystander = scope.spawn(|| send(server, "bystander", 4_000.0, BYSTANDER_BATCH, &stop));
@@ -72,8 +77,8 @@ fn beside(server: &Server, noise: Option<f64>, length: Duration) -> anyhow::Resu
     })
 }
 
-/// Beside a neighbour within its limit and one at ten times it, in turn: the bystander may wait `slack` times as long, and `more`
-/// milliseconds, going by the middle one of the rounds.
+/// Alternates between a neighbour at its limit and at ten times its limit. In the median round, the bystander's p99
+/// latency may grow to `slack` times the baseline plus `more` milliseconds.
 fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let limits = dir.path().join("limits.yml");
@@ -86,9 +91,9 @@ fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::
         .start()?;
     let (mut quiet, mut loud) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
-        // One who keeps to its limit is there as well, so that the machine does much the same work in both.
+        // The baseline has a neighbour at its limit, so that the server ingests about the same in both cases.
         for (rate, waited) in [(LIMIT, &mut quiet), (LIMIT * 10.0, &mut loud)] {
-            let (bystander, noisy) = beside(&server, Some(rate), length)?;
+            let (bystander, noisy) = run_bystander(&server, Some(rate), length)?;
             assert_eq!((bystander.refused, bystander.unknown), (0, 0), "{:?}", bystander.errors);
             waited.push(bystander.ack_ms.p99);
             let noisy = noisy.expect("it was sent");
@@ -115,7 +120,7 @@ fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::
     Ok(())
 }
 
-/// Sends to these nodes for so long, at so many samples per second each; gives what became of it.
+/// Writes to each of `nodes` at `rate` samples per second for `length`, and returns the outcomes.
 fn send_to(cluster: &Cluster, nodes: &[usize], rate: f64, length: Duration) -> anyhow::Result<Vec<Outcome>> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -134,7 +139,7 @@ fn send_to(cluster: &Cluster, nodes: &[usize], rate: f64, length: Duration) -> a
 }
 
 #[test]
-fn a_limit_holds_for_the_ring_and_one_node_may_take_all_of_it() -> anyhow::Result<()> {
+fn rate_limit_is_ring_wide_and_usable_through_one_node() -> anyhow::Result<()> {
     let cluster = Cluster::start(3, 3)?;
     limit(
         &cluster,
@@ -149,7 +154,8 @@ fn a_limit_holds_for_the_ring_and_one_node_may_take_all_of_it() -> anyhow::Resul
     let length = Duration::from_secs(12);
     let all = send_to(&cluster, &[0, 1, 2], LIMIT, length)?;
     let taken: u64 = all.iter().map(|outcome| outcome.samples).sum();
-    // Two spans until each sees the others, at three times the rate; requests on their way.
+    // Allow for two intervals at three times the rate until the nodes see each other's usage, and for requests in
+    // flight.
     let most = LIMIT * (length.as_secs_f64() + 2.0 * 5.0) + 3.0 * 2_000.0;
     println!("through three nodes at three times the limit: {taken} samples in {length:?}, at most {most}");
     assert!((taken as f64) < most, "{taken} of {most}");
@@ -160,15 +166,15 @@ fn a_limit_holds_for_the_ring_and_one_node_may_take_all_of_it() -> anyhow::Resul
 /// Sets the limits of a tenant for the ring.
 fn limit(cluster: &Cluster, tenant: &str, limits: &str) -> anyhow::Result<()> {
     let mut client = Client::new(&cluster.nodes[0].launch.url, &[], Duration::from_secs(10));
-    let wish = format!(r#"{{"tenant":"{tenant}","limits":{limits}}}"#);
+    let body = format!(r#"{{"tenant":"{tenant}","limits":{limits}}}"#);
     let headers = "content-type: application/json\r\n";
-    let answer = client.post("/api/v1/cluster/ring/limits", headers, wish.as_bytes())?;
-    anyhow::ensure!(answer.status == 200, "{}", answer.text());
+    let response = client.post("/api/v1/cluster/ring/limits", headers, body.as_bytes())?;
+    anyhow::ensure!(response.status == 200, "{}", response.text());
     cluster.wait("all know the limit", |ring| ring["tenants"][tenant].is_object())
 }
 
 #[test]
-fn while_a_node_is_away_the_others_take_its_share_of_a_rate() -> anyhow::Result<()> {
+fn remaining_nodes_take_over_a_dead_nodes_rate_share() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     limit(
         &cluster,
@@ -176,7 +182,7 @@ fn while_a_node_is_away_the_others_take_its_share_of_a_rate() -> anyhow::Result<
         &format!(r#"{{"samples_per_second_max":{LIMIT},"samples_burst_max":{LIMIT}}}"#),
     )?;
     cluster.kill(2)?;
-    // More than two thirds of the limit through one node: what nobody else takes is its own.
+    // One node may use more than two thirds of the limit, since no other node uses any.
     let alone = send_to(&cluster, &[0], LIMIT * 0.8, Duration::from_secs(5))?;
     println!(
         "one away, through one: {} samples, {:?}",
@@ -193,7 +199,7 @@ fn while_a_node_is_away_the_others_take_its_share_of_a_rate() -> anyhow::Result<
     Ok(())
 }
 
-/// Series that the tenant `bounded` may have on a node, as it says.
+/// Returns the series limit that a node reports for the tenant `bounded`.
 fn share(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
     let server = cluster.nodes[node].server.as_ref().expect("it runs");
     let text = server.api().get("/metrics")?.text();
@@ -203,7 +209,7 @@ fn share(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
     Ok(shown.unwrap_or("0").parse()?)
 }
 
-/// Sends so many new series of the tenant `bounded` through a node, twice.
+/// Writes two scrapes of `series` new series as tenant `bounded` through one node.
 fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<Outcome> {
     let server = cluster.nodes[node].server.as_ref().expect("it runs");
     let (scrapes, step) = (2, 1_000);
@@ -226,10 +232,10 @@ fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<O
     write(&plan, &LedgerWorkload(run), &ledger, &AtomicBool::new(false), &|_| ())
 }
 
-/// Two copies on three nodes: a node has two thirds of the series, and all of them while another is away. It still has them when that one
-/// is back, and after it was itself restarted.
+/// With two replicas on three nodes, each node holds two thirds of the series, or all of them while another is down.
+/// Its limit must still cover them after that node returns and after its own restart.
 #[test]
-fn a_node_keeps_what_it_took_of_a_tenant_while_another_was_away() -> anyhow::Result<()> {
+fn series_limit_share_stays_raised_after_an_outage() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 2)?;
     limit(&cluster, "bounded", r#"{"active_series_max":3000}"#)?;
     cluster.kill(2)?;
@@ -237,7 +243,7 @@ fn a_node_keeps_what_it_took_of_a_tenant_while_another_was_away() -> anyhow::Res
     assert_eq!((taken.refused, taken.unknown), (0, 0), "{:?}", taken.errors);
     assert_eq!((share(&cluster, 0)?, share(&cluster, 1)?), (3000.0, 3000.0));
     cluster.restart(2)?;
-    // What is known of the ring is written down some seconds later; it began with one node.
+    // The history of ring sizes, which starts with one node, is persisted a few seconds later.
     let noted = cluster.nodes[0].launch.data.join("ring-nodes");
     let deadline = Instant::now() + Duration::from_secs(30);
     while !std::fs::read_to_string(&noted).is_ok_and(|text| text.starts_with("1 ") && text.contains("\n3 ")) {
@@ -254,13 +260,13 @@ fn a_node_keeps_what_it_took_of_a_tenant_while_another_was_away() -> anyhow::Res
 }
 
 #[test]
-fn a_tenant_over_its_limit_costs_its_neighbour_nothing() -> anyhow::Result<()> {
-    // Short, and beside other tests: this is to find a flood that blocks, the long form measures.
+fn tenant_over_its_limit_does_not_slow_its_neighbour() -> anyhow::Result<()> {
+    // Loose limits, since other tests load the machine: this detects blocking. The long variant is stricter.
     isolation(1, Duration::from_secs(8), 5.0, 500.0)
 }
 
 #[test]
 #[ignore = "takes minutes; make cluster runs it"]
-fn a_tenant_over_its_limit_for_a_minute_costs_its_neighbour_nothing() -> anyhow::Result<()> {
+fn tenant_over_its_limit_for_a_minute_does_not_slow_its_neighbour() -> anyhow::Result<()> {
     isolation(7, Duration::from_secs(12), 1.25, 1.0)
 }

@@ -1,8 +1,8 @@
 //! Upgrades from the released version, and the refusal to open data of a newer one.
 
-use crate::cluster::ring::{Cluster, Load, PATIENCE, tools_ring, under_load};
+use crate::cluster::ring::{Cluster, Load, TIMEOUT, tools_ring, under_load};
 use anyhow::{Context, Result};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     process::{Launch, narthex_binary},
 };
@@ -22,7 +22,7 @@ fn a_rolling_upgrade_under_load_loses_and_refuses_nothing() -> Result<()> {
             progress.wait(SAMPLES)?;
             let node = &mut cluster.nodes[number];
             cluster.balancer.set(node.http(), false);
-            node.server.take().context("the node runs")?.terminate(PATIENCE)?;
+            node.server.take().context("the node runs")?.terminate(TIMEOUT)?;
             node.launch.binary = narthex_binary()?;
             progress.wait(SAMPLES)?;
             cluster.restart(number)?;
@@ -50,10 +50,10 @@ fn a_directory_of_a_newer_format_is_refused_and_left_intact() -> Result<()> {
     for (content, expected) in [("3\n", "has format version 3"), ("\0\0", "is damaged")] {
         std::fs::write(&file, content)?;
         let mut refused = launch.spawn()?;
-        assert!(!refused.wait_end(PATIENCE)?.success());
+        assert!(!refused.wait_end(TIMEOUT)?.success());
         assert!(refused.log().contains(expected), "{}", refused.log());
-        let (recovered, said) = tools_ring(&["recover", &format!("--data.dir={}", launch.data.display())])?;
-        assert!(!recovered && said.contains(expected), "{said}");
+        let (recovered, output) = tools_ring(&["recover", &format!("--data.dir={}", launch.data.display())])?;
+        assert!(!recovered && output.contains(expected), "{output}");
     }
     std::fs::remove_file(&file)?;
     assert_eq!(launch.start()?.api().instant("kept", now)?.series.len(), 1);

@@ -1,7 +1,8 @@
-//! The wires between nodes, which can be cut: a proxy before each node's gRPC that knows which process a connection comes from.
+//! Network fault injection between nodes: a proxy in front of each node's gRPC port that identifies the source process
+//! of each connection.
 //!
-//! A cut wire behaves as one that loses packets: connections stay open and nothing passes, until the wire is mended. The wires of a node can
-//! be slow as well.
+//! A cut link behaves like total packet loss: connections stay open and nothing passes until it is healed. A node's
+//! links can also be delayed.
 
 use std::{
     collections::HashSet,
@@ -15,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// All wires of a cluster.
+/// The links between all nodes of a cluster.
 #[derive(Clone, Default)]
 pub(crate) struct Wires(Arc<Shared>);
 
@@ -23,9 +24,9 @@ pub(crate) struct Wires(Arc<Shared>);
 struct Shared {
     /// Process ids of the nodes.
     pids: Mutex<Vec<Option<u32>>>,
-    /// Pairs of nodes, the smaller number first, between which nothing passes.
+    /// The partitioned pairs of nodes, with the smaller index first.
     cut: Mutex<HashSet<(usize, usize)>>,
-    /// A node to and from which everything takes so much longer.
+    /// A node whose traffic is delayed, and the delay.
     slow: Mutex<Option<(usize, Duration)>>,
     ended: AtomicBool,
 }
@@ -39,7 +40,7 @@ impl Drop for Shared {
 const POLL: Duration = Duration::from_millis(20);
 
 impl Wires {
-    /// A proxy before node `number`, whose gRPC is at `to`; gives its address.
+    /// Starts a proxy for node `number`, whose gRPC address is `to`. Returns the proxy's address.
     pub(crate) fn before(&self, number: usize, to: SocketAddr) -> anyhow::Result<SocketAddr> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
@@ -47,7 +48,7 @@ impl Wires {
         thread::spawn(move || {
             while let Ok((stream, from)) = listener.accept() {
                 let Some(shared) = shared.upgrade() else { return };
-                thread::spawn(move || pass(&shared, number, &stream, from, to));
+                thread::spawn(move || forward(&shared, number, &stream, from, to));
             }
         });
         Ok(address)
@@ -60,17 +61,17 @@ impl Wires {
         pids[number] = Some(pid);
     }
 
-    /// Nothing passes between these two.
+    /// Blocks all traffic between two nodes.
     pub(crate) fn cut(&self, one: usize, other: usize) {
         self.0.cut.lock().unwrap().insert((one.min(other), one.max(other)));
     }
 
-    /// Everything to and from this node takes longer.
+    /// Delays all traffic to and from a node.
     pub(crate) fn slow_down(&self, number: usize, delay: Duration) {
         *self.0.slow.lock().unwrap() = Some((number, delay));
     }
 
-    pub(crate) fn mend(&self) {
+    pub(crate) fn heal(&self) {
         self.0.cut.lock().unwrap().clear();
         *self.0.slow.lock().unwrap() = None;
     }
@@ -82,7 +83,7 @@ impl Shared {
         cut.contains(&(one.min(other), one.max(other)))
     }
 
-    /// Waits as long as something on its way between these two has to.
+    /// Blocks for the link's delay, and for as long as the link is cut.
     fn hold(&self, one: usize, other: usize) {
         let slow = *self.slow.lock().unwrap();
         if let Some((_, delay)) = slow.filter(|(number, _)| one == *number || other == *number) {
@@ -93,11 +94,11 @@ impl Shared {
         }
     }
 
-    /// The node whose process holds the socket between these addresses.
+    /// Returns the node whose process owns the socket with these addresses.
     fn node_of(&self, from: SocketAddr, to: SocketAddr) -> Option<usize> {
         let deadline = Instant::now() + Duration::from_secs(1);
         while Instant::now() < deadline {
-            // The kernel writes its table piece by piece, and a socket can be missing from one reading of it.
+            // `/proc/net/tcp` is not an atomic snapshot and can miss a socket, so retry.
             let inode = inode_of(from, to);
             let pids = self.pids.lock().unwrap().clone();
             let is_holder = |pid: u32| inode.as_ref().is_some_and(|inode| holds(pid, inode));
@@ -111,7 +112,7 @@ impl Shared {
     }
 }
 
-/// The inode of the socket between these addresses. A port can belong to several sockets, of which some have ended.
+/// Returns the inode of the socket with these addresses. Both ports must match, since closed sockets can share one.
 fn inode_of(from: SocketAddr, to: SocketAddr) -> Option<String> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let ports = [from, to].map(|address| format!(":{:04X}", address.port()));
@@ -133,8 +134,8 @@ fn holds(pid: u32, inode: &str) -> bool {
     links.any(|link| link.to_string_lossy() == socket)
 }
 
-fn pass(shared: &Shared, number: usize, client: &TcpStream, from: SocketAddr, to: SocketAddr) {
-    // Nobody's connection would be one that no cut concerns.
+fn forward(shared: &Shared, number: usize, client: &TcpStream, from: SocketAddr, to: SocketAddr) {
+    // Drop connections of unknown origin, which would bypass partitions.
     let Some(source) = client.local_addr().ok().and_then(|own| shared.node_of(from, own)) else {
         return;
     };

@@ -1,7 +1,7 @@
-//! Asks a server a question and takes its answer apart, errors and notes included.
+//! Runs a query and parses the response, including errors and annotations.
 
 use anyhow::Context;
-use loadtest::{
+use loadtest::harness::{
     api::seconds,
     http::{Client, Url, form},
 };
@@ -19,7 +19,7 @@ pub(crate) enum Times {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Point {
     Float(f64),
-    /// Count, sum, and buckets: rule, bounds, count.
+    /// A native histogram. Each bucket is the boundary rule, lower bound, upper bound and count.
     Histogram {
         count: f64,
         sum: f64,
@@ -27,18 +27,18 @@ pub(crate) enum Point {
     },
 }
 
-/// The points of a series by time in milliseconds.
+/// The points of a series, with timestamps in milliseconds.
 pub(crate) type Points = Vec<(i64, Point)>;
 
-/// What came of a question.
+/// The parsed response to a query.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Outcome {
     Success {
-        /// Type of the value.
+        /// The result type.
         kind: String,
-        /// Labels as text and points, in the order of the answer.
+        /// Each series' labels as text and its points, in response order.
         series: Vec<(String, Points)>,
-        /// A string value.
+        /// The value of a string result.
         text: String,
         warnings: Vec<String>,
         infos: Vec<String>,
@@ -50,19 +50,19 @@ pub(crate) enum Outcome {
     },
 }
 
-/// A connection to a server.
-pub(crate) struct Asker {
+/// A query client for one server.
+pub(crate) struct QueryClient {
     client: Client,
 }
 
-impl Asker {
+impl QueryClient {
     pub(crate) fn new(url: &Url) -> Self {
         Self {
             client: Client::new(url, &[], Duration::from_secs(60)),
         }
     }
 
-    pub(crate) fn ask(&mut self, query: &str, times: Times) -> anyhow::Result<Outcome> {
+    pub(crate) fn query(&mut self, query: &str, times: Times) -> anyhow::Result<Outcome> {
         let (path, body) = match times {
             Times::Instant(at) => ("/api/v1/query", form(&[("query", query), ("time", &seconds(at))])),
             Times::Range { start, end, step } => {
@@ -77,13 +77,13 @@ impl Asker {
             }
         };
         let headers = "Content-Type: application/x-www-form-urlencoded\r\n";
-        let answer = self
+        let response = self
             .client
             .post(path, headers, body.as_bytes())
             .with_context(|| format!("ask {query}"))?;
-        let json: Value = serde_json::from_slice(&answer.body)
-            .with_context(|| format!("{query}: status {}: {}", answer.status, answer.text()))?;
-        outcome(answer.status, &json).with_context(|| format!("{query}: {}", answer.text()))
+        let json: Value = serde_json::from_slice(&response.body)
+            .with_context(|| format!("{query}: status {}: {}", response.status, response.text()))?;
+        outcome(response.status, &json).with_context(|| format!("{query}: {}", response.text()))
     }
 }
 

@@ -1,57 +1,58 @@
-//! Where in a query a difference begins: both sides are asked for its parts, inner ones first. What differs in the smallest part
-//! says why; of the whole query one could only guess.
+//! Narrows a difference down to the smallest subexpression that shows it, by running the subexpressions on both sides,
+//! innermost first. That subexpression usually reveals the cause.
 
 use crate::differential::{
-    ask::{Asker, Outcome, Point, Points, Times},
+    ask::{Outcome, Point, Points, QueryClient, Times},
     compare::{Aspect, Difference, differences},
     data,
     generate::Query,
 };
 use anyhow::Context;
-use loadtest::process::Server;
+use loadtest::harness::process::Server;
 use std::time::Duration;
 
-/// How often a peer is asked again whether it means what it says.
-const ASKED_AGAIN: usize = 8;
+/// How often a query is repeated to test whether the peer is deterministic.
+const REPEATS: usize = 8;
 
-/// The smallest part of a query to which the answers differ, and how they do.
+/// The smallest subexpression whose results differ, and how they differ.
 pub(crate) struct Case {
     pub(crate) part: String,
     pub(crate) times: Times,
     pub(crate) difference: Difference,
     pub(crate) ours: Outcome,
     pub(crate) theirs: Outcome,
-    /// The parts that stand in it.
+    /// The subexpressions of `part`.
     pub(crate) inner: Vec<String>,
-    /// Whether the answers to some of them agree up to some last bits, but not to the last one.
+    /// Whether the results of some subexpression match within tolerance but not bit for bit.
     pub(crate) rough: bool,
-    /// The greatest finite number in all answers to what stands in it.
+    /// The largest finite absolute value in the subexpressions' results.
     pub(crate) magnitude: f64,
 }
 
-/// Both sides, and whether their notes can be compared.
+/// The clients for both servers, and whether their error messages and annotations are comparable.
 pub(crate) struct Sides {
-    pub(crate) us: Asker,
-    pub(crate) peer: Asker,
-    /// The peer's process; `None` only while it starts again.
+    pub(crate) us: QueryClient,
+    pub(crate) peer: QueryClient,
+    /// The peer's process; `None` only during a restart.
     pub(crate) peer_process: Option<Server>,
-    pub(crate) speaks: bool,
+    pub(crate) compare_messages: bool,
 }
 
-/// What is known of a part that both sides answer alike.
-struct Answered<'a> {
+/// A subexpression on which both sides agree.
+struct Agreed<'a> {
     part: &'a str,
     same_bits: bool,
     magnitude: f64,
 }
 
 impl Sides {
-    /// Our answer and theirs.
-    pub(crate) fn ask(&mut self, text: &str, times: Times) -> anyhow::Result<(Outcome, Outcome)> {
-        Ok((self.us.ask(text, times)?, self.peer.ask(text, times)?))
+    /// Runs a query on both sides and returns Narthex's and the peer's outcome.
+    pub(crate) fn query(&mut self, text: &str, times: Times) -> anyhow::Result<(Outcome, Outcome)> {
+        Ok((self.us.query(text, times)?, self.peer.query(text, times)?))
     }
 
-    /// Finds the part that shows `difference`, which is the whole query if no other does; `None` when nothing differs any more.
+    /// Finds the smallest subexpression that shows `difference`, which may be the whole query. Returns `None` if the
+    /// difference does not recur.
     pub(crate) fn narrow(&mut self, query: &Query, difference: &Difference) -> anyhow::Result<Option<Case>> {
         let Some(case) = self.first_part(&query.parts, query.times, difference)? else {
             return Ok(None);
@@ -59,21 +60,20 @@ impl Sides {
         if !case.part.contains(':') {
             return Ok(Some(case));
         }
-        // What stands in a subquery is evaluated at other times than the query.
+        // Expressions in a subquery are evaluated at other times than the query, so try them over all the data.
         let within = |part: &&String| case.part.contains(part.as_str()) && **part != case.part;
         let inside: Vec<String> = query.parts.iter().filter(within).cloned().collect();
         let deeper = self.first_part(&inside, data::everywhere(), difference)?;
         Ok(Some(deeper.unwrap_or(case)))
     }
 
-    /// Whether the peer does not insist on its answer: it gives another one when it is asked again, or agrees when it has been started
-    /// anew.
-    pub(crate) fn peer_gives_in(&mut self, case: &Case) -> anyhow::Result<bool> {
-        for again in 0..=ASKED_AGAIN {
-            if again == ASKED_AGAIN {
+    /// Returns whether the peer's result changes when the query is repeated or the peer is restarted.
+    pub(crate) fn peer_is_nondeterministic(&mut self, case: &Case) -> anyhow::Result<bool> {
+        for again in 0..=REPEATS {
+            if again == REPEATS {
                 self.restart_peer()?;
             }
-            let theirs = self.peer.ask(&case.part, case.times)?;
+            let theirs = self.peer.query(&case.part, case.times)?;
             if !differences(&case.part, &case.theirs, &theirs, false).is_empty() {
                 return Ok(true);
             }
@@ -86,17 +86,17 @@ impl Sides {
         let launch = process.launch().clone();
         process.terminate(Duration::from_secs(30))?;
         self.peer_process = Some(launch.start()?);
-        self.peer = Asker::new(&launch.url);
+        self.peer = QueryClient::new(&launch.url);
         Ok(())
     }
 
-    /// Whether the answer hangs on last bits: then our own changes as well if something that the part is made of is changed by so
-    /// little.
-    pub(crate) fn hangs_on_last_bits(&mut self, case: &Case) -> anyhow::Result<bool> {
+    /// Returns whether the result is sensitive to rounding: whether Narthex's own result changes when a subexpression
+    /// is perturbed in its last bits.
+    pub(crate) fn is_sensitive_to_rounding(&mut self, case: &Case) -> anyhow::Result<bool> {
         for inner in &case.inner {
             let mut changed_by = |factor: &str| {
                 let text = case.part.replace(inner.as_str(), &format!("(({inner}) * {factor})"));
-                self.us.ask(&text, case.times)
+                self.us.query(&text, case.times)
             };
             let unchanged = changed_by("1")?;
             for factor in ["1.0000000000000004", "0.9999999999999996"] {
@@ -108,14 +108,14 @@ impl Sides {
         Ok(false)
     }
 
-    /// The first of `parts` that shows `difference`.
+    /// Returns the case for the first of `parts` that shows `difference`.
     fn first_part(&mut self, parts: &[String], times: Times, difference: &Difference) -> anyhow::Result<Option<Case>> {
-        let mut answered: Vec<Answered<'_>> = Vec::new();
+        let mut agreed: Vec<Agreed<'_>> = Vec::new();
         for part in parts {
-            let (ours, theirs) = self.ask(part, times)?;
-            let found = differences(part, &ours, &theirs, self.speaks);
-            if let Some(difference) = found.into_iter().find(|found| alike(found, difference)) {
-                let inside = || answered.iter().filter(|answered| part.contains(answered.part));
+            let (ours, theirs) = self.query(part, times)?;
+            let found = differences(part, &ours, &theirs, self.compare_messages);
+            if let Some(difference) = found.into_iter().find(|found| can_cause(found, difference)) {
+                let inside = || agreed.iter().filter(|agreed| part.contains(agreed.part));
                 return Ok(Some(Case {
                     part: part.clone(),
                     times,
@@ -127,7 +127,7 @@ impl Sides {
                     theirs,
                 }));
             }
-            answered.push(Answered {
+            agreed.push(Agreed {
                 part,
                 same_bits: same_bits(&ours, &theirs),
                 magnitude: magnitude_of(&ours),
@@ -137,13 +137,14 @@ impl Sides {
     }
 }
 
-/// Whether one difference can be the cause of the other: another value can be that of everything, a note only that of the same one.
-fn alike(inner: &Difference, outer: &Difference) -> bool {
-    // Positions of notes are not those of the whole query.
+/// Returns whether `inner` can cause `outer`. A differing annotation explains only the same annotation; any other
+/// difference can explain anything.
+fn can_cause(inner: &Difference, outer: &Difference) -> bool {
+    // Ignore annotation positions, which differ between a subexpression and the whole query.
     !matches!(inner.aspect, Aspect::Warnings | Aspect::Infos) || words(&inner.detail) == words(&outer.detail)
 }
 
-/// A note without its position.
+/// Strips the position from an annotation.
 fn words(note: &str) -> &str {
     note.rsplit_once(" (").map_or(note, |(words, _)| words)
 }

@@ -1,9 +1,9 @@
-//! A small seeded generator of random choices: a seed replays a run on every machine.
+//! A small seeded random number generator, so that a seed reproduces a run on any machine.
 
-/// A sequence of numbers that its seed decides (SplitMix64).
-pub(crate) struct Chance(u64);
+/// A SplitMix64 generator.
+pub(crate) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -21,22 +21,22 @@ impl Chance {
         (self.next() % end as u64) as usize
     }
 
-    /// Whether something happens that happens in `percent` of all cases.
+    /// Returns true with a probability of `percent` %.
     pub(crate) fn percent(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
 
-    /// One of `items`.
+    /// Returns a random element of `items`.
     pub(crate) fn of<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len())]
     }
 
-    /// The place of one of `weights`, more often that of a greater one.
+    /// Returns a random index into `weights`, with probability proportional to its weight.
     pub(crate) fn weighted(&mut self, weights: &[usize]) -> usize {
         let mut left = self.below(weights.iter().sum());
-        for (place, &weight) in weights.iter().enumerate() {
+        for (index, &weight) in weights.iter().enumerate() {
             if left < weight {
-                return place;
+                return index;
             }
             left -= weight;
         }

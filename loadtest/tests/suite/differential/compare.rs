@@ -1,27 +1,27 @@
-//! In what two answers to the same question differ.
+//! Compares two responses to the same query.
 
 use crate::differential::ask::{Outcome, Point, Points};
 use std::collections::BTreeMap;
 
-/// Values may differ by this part.
+/// Relative tolerance for values.
 const TOLERANCE: f64 = 1e-9;
-/// Details told per question.
+/// Maximum number of details reported per query.
 const DETAILS_MAX: usize = 3;
 
-/// Which part of the answers differs.
+/// The part of the responses that differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Aspect {
-    /// One refuses, the other answers.
+    /// Only one side returns an error.
     Refusal,
-    /// Both refuse, as another class of error.
+    /// Both fail, with a different error type or status.
     ErrorClass,
-    /// Both refuse, in other words.
+    /// Both fail, with different messages.
     ErrorText,
-    /// The type of the value.
+    /// The result type.
     Kind,
     /// The label sets or the values.
     Value,
-    /// The order of series where the query asks for one.
+    /// The order of series in a sorted result.
     Order,
     /// Warnings.
     Warnings,
@@ -29,15 +29,16 @@ pub(crate) enum Aspect {
     Infos,
 }
 
-/// A difference with what there is to say about it.
+/// A difference and its description.
 #[derive(Debug, Clone)]
 pub(crate) struct Difference {
     pub(crate) aspect: Aspect,
     pub(crate) detail: String,
 }
 
-/// All differences between ours and theirs; texts of errors and notes only for a peer that `speaks` like us.
-pub(crate) fn differences(query: &str, ours: &Outcome, theirs: &Outcome, speaks: bool) -> Vec<Difference> {
+/// Returns all differences between two outcomes. Error messages and annotations are compared only if `compare_messages`
+/// is set.
+pub(crate) fn differences(query: &str, ours: &Outcome, theirs: &Outcome, compare_messages: bool) -> Vec<Difference> {
     let one = |aspect, detail| vec![Difference { aspect, detail }];
     match (ours, theirs) {
         (Outcome::Failure { text, kind, .. }, Outcome::Success { .. }) => {
@@ -60,18 +61,18 @@ pub(crate) fn differences(query: &str, ours: &Outcome, theirs: &Outcome, speaks:
                     format!("{status} {kind} {text} | {their_status} {their_kind} {their_text}"),
                 );
             }
-            let same = !speaks || without_labels(text) == without_labels(their_text);
+            let same = !compare_messages || without_labels(text) == without_labels(their_text);
             if same {
                 Vec::new()
             } else {
                 one(Aspect::ErrorText, format!("{text} | {their_text}"))
             }
         }
-        (Outcome::Success { .. }, Outcome::Success { .. }) => between_answers(query, ours, theirs, speaks),
+        (Outcome::Success { .. }, Outcome::Success { .. }) => between_results(query, ours, theirs, compare_messages),
     }
 }
 
-/// The text of an error without the label sets, of which each side may name another one.
+/// Strips label sets from an error message, since each side may cite a different series.
 fn without_labels(text: &str) -> String {
     let mut depth = 0;
     text.chars()
@@ -84,7 +85,7 @@ fn without_labels(text: &str) -> String {
         .collect()
 }
 
-fn between_answers(query: &str, ours: &Outcome, theirs: &Outcome, speaks: bool) -> Vec<Difference> {
+fn between_results(query: &str, ours: &Outcome, theirs: &Outcome, compare_messages: bool) -> Vec<Difference> {
     let (
         Outcome::Success {
             kind,
@@ -124,7 +125,7 @@ fn between_answers(query: &str, ours: &Outcome, theirs: &Outcome, speaks: bool) 
     if equal && kind == "vector" && sorted && !same_order(query, series, their_series) {
         add(Aspect::Order, "another order".to_owned());
     }
-    if speaks {
+    if compare_messages {
         for (aspect, ours, theirs) in [
             (Aspect::Warnings, warnings, their_warnings),
             (Aspect::Infos, infos, their_infos),
@@ -143,7 +144,7 @@ fn between_answers(query: &str, ours: &Outcome, theirs: &Outcome, speaks: bool) 
     found
 }
 
-/// Equal values may change places, unless labels decide.
+/// Returns whether the order matches. Series with equal values may be swapped; `sort_by_label` is not checked.
 fn same_order(query: &str, ours: &[(String, Points)], theirs: &[(String, Points)]) -> bool {
     if query.starts_with("sort_by_label") {
         return true;
@@ -153,7 +154,8 @@ fn same_order(query: &str, ours: &[(String, Points)], theirs: &[(String, Points)
         .all(|((_, ours), (_, theirs))| same_points(ours, theirs))
 }
 
-/// `rounded` says that values of labels are values of series, of which the last digits are open.
+/// Describes the differences between two lists of series. `rounded` rounds the `value` label from `count_values`, whose
+/// last digits may differ.
 fn between_series(ours: &[(String, Points)], theirs: &[(String, Points)], rounded: bool) -> Vec<String> {
     let by_labels = |series: &[(String, Points)]| -> BTreeMap<String, Points> {
         let label = |labels: &String| {
@@ -175,7 +177,7 @@ fn between_series(ours: &[(String, Points)], theirs: &[(String, Points)], rounde
     }
     for (labels, points) in &mine {
         match other.get(labels) {
-            None => details.push(format!("{labels} only ours: {}", told(points))),
+            None => details.push(format!("{labels} only ours: {}", describe(points))),
             Some(their_points) if !same_points(points, their_points) => {
                 details.push(format!("{labels}: {}", first_difference(points, their_points)));
             }
@@ -183,7 +185,7 @@ fn between_series(ours: &[(String, Points)], theirs: &[(String, Points)], rounde
         }
     }
     let extra = other.iter().filter(|(labels, _)| !mine.contains_key(*labels));
-    details.extend(extra.map(|(labels, points)| format!("{labels} only theirs: {}", told(points))));
+    details.extend(extra.map(|(labels, points)| format!("{labels} only theirs: {}", describe(points))));
     let more = details.len().saturating_sub(DETAILS_MAX);
     details.truncate(DETAILS_MAX);
     if more > 0 {
@@ -192,7 +194,7 @@ fn between_series(ours: &[(String, Points)], theirs: &[(String, Points)], rounde
     details
 }
 
-/// The label set with the number in its label `value` rounded.
+/// Rounds the number in a label set's `value` label.
 fn with_rounded_value(labels: &str) -> String {
     const BEFORE: &str = "\"value\": String(\"";
     let Some((before, rest)) = labels.split_once(BEFORE) else {
@@ -204,7 +206,7 @@ fn with_rounded_value(labels: &str) -> String {
     }
 }
 
-fn told(points: &Points) -> String {
+fn describe(points: &Points) -> String {
     points
         .first()
         .map_or_else(String::new, |point| format!("{} points, first {point:?}", points.len()))
@@ -253,7 +255,7 @@ pub(crate) fn same_point(ours: &Point, theirs: &Point) -> bool {
     }
 }
 
-/// Equal up to the last digits; NaN equals NaN.
+/// Returns whether two values are equal within `TOLERANCE`; NaN equals NaN.
 pub(crate) fn close(ours: f64, theirs: f64) -> bool {
     ours == theirs
         || ours.is_nan() && theirs.is_nan()
@@ -264,7 +266,7 @@ pub(crate) fn close(ours: f64, theirs: f64) -> bool {
 mod tests {
     use super::*;
 
-    fn answer(value: f64) -> Outcome {
+    fn success(value: f64) -> Outcome {
         Outcome::Success {
             kind: "vector".into(),
             series: vec![("{}".into(), vec![(1, Point::Float(value))])],
@@ -275,23 +277,23 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_seen_and_their_absence_too() {
-        let aspects = |ours: &Outcome, theirs: &Outcome, speaks| -> Vec<Aspect> {
-            differences("x", ours, theirs, speaks)
+    fn differences_are_classified_by_aspect() {
+        let aspects = |ours: &Outcome, theirs: &Outcome, compare_messages| -> Vec<Aspect> {
+            differences("x", ours, theirs, compare_messages)
                 .into_iter()
                 .map(|difference| difference.aspect)
                 .collect()
         };
-        assert_eq!(aspects(&answer(1.0), &answer(1.0 + 1e-12), true), []);
-        assert_eq!(aspects(&answer(1.0), &answer(1.0 + 1e-8), true), [Aspect::Value]);
-        assert_eq!(aspects(&answer(f64::NAN), &answer(0.0), true), [Aspect::Value]);
+        assert_eq!(aspects(&success(1.0), &success(1.0 + 1e-12), true), []);
+        assert_eq!(aspects(&success(1.0), &success(1.0 + 1e-8), true), [Aspect::Value]);
+        assert_eq!(aspects(&success(f64::NAN), &success(0.0), true), [Aspect::Value]);
         let failure = |kind: &str, text: &str| Outcome::Failure {
             status: 422,
             kind: kind.into(),
             text: text.into(),
         };
         assert_eq!(
-            aspects(&failure("execution", "a {b}"), &answer(1.0), true),
+            aspects(&failure("execution", "a {b}"), &success(1.0), true),
             [Aspect::Refusal]
         );
         assert_eq!(

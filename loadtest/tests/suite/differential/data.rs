@@ -1,18 +1,20 @@
-//! The data that all servers get: two hours, scrape by scrape, with everything that makes answers hard: gaps, resets, stale
-//! markers, NaN and infinities, classic and native histograms, odd labels.
+//! The test data: two hours of scrapes with gaps, counter resets, stale markers, NaN, infinities, classic and native
+//! histograms, and unusual labels.
 //!
-//! Values are short binary fractions, so that sums do not depend on their order. Timestamps lie 7 ms beside whole seconds: old
-//! Prometheus closed windows on the left, new ones leave them open, and nobody can tell where no sample lies on an edge.
+//! Values are short binary fractions, so sums do not depend on their order. Timestamps are 7 ms past whole seconds, so
+//! that no sample is on a range boundary: Prometheus 2 includes the left boundary and Prometheus 3 does not.
 
-use crate::differential::{ask::Times, chance::Chance};
+use crate::differential::{ask::Times, chance::Rng};
 use loadtest::{
-    clock::now_ms,
-    probe::{Probe, compress},
-    wire::{Protocol, put_varint},
+    harness::{
+        clock::now_ms,
+        probe::{Probe, compress},
+    },
+    workload::wire::{Protocol, put_varint},
 };
 use std::sync::OnceLock;
 
-/// The first scrape: an hour that began two to three hours ago, since servers refuse samples that are much older.
+/// Returns the time of the first scrape: a full hour two to three hours ago, since servers reject much older samples.
 pub(crate) fn start() -> i64 {
     const HOUR: i64 = 3_600_000;
     static START: OnceLock<i64> = OnceLock::new();
@@ -24,7 +26,7 @@ pub(crate) const SCRAPE: i64 = 15_000;
 /// Number of scrapes.
 pub(crate) const SCRAPES: usize = 480;
 
-/// From the first scrape to the last.
+/// Returns a range query's times that cover all scrapes.
 pub(crate) fn everywhere() -> Times {
     Times::Range {
         start: start(),
@@ -33,8 +35,8 @@ pub(crate) fn everywhere() -> Times {
     }
 }
 
-/// How far scrapes lie beside whole seconds.
-const BESIDE: i64 = 7;
+/// Offset of the samples from whole seconds, in milliseconds.
+const OFFSET_MS: i64 = 7;
 /// Scrapes per request.
 const SCRAPES_PER_REQUEST: usize = 20;
 
@@ -57,7 +59,7 @@ pub(crate) struct NativeHistogram {
     /// Offset of the first bucket, and counts.
     positive: (i32, Vec<u64>),
     negative: (i32, Vec<u64>),
-    /// Upper bounds of schema -53.
+    /// Custom bucket bounds, for schema -53.
     bounds: Vec<f64>,
     gauge: bool,
     stale: bool,
@@ -90,17 +92,17 @@ impl Series {
     }
 }
 
-/// All series; native histograms only when asked for.
+/// Returns all series, with native histograms only if `native` is set.
 pub(crate) fn series(native: bool) -> Vec<Series> {
     let mut all = Vec::new();
-    let chance = &mut Chance::new(42);
-    gauges(&mut all, chance);
-    counters(&mut all, chance);
-    classic_histograms(&mut all, chance);
+    let rng = &mut Rng::new(42);
+    gauges(&mut all, rng);
+    counters(&mut all, rng);
+    classic_histograms(&mut all, rng);
     oddities(&mut all);
     partners(&mut all);
     if native {
-        native_histograms(&mut all, chance);
+        native_histograms(&mut all, rng);
     }
     all
 }
@@ -109,10 +111,10 @@ fn stale() -> f64 {
     f64::from_bits(STALE)
 }
 
-fn gauges(all: &mut Vec<Series>, chance: &mut Chance) {
+fn gauges(all: &mut Vec<Series>, rng: &mut Rng) {
     for room in ["attic", "cellar", "kitchen", "hall-1"] {
         for floor in ["0", "1", "2"] {
-            let mut level = chance.below(400) as f64 / 8.0 - 10.0;
+            let mut level = rng.below(400) as f64 / 8.0 - 10.0;
             let labels = [
                 ("__name__", "temperature"),
                 ("room", room),
@@ -121,12 +123,12 @@ fn gauges(all: &mut Vec<Series>, chance: &mut Chance) {
             ];
             let values: Vec<f64> = (0..SCRAPES)
                 .map(|_| {
-                    level += (chance.below(33) as f64 - 16.0) / 8.0;
+                    level += (rng.below(33) as f64 - 16.0) / 8.0;
                     level
                 })
                 .collect();
-            let gap = chance.below(SCRAPES);
-            // A gap that the lookback bridges, and one that it does not.
+            let gap = rng.below(SCRAPES);
+            // One gap shorter than the lookback delta, and one longer.
             all.push(Series::floats(&labels, |scrape| {
                 let away = (gap..gap + 9).contains(&scrape) || (gap + 60..gap + 90).contains(&scrape);
                 (!away).then(|| values[scrape])
@@ -135,7 +137,7 @@ fn gauges(all: &mut Vec<Series>, chance: &mut Chance) {
     }
 }
 
-fn counters(all: &mut Vec<Series>, chance: &mut Chance) {
+fn counters(all: &mut Vec<Series>, rng: &mut Rng) {
     for job in ["api", "web"] {
         for instance in ["a:1", "b:1", "c:2"] {
             for (code, most) in [("200", 40), ("404", 5), ("500", 2)] {
@@ -145,18 +147,18 @@ fn counters(all: &mut Vec<Series>, chance: &mut Chance) {
                     ("instance", instance),
                     ("code", code),
                 ];
-                let mut count = chance.below(1000) as f64;
-                let reset = chance.below(SCRAPES);
+                let mut count = rng.below(1000) as f64;
+                let reset = rng.below(SCRAPES);
                 let values: Vec<f64> = (0..SCRAPES)
                     .map(|scrape| {
-                        count += chance.below(most) as f64;
+                        count += rng.below(most) as f64;
                         if scrape == reset || scrape == reset / 2 {
-                            count = chance.below(3) as f64;
+                            count = rng.below(3) as f64;
                         }
                         count
                     })
                     .collect();
-                let ends = chance.percent(30).then(|| chance.below(SCRAPES));
+                let ends = rng.percent(30).then(|| rng.below(SCRAPES));
                 all.push(Series::floats(&labels, |scrape| match ends {
                     Some(end) if scrape == end => Some(stale()),
                     Some(end) if (end..end + 40).contains(&scrape) => None,
@@ -164,7 +166,7 @@ fn counters(all: &mut Vec<Series>, chance: &mut Chance) {
                 }));
             }
             let mut seconds = 0.0;
-            let steps: Vec<f64> = (0..SCRAPES).map(|_| chance.below(64) as f64 / 16.0).collect();
+            let steps: Vec<f64> = (0..SCRAPES).map(|_| rng.below(64) as f64 / 16.0).collect();
             let labels = [("__name__", "cpu_seconds_total"), ("job", job), ("instance", instance)];
             all.push(Series::floats(&labels, |scrape| {
                 seconds += steps[scrape];
@@ -174,17 +176,17 @@ fn counters(all: &mut Vec<Series>, chance: &mut Chance) {
     }
 }
 
-fn classic_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
+fn classic_histograms(all: &mut Vec<Series>, rng: &mut Rng) {
     const BOUNDS: [&str; 7] = ["0.01", "0.05", "0.1", "0.5", "1", "2.5", "+Inf"];
     for (job, instance) in [("api", "a:1"), ("api", "b:1"), ("web", "a:1")] {
         let mut counts = [[0.0; 7]; SCRAPES];
         let mut sums = [0.0; SCRAPES];
         let (mut count, mut sum) = ([0.0; 7], 0.0);
         for scrape in 0..SCRAPES {
-            let place = chance.below(7);
-            let more = chance.below(9) as f64;
-            count.iter_mut().skip(place).for_each(|count| *count += more);
-            sum += more * [0.0078125, 0.03125, 0.0625, 0.25, 0.75, 2.0, 5.0][place];
+            let index = rng.below(7);
+            let more = rng.below(9) as f64;
+            count.iter_mut().skip(index).for_each(|count| *count += more);
+            sum += more * [0.0078125, 0.03125, 0.0625, 0.25, 0.75, 2.0, 5.0][index];
             if scrape == 300 && instance == "b:1" {
                 (count, sum) = ([0.0; 7], 0.0);
             }
@@ -245,21 +247,21 @@ fn oddities(all: &mut Vec<Series>) {
         ));
     }
     let words = [("a", "näher: 12µs \"q\" \\ \t x"), ("b", "line\nbreak"), ("c", "12-34")];
-    for (place, (kind, text)) in words.into_iter().enumerate() {
+    for (index, (kind, text)) in words.into_iter().enumerate() {
         let labels = [("__name__", "words"), ("kind", kind), ("text", text)];
         all.push(Series::floats(&labels, |scrape| {
-            Some((scrape % 10) as f64 * 0.5 + place as f64)
+            Some((scrape % 10) as f64 * 0.5 + index as f64)
         }));
     }
 }
 
-/// Series for the other side of a match.
+/// Adds series to join with in binary operations.
 fn partners(all: &mut Vec<Series>) {
-    for (place, (job, instance)) in [("api", "a:1"), ("api", "b:1"), ("web", "a:1"), ("web", "z:9")]
+    for (index, (job, instance)) in [("api", "a:1"), ("api", "b:1"), ("web", "a:1"), ("web", "z:9")]
         .into_iter()
         .enumerate()
     {
-        let version = ["1.0", "1.1", "2.0", "2.0"][place];
+        let version = ["1.0", "1.1", "2.0", "2.0"][index];
         let of = |name| {
             [
                 ("__name__", name),
@@ -272,17 +274,17 @@ fn partners(all: &mut Vec<Series>) {
         all.push(Series::floats(&of("target_info"), |_| Some(1.0)));
         let of = |name| [("__name__", name), ("job", job), ("instance", instance)];
         all.push(Series::floats(&of("up"), |scrape| {
-            Some(f64::from(u8::from(scrape % 40 != place)))
+            Some(f64::from(u8::from(scrape % 40 != index)))
         }));
-        all.push(Series::floats(&of("limit"), |_| Some(64.0 * (place + 1) as f64)));
+        all.push(Series::floats(&of("limit"), |_| Some(64.0 * (index + 1) as f64)));
     }
     for job in ["api", "web"] {
         all.push(Series::floats(&[("__name__", "quota"), ("job", job)], |_| Some(8.0)));
     }
 }
 
-fn native_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
-    // The zero bucket of the last one ends inside of a populated bucket.
+fn native_histograms(all: &mut Vec<Series>, rng: &mut Rng) {
+    // In the last series, the zero threshold falls inside a populated bucket.
     for (job, instance, schema, zero_threshold, first) in [
         ("api", "a:1", 0, 0.125, -2),
         ("api", "b:1", 2, 0.125, -2),
@@ -297,7 +299,7 @@ fn native_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
             negative: (1, vec![0; 3]),
             ..NativeHistogram::default()
         };
-        let reset = chance.below(SCRAPES);
+        let reset = rng.below(SCRAPES);
         let values: Vec<NativeHistogram> = (0..SCRAPES)
             .map(|scrape| {
                 if scrape == reset {
@@ -305,14 +307,14 @@ fn native_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
                     now.negative.1.fill(0);
                     (now.zero, now.sum) = (0, 0.0);
                 }
-                let (bucket, more) = (chance.below(8), chance.below(5) as u64);
+                let (bucket, more) = (rng.below(8), rng.below(5) as u64);
                 now.positive.1[bucket] += more;
                 now.sum += more as f64 * 0.5;
-                if chance.percent(20) {
+                if rng.percent(20) {
                     now.negative.1[bucket % 3] += 1;
                     now.sum -= 2.0;
                 }
-                now.zero += u64::from(chance.percent(15));
+                now.zero += u64::from(rng.percent(15));
                 now.clone()
             })
             .collect();
@@ -346,7 +348,7 @@ fn native_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
         let labels = [("__name__", "custom_seconds"), ("job", job), ("instance", "a:1")];
         let values: Vec<NativeHistogram> = (0..SCRAPES)
             .map(|_| {
-                let (bucket, more) = (chance.below(5), chance.below(6) as u64);
+                let (bucket, more) = (rng.below(5), rng.below(6) as u64);
                 counts[bucket] += more;
                 sum += more as f64 * 0.5;
                 NativeHistogram {
@@ -362,7 +364,7 @@ fn native_histograms(all: &mut Vec<Series>, chance: &mut Chance) {
     }
 }
 
-/// Pushes all series, in the order of time.
+/// Writes all series in time order.
 pub(crate) fn load(probe: &mut Probe, all: &[Series]) -> anyhow::Result<()> {
     for from in (0..SCRAPES).step_by(SCRAPES_PER_REQUEST) {
         let mut message = Vec::new();
@@ -376,7 +378,7 @@ pub(crate) fn load(probe: &mut Probe, all: &[Series]) -> anyhow::Result<()> {
             }
             let labels_end = inner.len();
             for scrape in from..(from + SCRAPES_PER_REQUEST).min(SCRAPES) {
-                let at = start() + BESIDE + scrape as i64 * SCRAPE;
+                let at = start() + OFFSET_MS + scrape as i64 * SCRAPE;
                 match &series.values[scrape] {
                     Some(Value::Float(value)) => put_field(&mut inner, 0x12, &float(*value, at)),
                     Some(Value::Histogram(histogram)) => put_field(&mut inner, 0x22, &histogram.encoded(at)),
@@ -387,8 +389,8 @@ pub(crate) fn load(probe: &mut Probe, all: &[Series]) -> anyhow::Result<()> {
                 put_field(&mut message, 0x0a, &inner);
             }
         }
-        let answer = probe.send(Protocol::V1.headers(), &compress(&message))?;
-        anyhow::ensure!(answer.status < 300, "push: {} {}", answer.status, answer.text());
+        let response = probe.send(Protocol::V1.headers(), &compress(&message))?;
+        anyhow::ensure!(response.status < 300, "push: {} {}", response.status, response.text());
     }
     Ok(())
 }
@@ -418,7 +420,7 @@ impl NativeHistogram {
         put_number(&mut out, 0x78, at as u64);
         if !self.bounds.is_empty() {
             let packed: Vec<u8> = self.bounds.iter().flat_map(|bound| bound.to_le_bytes()).collect();
-            // Field 16.
+            // Field 16: the custom bucket bounds.
             put_varint(&mut out, 0x82);
             put_varint(&mut out, packed.len() as u64);
             out.extend(packed);
@@ -427,7 +429,7 @@ impl NativeHistogram {
     }
 }
 
-/// One span and the differences between its counts.
+/// Encodes buckets as one span and delta-encoded counts.
 fn put_buckets(out: &mut Vec<u8>, (span_tag, delta_tag): (u8, u8), (offset, counts): &(i32, Vec<u64>)) {
     if counts.is_empty() {
         return;

@@ -1,21 +1,21 @@
-//! What of the language a peer knows: each function and aggregation is tried on it, so that no list here can be out of date.
+//! Detects which PromQL features a peer supports by trying each function and aggregation on it.
 
-use crate::differential::ask::{Asker, Outcome, Times};
+use crate::differential::ask::{Outcome, QueryClient, Times};
 use crate::differential::data;
 
-/// How a function is called.
+/// A function's argument pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// Of an instant vector.
+    /// Takes one instant vector.
     Vector,
-    /// Of a range vector.
+    /// Takes one range vector.
     Range,
-    /// Of a range vector of native or other histograms as well, with another template.
+    /// Any other pattern, given as a template of the call.
     Special(&'static str),
 }
 
-/// Every function of the language with its shape. In a template `V` stands for a vector, `R` for a range vector, `S` for a scalar, `Q` for a
-/// number between 0 and 1, `H` for classic buckets, `N` for native histograms, `L` for a label.
+/// Every PromQL function with its argument pattern. In templates, `V` is an instant vector, `R` a range vector, `S` a
+/// scalar, `Q` a quantile, `H` classic buckets, `N` native histograms and `L` a label name.
 pub(crate) const FUNCTIONS: &[(&str, Shape)] = &[
     ("abs", Shape::Vector),
     ("absent", Shape::Vector),
@@ -121,7 +121,7 @@ pub(crate) const FUNCTIONS: &[(&str, Shape)] = &[
     ("year", Shape::Vector),
 ];
 
-/// Every aggregation with the parameter it takes.
+/// Every aggregation with the template of its parameter.
 pub(crate) const AGGREGATIONS: &[(&str, &str)] = &[
     ("avg", ""),
     ("bottomk", "K"),
@@ -139,24 +139,24 @@ pub(crate) const AGGREGATIONS: &[(&str, &str)] = &[
     ("topk", "K"),
 ];
 
-/// What may stand in a query for both sides.
+/// The PromQL features that a server supports.
 #[derive(Debug, Default)]
 pub(crate) struct Dialect {
     pub(crate) functions: Vec<(&'static str, Shape)>,
     pub(crate) aggregations: Vec<(&'static str, &'static str)>,
-    /// Native histograms, and names that are any text.
+    /// Whether it supports native histograms and UTF-8 names.
     pub(crate) modern: bool,
-    /// Arithmetic in durations.
+    /// Whether it supports arithmetic in durations.
     pub(crate) duration_expressions: bool,
-    /// What the peer does not know.
+    /// The unsupported functions and aggregations.
     pub(crate) unknown: Vec<&'static str>,
 }
 
 impl Dialect {
-    /// Tries everything on a peer that has the data already.
-    pub(crate) fn of(peer: &mut Asker) -> anyhow::Result<Self> {
+    /// Probes a server that already has the test data.
+    pub(crate) fn of(peer: &mut QueryClient) -> anyhow::Result<Self> {
         let mut knows = |query: &str| -> anyhow::Result<bool> {
-            let outcome = peer.ask(query, Times::Instant(data::start() + 3_600_000))?;
+            let outcome = peer.query(query, Times::Instant(data::start() + 3_600_000))?;
             Ok(!matches!(outcome, Outcome::Failure { kind, .. } if kind == "bad_data"))
         };
         let mut dialect = Self {

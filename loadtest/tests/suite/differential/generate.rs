@@ -1,26 +1,26 @@
-//! Makes queries: well-typed ones of every construct that both sides know, nested up to four levels, and now and then a broken
-//! one.
+//! Generates well-typed queries from every construct that both sides support, nested up to four levels, and
+//! occasionally an invalid one.
 
 use crate::differential::{
     ask::Times,
-    chance::Chance,
+    chance::Rng,
     data::{SCRAPE, SCRAPES, start},
     dialect::{Dialect, Shape},
 };
 
-/// Deepest nesting.
+/// Maximum nesting depth.
 const DEPTH_MAX: usize = 4;
 
-/// A question.
+/// A generated query.
 #[derive(Debug, Clone)]
 pub(crate) struct Query {
     pub(crate) text: String,
     pub(crate) times: Times,
-    /// The vectors and scalars that it is made of, each behind those that stand in it; last the query itself.
+    /// The vector and scalar subexpressions, innermost first. The last is the query itself.
     pub(crate) parts: Vec<String>,
 }
 
-/// Metrics with labels by which they can be selected.
+/// Metric names for selectors. Repeated names are chosen more often.
 const METRICS: &[&str] = &[
     "temperature",
     "temperature",
@@ -102,47 +102,47 @@ const SCALARS: &[&str] = &[
     "10 % 4",
 ];
 
-/// Makes queries one after the other.
+/// A seeded query generator.
 pub(crate) struct Generator<'a> {
-    chance: Chance,
+    rng: Rng,
     dialect: &'a Dialect,
-    /// Functions and aggregations that have been used, with counts.
-    turn: usize,
-    /// Parts of the query that is being made.
+    /// Number of queries so far, used to cycle through the functions and aggregations.
+    cycle: usize,
+    /// The subexpressions of the current query.
     parts: Vec<String>,
 }
 
 impl<'a> Generator<'a> {
     pub(crate) fn new(seed: u64, dialect: &'a Dialect) -> Self {
         Self {
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             dialect,
-            turn: 0,
+            cycle: 0,
             parts: Vec::new(),
         }
     }
 
     pub(crate) fn query(&mut self) -> Query {
         self.parts.clear();
-        // Every function and aggregation comes in turn, whatever chance prefers.
+        // Half of the queries cycle through all functions and aggregations, so that each is covered.
         let all = self.dialect.functions.len() + self.dialect.aggregations.len();
-        let turn = self.turn % (2 * all);
-        self.turn += 1;
-        let depth = 1 + self.chance.below(DEPTH_MAX);
-        let mut text = if turn < self.dialect.functions.len() {
-            let (name, shape) = self.dialect.functions[turn];
+        let cycle = self.cycle % (2 * all);
+        self.cycle += 1;
+        let depth = 1 + self.rng.below(DEPTH_MAX);
+        let mut text = if cycle < self.dialect.functions.len() {
+            let (name, shape) = self.dialect.functions[cycle];
             self.call(name, shape, depth - 1)
-        } else if turn < all {
-            self.aggregation_of(turn - self.dialect.functions.len(), depth - 1)
+        } else if cycle < all {
+            self.aggregation_of(cycle - self.dialect.functions.len(), depth - 1)
         } else {
-            match self.chance.weighted(&[90, 4, 3, 1]) {
+            match self.rng.weighted(&[90, 4, 3, 1]) {
                 0 => self.vector(depth),
                 1 => self.scalar(2),
                 2 => self.range(1),
                 _ => "\"a text\"".to_owned(),
             }
         };
-        if self.chance.percent(3) {
+        if self.rng.percent(3) {
             text = self.broken(&text);
         }
         self.parts.retain(|part| *part != text);
@@ -154,7 +154,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Remembers a part of the query.
+    /// Records a subexpression and returns it.
     fn part(&mut self, text: String) -> String {
         if !self.parts.contains(&text) {
             self.parts.push(text.clone());
@@ -162,17 +162,17 @@ impl<'a> Generator<'a> {
         text
     }
 
-    /// Whole seconds, so that no sample lies on an edge.
+    /// Picks evaluation times in whole seconds, so that no sample is on a range boundary.
     fn times(&mut self) -> Times {
-        let first = start() + 1000 * (600 + self.chance.below(SCRAPES * 15 - 1200) as i64);
-        if self.chance.percent(55) {
+        let first = start() + 1000 * (600 + self.rng.below(SCRAPES * 15 - 1200) as i64);
+        if self.rng.percent(55) {
             return Times::Instant(first);
         }
-        let step = self.chance.of(&[1_000, 5_000, 15_000, 30_000, 37_000, 60_000, 300_000]);
-        let steps = 1 + self.chance.below(40) as i64;
+        let step = self.rng.of(&[1_000, 5_000, 15_000, 30_000, 37_000, 60_000, 300_000]);
+        let steps = 1 + self.rng.below(40) as i64;
         Times::Range {
             start: first,
-            end: (first + steps * step + self.chance.of(&[0, 999])).min(start() + SCRAPES as i64 * SCRAPE + 600_000),
+            end: (first + steps * step + self.rng.of(&[0, 999])).min(start() + SCRAPES as i64 * SCRAPE + 600_000),
             step,
         }
     }
@@ -187,15 +187,15 @@ impl<'a> Generator<'a> {
             return self.selector(true);
         }
         let inner = depth - 1;
-        match self.chance.weighted(&[12, 30, 26, 16, 10, 6, 3, 3, 2]) {
+        match self.rng.weighted(&[12, 30, 26, 16, 10, 6, 3, 3, 2]) {
             0 => self.selector(true),
             1 => {
-                let (name, shape) = self.chance.of(&self.dialect.functions);
+                let (name, shape) = self.rng.of(&self.dialect.functions);
                 self.call(name, shape, inner)
             }
             2 => {
-                let place = self.chance.below(self.dialect.aggregations.len());
-                self.aggregation_of(place, inner)
+                let index = self.rng.below(self.dialect.aggregations.len());
+                self.aggregation_of(index, inner)
             }
             3 => self.matched(inner),
             4 => self.with_scalar(inner),
@@ -206,9 +206,9 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// A vector that can stand beside an operator.
+    /// Generates a vector expression that needs no further parentheses as an operand.
     fn operand(&mut self, depth: usize) -> String {
-        if self.chance.percent(50) {
+        if self.rng.percent(50) {
             let selector = self.selector(true);
             return self.part(selector);
         }
@@ -216,21 +216,21 @@ impl<'a> Generator<'a> {
     }
 
     fn scalar(&mut self, depth: usize) -> String {
-        if depth == 0 || self.chance.percent(60) {
-            return self.chance.of(SCALARS).to_owned();
+        if depth == 0 || self.rng.percent(60) {
+            return self.rng.of(SCALARS).to_owned();
         }
-        let text = match self.chance.below(4) {
+        let text = match self.rng.below(4) {
             0 => format!("scalar({})", self.vector(depth - 1)),
             1 => format!(
                 "({} {} {})",
                 self.scalar(depth - 1),
-                self.chance.of(ARITHMETIC),
+                self.rng.of(ARITHMETIC),
                 self.scalar(depth - 1)
             ),
             2 => format!(
                 "({} {} bool {})",
                 self.scalar(depth - 1),
-                self.chance.of(COMPARISONS),
+                self.rng.of(COMPARISONS),
                 self.scalar(depth - 1)
             ),
             _ => format!("-({})", self.scalar(depth - 1)),
@@ -240,15 +240,15 @@ impl<'a> Generator<'a> {
 
     /// A selector; `shifted` allows offsets and `@`.
     fn selector(&mut self, shifted: bool) -> String {
-        let metric = if self.dialect.modern && self.chance.percent(25) {
-            self.chance.of(NATIVE_METRICS)
+        let metric = if self.dialect.modern && self.rng.percent(25) {
+            self.rng.of(NATIVE_METRICS)
         } else {
-            self.chance.of(METRICS)
+            self.rng.of(METRICS)
         };
-        let matchers: Vec<&str> = (0..self.chance.weighted(&[50, 35, 15]))
-            .map(|_| self.chance.of(MATCHERS))
+        let matchers: Vec<&str> = (0..self.rng.weighted(&[50, 35, 15]))
+            .map(|_| self.rng.of(MATCHERS))
             .collect();
-        let mut text = match self.chance.below(20) {
+        let mut text = match self.rng.below(20) {
             0 => format!("{{__name__=\"{metric}\",{}}}", matchers.join(",")),
             1 => format!("{{__name__=~\"{metric}|up\",{}}}", matchers.join(",")),
             2 => format!("{{__name__=~\"{metric}|up\",__name__!=\"up\",{}}}", matchers.join(",")),
@@ -264,14 +264,14 @@ impl<'a> Generator<'a> {
 
     fn shift(&mut self) -> String {
         let offset = self
-            .chance
+            .rng
             .of(&[" offset 1m", " offset -2m", " offset 7s", " offset 1h", " offset 5m30s"]);
-        let at = match self.chance.below(3) {
+        let at = match self.rng.below(3) {
             0 => " @ start()".to_owned(),
             1 => " @ end()".to_owned(),
-            _ => format!(" @ {}", start() / 1000 + self.chance.below(7200) as i64),
+            _ => format!(" @ {}", start() / 1000 + self.rng.below(7200) as i64),
         };
-        match self.chance.weighted(&[78, 9, 7, 3, 3]) {
+        match self.rng.weighted(&[78, 9, 7, 3, 3]) {
             0 => String::new(),
             1 => offset.to_owned(),
             2 => at,
@@ -282,19 +282,19 @@ impl<'a> Generator<'a> {
 
     /// A range vector.
     fn range(&mut self, depth: usize) -> String {
-        if depth > 0 && self.chance.percent(20) {
+        if depth > 0 && self.rng.percent(20) {
             let inner = self.operand(depth - 1);
-            // Half a second keeps evaluations off the edges of windows.
-            let width = self.chance.of(&["1m500ms", "4m59s500ms", "10m500ms", "29s500ms"]);
-            let step = self.chance.of(&["", "15s", "1m", "7s"]);
+            // The extra half second keeps subquery steps off the range boundaries.
+            let width = self.rng.of(&["1m500ms", "4m59s500ms", "10m500ms", "29s500ms"]);
+            let step = self.rng.of(&["", "15s", "1m", "7s"]);
             return format!("{inner}[{width}:{step}]{}", self.shift());
         }
         let selector = self.selector(false);
         let selector = self.part(selector);
-        let width = if self.dialect.duration_expressions && self.chance.percent(10) {
-            self.chance.of(&["1m + 1m", "2 * 90s", "1h / 12", "5m - 10s"])
+        let width = if self.dialect.duration_expressions && self.rng.percent(10) {
+            self.rng.of(&["1m + 1m", "2 * 90s", "1h / 12", "5m - 10s"])
         } else {
-            self.chance.of(&["1m", "5m", "5m", "90s", "17m", "1h", "20s", "300"])
+            self.rng.of(&["1m", "5m", "5m", "90s", "17m", "1h", "20s", "300"])
         };
         let width = if width == "300" && !self.dialect.modern {
             "5m"
@@ -312,26 +312,25 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// A template with its letters replaced.
+    /// Replaces a template's placeholder letters with generated expressions.
     fn filled(&mut self, template: &str, depth: usize) -> String {
         let mut text = String::new();
         let mut quoted = false;
         let letters: Vec<char> = template.chars().collect();
-        for (place, &letter) in letters.iter().enumerate() {
+        for (index, &letter) in letters.iter().enumerate() {
             let alone = |c: Option<&char>| c.is_none_or(|c| !c.is_alphanumeric() && *c != '_');
-            let is_alone = alone(place.checked_sub(1).map(|before| &letters[before])) && alone(letters.get(place + 1));
+            let is_alone = alone(index.checked_sub(1).map(|before| &letters[before])) && alone(letters.get(index + 1));
             quoted ^= letter == '"';
             match letter {
                 'V' if is_alone => text.push_str(&self.vector(depth)),
                 'R' if is_alone => text.push_str(&self.range(depth)),
                 'S' if is_alone => text.push_str(&self.scalar(1)),
-                'Q' if is_alone => text.push_str(
-                    self.chance
-                        .of(&["0.5", "0.9", "0.99", "0", "1", "0.25", "-1", "2", "NaN"]),
-                ),
-                'K' if is_alone => text.push_str(self.chance.of(&["1", "2", "3", "100", "0", "-1", "2.7"])),
-                'P' if is_alone => text.push_str(self.chance.of(&["0.5", "-0.5", "0.9", "-0.2", "1", "-1", "0", "2"])),
-                'L' if is_alone && quoted => text.push_str(self.chance.of(LABELS)),
+                'Q' if is_alone => {
+                    text.push_str(self.rng.of(&["0.5", "0.9", "0.99", "0", "1", "0.25", "-1", "2", "NaN"]))
+                }
+                'K' if is_alone => text.push_str(self.rng.of(&["1", "2", "3", "100", "0", "-1", "2.7"])),
+                'P' if is_alone => text.push_str(self.rng.of(&["0.5", "-0.5", "0.9", "-0.2", "1", "-1", "0", "2"])),
+                'L' if is_alone && quoted => text.push_str(self.rng.of(LABELS)),
                 'H' if is_alone => text.push_str(&self.buckets()),
                 'N' if is_alone => text.push_str(&self.native()),
                 other => text.push(other),
@@ -340,12 +339,12 @@ impl<'a> Generator<'a> {
         text
     }
 
-    /// Something for quantiles.
+    /// Generates a histogram argument for a quantile function.
     fn buckets(&mut self) -> String {
-        if self.dialect.modern && self.chance.percent(50) {
+        if self.dialect.modern && self.rng.percent(50) {
             return self.native();
         }
-        let text = match self.chance.below(6) {
+        let text = match self.rng.below(6) {
             0 => "latency_seconds_bucket".to_owned(),
             1 => {
                 let rate = self.part("rate(latency_seconds_bucket[5m])".to_owned());
@@ -363,8 +362,8 @@ impl<'a> Generator<'a> {
         if !self.dialect.modern {
             return self.selector(true);
         }
-        let metric = self.chance.of(NATIVE_METRICS);
-        let text = match self.chance.below(6) {
+        let metric = self.rng.of(NATIVE_METRICS);
+        let text = match self.rng.below(6) {
             0 => metric.to_owned(),
             1 => format!("rate({metric}[5m])"),
             2 => {
@@ -378,14 +377,14 @@ impl<'a> Generator<'a> {
         self.part(text)
     }
 
-    fn aggregation_of(&mut self, place: usize, depth: usize) -> String {
-        let (name, template) = self.dialect.aggregations[place];
+    fn aggregation_of(&mut self, index: usize, depth: usize) -> String {
+        let (name, template) = self.dialect.aggregations[index];
         let mut arguments = self.vector(depth);
         if !template.is_empty() {
             arguments = format!("{}, {arguments}", self.filled(template, 0));
         }
         let grouping = self.labels(2).join(", ");
-        match self.chance.below(6) {
+        match self.rng.below(6) {
             0 | 1 => format!("{name}({arguments})"),
             2 => format!("{name} without ({grouping}) ({arguments})"),
             3 => format!("{name}({arguments}) by ({grouping})"),
@@ -394,25 +393,19 @@ impl<'a> Generator<'a> {
     }
 
     fn labels(&mut self, most: usize) -> Vec<&'static str> {
-        let mut labels: Vec<&str> = (0..self.chance.below(most + 1))
-            .map(|_| self.chance.of(LABELS))
-            .collect();
+        let mut labels: Vec<&str> = (0..self.rng.below(most + 1)).map(|_| self.rng.of(LABELS)).collect();
         labels.sort();
         labels.dedup();
         labels
     }
 
-    /// Two vectors and an operator between them; mostly such that series find partners.
+    /// Generates a binary operation between vectors, usually one whose series match.
     fn matched(&mut self, depth: usize) -> String {
-        let compares = self.chance.percent(35);
-        let op = self.chance.of(if compares { COMPARISONS } else { ARITHMETIC });
-        let bool = if compares && self.chance.percent(40) {
-            " bool"
-        } else {
-            ""
-        };
-        let label = self.chance.of(&["job", "instance", "code", "le", "room"]);
-        match self.chance.below(8) {
+        let compares = self.rng.percent(35);
+        let op = self.rng.of(if compares { COMPARISONS } else { ARITHMETIC });
+        let bool = if compares && self.rng.percent(40) { " bool" } else { "" };
+        let label = self.rng.of(&["job", "instance", "code", "le", "room"]);
+        match self.rng.below(8) {
             0 => {
                 let operand = self.operand(depth);
                 format!("{operand} {op}{bool} {operand}")
@@ -443,15 +436,11 @@ impl<'a> Generator<'a> {
     }
 
     fn with_scalar(&mut self, depth: usize) -> String {
-        let compares = self.chance.percent(40);
-        let op = self.chance.of(if compares { COMPARISONS } else { ARITHMETIC });
-        let bool = if compares && self.chance.percent(40) {
-            " bool"
-        } else {
-            ""
-        };
+        let compares = self.rng.percent(40);
+        let op = self.rng.of(if compares { COMPARISONS } else { ARITHMETIC });
+        let bool = if compares && self.rng.percent(40) { " bool" } else { "" };
         let (vector, scalar) = (self.operand(depth), self.scalar(1));
-        if self.chance.percent(70) {
+        if self.rng.percent(70) {
             format!("{vector} {op}{bool} {scalar}")
         } else {
             format!("{scalar} {op}{bool} {vector}")
@@ -459,8 +448,8 @@ impl<'a> Generator<'a> {
     }
 
     fn set(&mut self, depth: usize) -> String {
-        let op = self.chance.of(&["and", "or", "unless"]);
-        let matching = match self.chance.below(4) {
+        let op = self.rng.of(&["and", "or", "unless"]);
+        let matching = match self.rng.below(4) {
             0 => format!(" on ({})", self.labels(2).join(", ")),
             1 => format!(" ignoring ({})", self.labels(2).join(", ")),
             _ => String::new(),
@@ -468,16 +457,16 @@ impl<'a> Generator<'a> {
         format!("{} {op}{matching} {}", self.operand(depth), self.operand(depth))
     }
 
-    /// A query with something wrong in it, most of the time.
+    /// Mutates a query so that it is usually invalid.
     fn broken(&mut self, text: &str) -> String {
         let boundaries: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
-        let at = boundaries[self.chance.below(boundaries.len())];
-        match self.chance.below(6) {
+        let at = boundaries[self.rng.below(boundaries.len())];
+        match self.rng.below(6) {
             0 => text[..at].to_owned(),
             1 => format!(
                 "{}{}{}",
                 &text[..at],
-                self.chance
+                self.rng
                     .of(&["(", ")", "]", "{", "\"", ",", "by", "offset", "5m", " @ "]),
                 &text[at..]
             ),

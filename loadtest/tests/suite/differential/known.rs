@@ -1,6 +1,6 @@
-//! Differences that are right: where an older Prometheus differs from 3.14, where 3.14 has a bug, and where the
-//! language leaves the answer open. A row looks at the smallest part of a query that shows the difference and at how the answers
-//! differ there, not at words of the query. What is not in this table fails the test.
+//! Accepted differences: changes between an older Prometheus and 3.14, bugs in 3.14, and unspecified behaviour. Each
+//! entry examines the smallest subexpression that shows the difference and how its results differ. Any other difference
+//! fails the test.
 
 use crate::differential::{
     ask::{Outcome, Point},
@@ -9,20 +9,20 @@ use crate::differential::{
     shape::outer_operators,
 };
 
-/// A reason why answers may differ.
+/// An accepted difference and the predicate that recognises it.
 pub(crate) struct Known {
     pub(crate) reason: &'static str,
-    /// Which peers; all when `None`.
+    /// The peer version that it applies to; `None` for all.
     peer: Option<&'static str>,
     applies: fn(&Case) -> bool,
 }
 
-/// Name of Debian's peer in the table.
+/// The version of Debian's Prometheus.
 pub(crate) const OLD: &str = "2.42";
-/// Name of the peer of the third generation.
+/// The version of the Prometheus 3 peer.
 pub(crate) const NEW: &str = "3.14";
 
-/// The reason of a difference, if it is a known one.
+/// Returns the reason for a difference, if it is a known one.
 pub(crate) fn reason(peer: &str, case: &Case) -> Option<&'static str> {
     let known = KNOWN.iter().filter(|known| known.peer.is_none_or(|name| name == peer));
     known
@@ -31,7 +31,7 @@ pub(crate) fn reason(peer: &str, case: &Case) -> Option<&'static str> {
         .map(|known| known.reason)
 }
 
-/// Whether a function of exactly this name is called.
+/// Returns whether the query calls a function or aggregation with exactly this name.
 pub(crate) fn calls(query: &str, name: &str) -> bool {
     query.match_indices(name).any(|(at, _)| {
         let before = query[..at].chars().next_back();
@@ -125,7 +125,7 @@ const KNOWN: &[Known] = &[
         reason: "2.42 extrapolates rates to zero before it looks at gaps",
         peer: Some(OLD),
         applies: |case| {
-            // By no more than the distance of two samples, of which it has seen at least one.
+            // The peer extrapolates further by at most one sample interval, which bounds the ratio.
             let further = |ours: &Point, theirs: &Point| match (ours, theirs) {
                 (Point::Float(ours), Point::Float(theirs)) => ours < theirs && *theirs <= 1.4 * ours,
                 _ => false,
@@ -142,14 +142,18 @@ const KNOWN: &[Known] = &[
         reason: "peers forget the offset of a selector with @ inside timestamp()",
         peer: None,
         applies: |case| {
-            // In parentheses it is still a selector, as long as nothing is called or added in there.
+            // A selector in parentheses still counts, if they contain no call or operator.
             let is_selector = |text: &str| {
                 let text = text.replace("@ start()", "@ 0").replace("@ end()", "@ 0");
                 let bare = text.trim_matches(['(', ')']);
                 !bare.starts_with(['-', '+']) && !bare.contains('(') && outer_operators(bare).is_empty()
             };
-            let asks = case.is_call("timestamp") && case.inner.len() == 1 && is_selector(&case.inner[0]);
-            asks && case.part.contains(" @ ") && case.part.contains(" offset ") && case.aspect() == Aspect::Value
+            let is_timestamp_of_selector =
+                case.is_call("timestamp") && case.inner.len() == 1 && is_selector(&case.inner[0]);
+            is_timestamp_of_selector
+                && case.part.contains(" @ ")
+                && case.part.contains(" offset ")
+                && case.aspect() == Aspect::Value
         },
     },
     Known {

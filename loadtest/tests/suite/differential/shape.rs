@@ -1,4 +1,4 @@
-//! What can be said about how two answers differ, and what a part of a query begins with.
+//! Predicates on a differing subexpression and its two results, for the table of known differences.
 
 use crate::differential::{
     ask::{Outcome, Point, Points},
@@ -7,7 +7,7 @@ use crate::differential::{
 };
 use std::collections::BTreeMap;
 
-/// The values of all series at each step, smallest first.
+/// Returns the sorted values of all series at each step.
 fn by_step(outcome: &Outcome) -> BTreeMap<i64, Vec<Vec<f64>>> {
     let mut steps: BTreeMap<i64, Vec<Vec<f64>>> = BTreeMap::new();
     for (at, point) in series(outcome).iter().flat_map(|(_, points)| points) {
@@ -30,7 +30,7 @@ fn by_labels(outcome: &Outcome) -> BTreeMap<&str, &Points> {
     all.map(|(labels, points)| (labels.as_str(), points)).collect()
 }
 
-/// A label set as text, without the name of the metric.
+/// Removes the metric name from a formatted label set.
 fn without_name(labels: &str) -> String {
     const NAME: &str = "\"__name__\": String(\"";
     let Some((before, rest)) = labels.split_once(NAME) else {
@@ -71,7 +71,7 @@ pub(crate) fn outer_operators(part: &str) -> Vec<&str> {
 }
 
 impl Case {
-    /// Whether the part is nothing but a call of this function or aggregation.
+    /// Returns whether the subexpression is a single call of this function or aggregation.
     pub(crate) fn is_call(&self, name: &str) -> bool {
         let part = self.part.trim_start_matches('(');
         part.strip_prefix(name)
@@ -97,7 +97,7 @@ impl Case {
         note.is_some() && has_note(&self.ours) && has_note(&self.theirs)
     }
 
-    /// The operators of the part that stand outside of all brackets and texts, one after the other.
+    /// Returns the subexpression's top-level operators, outside brackets and strings, in order.
     pub(crate) fn operators(&self) -> Vec<&str> {
         outer_operators(&self.part)
     }
@@ -111,7 +111,7 @@ impl Case {
         counts(&self.ours) == counts(&self.theirs)
     }
 
-    /// Whether both sides have the same values at every step, whatever series they belong to.
+    /// Whether both sides have the same values at every step, ignoring which series they belong to.
     pub(crate) fn same_values(&self) -> bool {
         let (ours, theirs) = (by_step(&self.ours), by_step(&self.theirs));
         ours.len() == theirs.len()
@@ -122,7 +122,7 @@ impl Case {
             })
     }
 
-    /// Whether theirs is our answer with some series or points left out.
+    /// Whether the peer's result is a subset of Narthex's series and points.
     pub(crate) fn theirs_are_some_of_ours(&self) -> bool {
         let ours = by_labels(&self.ours);
         series(&self.theirs).iter().all(|(labels, theirs)| {
@@ -135,7 +135,7 @@ impl Case {
         })
     }
 
-    /// Whether the values of all series together are the same at each step.
+    /// Whether the sum over all series is the same at each step.
     pub(crate) fn same_totals(&self) -> bool {
         let totals = |outcome| -> Vec<(i64, f64)> {
             let steps = by_step(outcome).into_iter();
@@ -144,7 +144,7 @@ impl Case {
         totals(&self.ours) == totals(&self.theirs)
     }
 
-    /// Whether the answers are the same at their first step.
+    /// Whether the first point of each series is the same on both sides.
     pub(crate) fn same_at_first(&self) -> bool {
         let theirs = by_labels(&self.theirs);
         let first = |points: &Points| points.first().cloned();
@@ -154,7 +154,7 @@ impl Case {
         })
     }
 
-    /// Whether the answers are the same but for series with this in their labels.
+    /// Whether the results match except for series whose labels contain `words`.
     pub(crate) fn differs_only_in(&self, words: &str) -> bool {
         let (ours, theirs) = (by_labels(&self.ours), by_labels(&self.theirs));
         let without = |all: &BTreeMap<&str, &Points>| all.keys().filter(|labels| !labels.contains(words)).count();
@@ -164,7 +164,7 @@ impl Case {
         !ours.is_empty() && without(&ours) == without(&theirs) && ours.iter().all(has)
     }
 
-    /// Whether the answers are the same but for names of metrics.
+    /// Whether the results match except for metric names.
     pub(crate) fn same_but_names(&self) -> bool {
         let nameless = |outcome| {
             let mut all: Vec<(String, Points)> = series(outcome)
@@ -182,7 +182,7 @@ impl Case {
                 .all(|(ours, theirs)| ours.0 == theirs.0 && same_points(&ours.1, &theirs.1))
     }
 
-    /// Whether `holds` for every pair of points that differ; false when one side has a series or a point that the other has not.
+    /// Whether `holds` is true for every pair of differing points. False if a series or point exists on only one side.
     pub(crate) fn points_differ_by(&self, holds: impl Fn(&Point, &Point) -> bool) -> bool {
         let theirs = by_labels(&self.theirs);
         let agree = |(ours, theirs): (&(i64, Point), &(i64, Point))| {
@@ -195,16 +195,16 @@ impl Case {
             })
     }
 
-    /// Whether numbers differ by no more than the last bits of the numbers that they were made of, as sums do that are next to zero.
+    /// Whether the values differ by no more than the rounding error of their inputs, as in sums that nearly cancel.
     pub(crate) fn within_last_bits(&self) -> bool {
-        // Beside huge numbers everything would be within their last bits.
+        // With huge inputs, any difference would be within the rounding error.
         const MAGNITUDE_MAX: f64 = 1e15;
         let bits = 1e-12 * self.magnitude;
-        let near = |(ours, theirs): (&f64, &f64)| (ours - theirs).abs() <= bits || close(*ours, *theirs);
+        let within_error = |(ours, theirs): (&f64, &f64)| (ours - theirs).abs() <= bits || close(*ours, *theirs);
         self.magnitude < MAGNITUDE_MAX
             && self.points_differ_by(|ours, theirs| {
                 let (ours, theirs) = (numbers(ours), numbers(theirs));
-                ours.len() == theirs.len() && ours.iter().zip(&theirs).all(near)
+                ours.len() == theirs.len() && ours.iter().zip(&theirs).all(within_error)
             })
     }
 }
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operators_inside_of_brackets_and_texts_do_not_count() {
+    fn outer_operators_ignores_brackets_and_strings() {
         for (part, expected) in [
             ("sum by (job) (a + b)", &[][..]),
             ("a{x=\" ) - \\\" + \"} * on (job) (b - c) ^ 2 % 4", &["*", "^", "%"]),

@@ -1,18 +1,18 @@
-//! Asks the same questions of two servers and tells where the answers differ.
+//! Runs the same queries on two servers and reports the differences.
 
-use loadtest::api::{Answer, Api, Series};
+use loadtest::harness::api::{Api, QueryResult, Series};
 use std::{collections::BTreeMap, fmt};
 
-/// Values may differ by this part, since sums may be taken in another order.
+/// Relative tolerance for values, since sums may be computed in a different order.
 const TOLERANCE: f64 = 1e-9;
-/// Results that should be 0 may differ by this much after a subtraction.
+/// Absolute tolerance, for results that should be 0 after a subtraction.
 const TOLERANCE_NEAR_ZERO: f64 = 1e-12;
-/// Differences told per question.
+/// Maximum number of differences reported per query.
 const DETAILS_MAX: usize = 3;
 
-/// What kind of answer shows that a question is worth asking.
+/// The expected kind of result, which guards against queries that test nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum Expected {
     /// At least one series.
     Something,
     /// A success without series.
@@ -22,70 +22,70 @@ pub(crate) enum Wanted {
 }
 
 /// A query with its evaluation times; an instant query when `step` is 0.
-pub(crate) struct Question {
+pub(crate) struct QueryCase {
     pub(crate) query: String,
     pub(crate) start: i64,
     pub(crate) end: i64,
     pub(crate) step: i64,
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: Expected,
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for QueryCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", if self.step == 0 { "instant" } else { "range" }, self.query)
     }
 }
 
-/// The answer to a question, or why there is none.
-pub(crate) type Reply = Result<Answer, String>;
+/// The result of a query, or its error message.
+pub(crate) type Reply = Result<QueryResult, String>;
 
-/// Asks everything, question by question.
-pub(crate) fn ask_all(api: &mut Api, questions: &[Question]) -> Vec<Reply> {
-    let ask = |question: &Question| {
-        let Question {
+/// Runs the queries in order.
+pub(crate) fn query_all(api: &mut Api, cases: &[QueryCase]) -> Vec<Reply> {
+    let run = |case: &QueryCase| {
+        let QueryCase {
             query,
             start,
             end,
             step,
             ..
-        } = question;
-        let answer = if *step == 0 {
+        } = case;
+        let result = if *step == 0 {
             api.instant(query, *start)
         } else {
             api.range(query, *start, *end, *step)
         };
-        answer.map_err(|error| format!("{error:#}"))
+        result.map_err(|error| format!("{error:#}"))
     };
-    questions.iter().map(ask).collect()
+    cases.iter().map(run).collect()
 }
 
-/// Where two lists of replies to `questions` differ, in words.
+/// Describes the differences between two lists of replies to `cases`.
 pub(crate) fn disagreements(
-    questions: &[Question],
+    cases: &[QueryCase],
     (left_name, left): (&str, &[Reply]),
     (right_name, right): (&str, &[Reply]),
 ) -> Vec<String> {
     let mut found = Vec::new();
-    for (question, (left, right)) in questions.iter().zip(left.iter().zip(right)) {
+    for (case, (left, right)) in cases.iter().zip(left.iter().zip(right)) {
         let difference = match (left, right) {
-            (Ok(left), Ok(right)) => difference(question, left, right),
+            (Ok(left), Ok(right)) => difference(case, left, right),
             (Err(_), Err(_)) => None,
             (Ok(_), Err(error)) => Some(format!("only {right_name} refuses: {error}")),
             (Err(error), Ok(_)) => Some(format!("only {left_name} refuses: {error}")),
         };
         if let Some(difference) = difference {
-            found.push(format!("{left_name} and {right_name} on {question}: {difference}"));
+            found.push(format!("{left_name} and {right_name} on {case}: {difference}"));
         }
     }
     found
 }
 
-fn difference(question: &Question, left: &Answer, right: &Answer) -> Option<String> {
+fn difference(case: &QueryCase, left: &QueryResult, right: &QueryResult) -> Option<String> {
     if left.kind != right.kind {
         return Some(format!("{} against {}", left.kind, right.kind));
     }
-    let by_labels = |answer: &Answer| -> BTreeMap<String, Series> {
-        answer
+    let by_labels = |result: &QueryResult| -> BTreeMap<String, Series> {
+        result
             .series
             .iter()
             .map(|series| (format!("{:?}", series.labels), series.clone()))
@@ -104,10 +104,10 @@ fn difference(question: &Question, left: &Answer, right: &Answer) -> Option<Stri
     }
     let extra = right_series.keys().filter(|labels| !left_series.contains_key(*labels));
     details.extend(extra.map(|labels| format!("{labels} only on the right")));
-    let sorted = question.step == 0
+    let sorted = case.step == 0
         && ["sort", "topk", "bottomk"]
             .iter()
-            .any(|name| question.query.starts_with(name));
+            .any(|name| case.query.starts_with(name));
     if details.is_empty() && sorted && !values(left).zip(values(right)).all(|(left, right)| close(left, right)) {
         details.push("another order".to_owned());
     }
@@ -119,8 +119,8 @@ fn difference(question: &Question, left: &Answer, right: &Answer) -> Option<Stri
     (!details.is_empty()).then(|| details.join("; "))
 }
 
-fn values(answer: &Answer) -> impl Iterator<Item = f64> {
-    answer
+fn values(result: &QueryResult) -> impl Iterator<Item = f64> {
+    result
         .series
         .iter()
         .flat_map(|series| series.samples.iter().map(|(_, value)| *value))
@@ -139,7 +139,7 @@ fn series_difference(left: &Series, right: &Series) -> Option<String> {
     Some(format!("{:?} against {:?} at {}", pair.0.1, pair.1.1, pair.0.0))
 }
 
-/// Equal up to the order of a sum; NaN equals NaN.
+/// Returns whether two values are equal within the tolerances; NaN equals NaN.
 pub(crate) fn close(left: f64, right: f64) -> bool {
     let distance = (left - right).abs();
     left == right

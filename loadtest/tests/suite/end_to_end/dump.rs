@@ -1,22 +1,21 @@
-//! What `promtool` reads in blocks, sample by sample.
+//! Compares the samples that `promtool` reads from blocks with query results.
 
 use crate::end_to_end::Block;
 use anyhow::{Context, bail, ensure};
-use loadtest::{
-    api::{Answer, Labels},
+use loadtest::harness::{
+    api::{Labels, QueryResult},
     process::PROMTOOL,
 };
 use std::{collections::BTreeMap, path::Path, process::Command};
 
-/// Samples by label set and timestamp. Those that are no number are left out: stale markers are among them, which a
-/// query does not show.
+/// Samples by label set and timestamp. NaNs are omitted, since they include stale markers, which queries do not return.
 type Samples = BTreeMap<(Labels, i64), f64>;
 
-/// Differences told.
+/// Maximum number of differences reported.
 const DETAILS_MAX: usize = 5;
 
-/// Lets promtool analyse each block and dump all of them, and tells where the dump differs from `everything`.
-pub(crate) fn check_blocks(dir: &Path, blocks: &[Block], everything: &Answer) -> anyhow::Result<Vec<String>> {
+/// Runs `promtool tsdb analyze` on each block and `dump` on all of them. Returns the differences from `everything`.
+pub(crate) fn check_blocks(dir: &Path, blocks: &[Block], everything: &QueryResult) -> anyhow::Result<Vec<String>> {
     let mut failures = Vec::new();
     for block in blocks {
         let text = promtool(&["tsdb", "analyze", &dir.display().to_string(), &block.ulid])?;
@@ -43,18 +42,14 @@ pub(crate) fn check_blocks(dir: &Path, blocks: &[Block], everything: &Answer) ->
         let first = value.is_nan() || dumped.insert((labels, timestamp), value).is_none();
         ensure!(first, "dumped twice: {line}");
     }
-    let mut answered = Samples::new();
+    let mut queried = Samples::new();
     for series in &everything.series {
         for &(timestamp, value) in series.samples.iter().filter(|(_, value)| !value.is_nan()) {
-            answered.insert((series.labels.clone(), timestamp), value);
+            queried.insert((series.labels.clone(), timestamp), value);
         }
     }
-    ensure!(
-        answered.len() > 10_000,
-        "only {} samples to compare with",
-        answered.len()
-    );
-    println!("{} samples dumped, {} answered", dumped.len(), answered.len());
+    ensure!(queried.len() > 10_000, "only {} samples to compare with", queried.len());
+    println!("{} samples dumped, {} answered", dumped.len(), queried.len());
     let only = |name: &str, these: &Samples, others: &Samples| -> Vec<String> {
         let differs = |entry: &(&(Labels, i64), &f64)| {
             others.get(entry.0).map(|value| value.to_bits()) != Some(entry.1.to_bits())
@@ -65,8 +60,8 @@ pub(crate) fn check_blocks(dir: &Path, blocks: &[Block], everything: &Answer) ->
             .map(|(key, value)| format!("only {name}: {key:?} = {value}"))
             .collect()
     };
-    let mut differences = only("dumped", &dumped, &answered);
-    differences.extend(only("answered", &answered, &dumped));
+    let mut differences = only("dumped", &dumped, &queried);
+    differences.extend(only("answered", &queried, &dumped));
     let more = differences.len().saturating_sub(DETAILS_MAX);
     failures.extend(differences.into_iter().take(DETAILS_MAX));
     if more > 0 {
@@ -92,7 +87,7 @@ fn promtool(arguments: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Takes `{name="value", …} value timestamp` apart.
+/// Parses a `{name="value", …} value timestamp` line.
 fn parse(line: &str) -> anyhow::Result<(Labels, i64, f64)> {
     let (text, timestamp) = line.rsplit_once(' ').context("no timestamp")?;
     let (text, value) = text.rsplit_once(' ').context("no value")?;
@@ -107,7 +102,7 @@ fn parse(line: &str) -> anyhow::Result<(Labels, i64, f64)> {
     Ok((labels, timestamp.parse()?, value.parse()?))
 }
 
-/// Reads a Go string up to its closing quote; gives what follows it as well.
+/// Parses a Go string literal up to its closing quote. Returns the value and the remaining text.
 fn unquote(text: &str) -> anyhow::Result<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.char_indices();

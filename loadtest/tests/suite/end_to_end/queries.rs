@@ -1,8 +1,8 @@
-//! What is asked of both sides: each construct of the language at least once, over metrics that Prometheus and the node
-//! exporter have after half a minute. Windows are whole seconds. Left out is where Prometheus 2 and 3 differ on purpose:
-//! `holt_winters` got another name, and `atan2` between vectors kept the metric's name once.
+//! The queries for both sides. They use each PromQL construct at least once, on metrics that Prometheus and the node
+//! exporter have after 30 s, with ranges in whole seconds. Intended changes between Prometheus 2 and 3 are omitted: the
+//! renamed `holt_winters`, and the metric name in `atan2` between vectors.
 
-/// Queries that must give the same answer, and one that is not empty.
+/// Queries that must return the same non-empty result.
 pub(crate) const QUERIES: &[&str] = &[
     // Selectors and matchers.
     "up",
@@ -17,7 +17,7 @@ pub(crate) const QUERIES: &[&str] = &[
     "up @ {{at}}",
     "sum(rate(node_cpu_seconds_total[10s] @ {{at}}))",
     "node_load1 @ {{at}} offset 2s",
-    // Functions of a range.
+    // Range vector functions.
     "rate(prometheus_http_requests_total{handler=\"/metrics\"}[10s])",
     "irate(node_cpu_seconds_total[6s])",
     "increase(prometheus_tsdb_head_samples_appended_total[10s])",
@@ -110,13 +110,13 @@ pub(crate) const QUERIES: &[&str] = &[
     "avg_over_time(sum by (job) (rate(process_cpu_seconds_total[5s]))[10s:1s] offset 1s)",
     "sum_over_time((up == 1)[9s:3s])",
     "rate(node_cpu_seconds_total[10s:2s])",
-    // Stacked up.
+    // Combinations.
     "topk(2, sum by (mode) (rate(node_cpu_seconds_total[10s])) / ignoring (mode) group_left () sum(rate(node_cpu_seconds_total[10s])))",
     "sum by (job) (rate(process_cpu_seconds_total[10s])) > 0 or sum by (job) (up) * 0",
     "max by (device) (rate(node_network_receive_bytes_total[8s]) + rate(node_network_transmit_bytes_total[8s]))",
 ];
 
-/// Queries to which both sides must answer with nothing.
+/// Queries that must return an empty result on both sides.
 pub(crate) const EMPTY_QUERIES: &[&str] = &[
     "nothing_of_this_name",
     "absent(up)",
@@ -126,7 +126,7 @@ pub(crate) const EMPTY_QUERIES: &[&str] = &[
     "sum(nothing_of_this_name)",
 ];
 
-/// Queries that both sides must refuse.
+/// Queries that both sides must reject.
 pub(crate) const REFUSED_QUERIES: &[&str] = &[
     "sum(",
     "rate(up)",

@@ -1,8 +1,9 @@
-//! What the end-to-end tests set up and wait for: a Prometheus that scrapes and writes, samples that arrive, questions.
+//! Helpers for the end-to-end tests: starting a Prometheus that scrapes and writes, waiting for samples, and building
+//! queries.
 
-use crate::end_to_end::compare::{Question, Reply, Wanted};
+use crate::end_to_end::compare::{Expected, QueryCase, Reply};
 use anyhow::ensure;
-use loadtest::{
+use loadtest::harness::{
     api::Api,
     process::{Launch, Server},
 };
@@ -12,24 +13,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longest wait for samples.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for samples to arrive.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A new folder.
+/// Creates a subdirectory.
 pub(crate) fn folder(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let path = dir.join(name);
     std::fs::create_dir(&path)?;
     Ok(path)
 }
 
-/// What a Prometheus scrapes besides the exporter, and what tells it from another.
+/// Options for a Prometheus: whether it also scrapes itself, and its `replica` label.
 #[derive(Default)]
 pub(crate) struct Scrapes {
     pub(crate) itself: bool,
     pub(crate) replica: Option<usize>,
 }
 
-/// Prometheus that scrapes every second and writes to `receiver` without delay.
+/// Starts a Prometheus that scrapes every second and writes to `receiver` with minimal delay.
 pub(crate) fn start_prometheus(
     dir: &Path,
     scrapes: &Scrapes,
@@ -63,12 +64,12 @@ pub(crate) fn start_prometheus(
     launch.start()
 }
 
-/// Waits until two series of `up` that `selector` names have samples behind `at`.
+/// Waits until `selector` matches two series and both have samples after `at`.
 pub(crate) fn wait_for_samples(api: &mut Api, selector: &str, at: i64) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let answer = api.instant(&format!("timestamp({selector})"), at + 1_500)?;
-        let newest = answer.series.iter().map(|series| series.samples[0].1 * 1000.0);
+        let result = api.instant(&format!("timestamp({selector})"), at + 1_500)?;
+        let newest = result.series.iter().map(|series| series.samples[0].1 * 1000.0);
         let newest: Vec<f64> = newest.collect();
         if newest.len() == 2 && newest.iter().all(|&timestamp| timestamp > at as f64) {
             return Ok(());
@@ -81,34 +82,32 @@ pub(crate) fn wait_for_samples(api: &mut Api, selector: &str, at: i64) -> anyhow
     }
 }
 
-/// Each query at `at`, and each second of the `range_ms` before it.
-pub(crate) fn questions(queries: impl Iterator<Item = (String, Wanted)>, at: i64, range_ms: i64) -> Vec<Question> {
-    let ask = |(query, wanted): (String, Wanted)| {
-        let question = |start, step| Question {
+/// Returns two cases per query: an instant query at `at`, and a range query over the preceding `range_ms` with a 1 s
+/// step.
+pub(crate) fn cases(queries: impl Iterator<Item = (String, Expected)>, at: i64, range_ms: i64) -> Vec<QueryCase> {
+    let expand = |(query, wanted): (String, Expected)| {
+        let case = |start, step| QueryCase {
             query: query.clone(),
             start,
             end: at,
             step,
             wanted,
         };
-        [question(at, 0), question(at - range_ms, 1_000)]
+        [case(at, 0), case(at - range_ms, 1_000)]
     };
-    queries.flat_map(ask).collect()
+    queries.flat_map(expand).collect()
 }
 
-/// Fails when questions have answers from Prometheus that show nothing: then the test is wrong about them.
-pub(crate) fn ensure_wanted(questions: &[Question], replies: &[Reply]) -> anyhow::Result<()> {
-    for (question, reply) in questions.iter().zip(replies) {
-        let as_wanted = match (question.wanted, reply) {
-            (Wanted::Refusal, reply) => reply.is_err(),
-            (Wanted::Nothing, Ok(answer)) => answer.series.is_empty(),
-            (Wanted::Something, Ok(answer)) => !answer.series.is_empty(),
+/// Fails if a reply from Prometheus is not of the expected kind, which means that the test itself is wrong.
+pub(crate) fn ensure_expected(cases: &[QueryCase], replies: &[Reply]) -> anyhow::Result<()> {
+    for (case, reply) in cases.iter().zip(replies) {
+        let as_wanted = match (case.wanted, reply) {
+            (Expected::Refusal, reply) => reply.is_err(),
+            (Expected::Nothing, Ok(result)) => result.series.is_empty(),
+            (Expected::Something, Ok(result)) => !result.series.is_empty(),
             (_, Err(_)) => false,
         };
-        ensure!(
-            as_wanted,
-            "the test is wrong about {question}: Prometheus says {reply:?}"
-        );
+        ensure!(as_wanted, "the test is wrong about {case}: Prometheus says {reply:?}");
     }
     Ok(())
 }

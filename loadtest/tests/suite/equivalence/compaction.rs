@@ -5,7 +5,7 @@ use super::{
     deployment::{Deployment, cut, eventually},
 };
 use anyhow::ensure;
-use loadtest::process::narthex_binary;
+use loadtest::harness::process::narthex_binary;
 use std::process::{Child, Command, Stdio};
 
 pub(super) fn compact(deployment: &Deployment, delete_delay: &str, flags: &[&str]) -> anyhow::Result<Child> {

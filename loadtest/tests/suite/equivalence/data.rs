@@ -1,8 +1,8 @@
 //! The seeded data set, and a model of what selectors return from it.
 
-use crate::{differential::chance::Chance, equivalence::deployment::client};
+use crate::{differential::chance::Rng, equivalence::deployment::client};
 use anyhow::ensure;
-use loadtest::{api::Labels, clock::now_ms, process::Server};
+use loadtest::harness::{api::Labels, clock::now_ms, process::Server};
 use model::{
     histogram::{Histogram, Span},
     matcher::{MatchOp, Matcher},
@@ -113,7 +113,7 @@ pub(crate) struct DataSet {
 
 impl DataSet {
     pub(crate) fn generate(seed: u64) -> Self {
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let end = now_ms() / 1000 * 1000;
         let start = end - SCRAPES * INTERVAL_MS;
         let shapes = [
@@ -139,9 +139,9 @@ impl DataSet {
                 let phase = if shape.contains("replica=b") { 7000 } else { 1 };
                 let (mut value, mut samples) = (1.0, Vec::new());
                 for scrape in 0..SCRAPES {
-                    value += chance.below(20) as f64;
-                    let is_late = chance.below(8) == 0;
-                    if chance.below(10) > 0 {
+                    value += rng.below(20) as f64;
+                    let is_late = rng.below(8) == 0;
+                    if rng.below(10) > 0 {
                         samples.push((start + phase + scrape * INTERVAL_MS, value, is_late));
                     }
                 }

@@ -1,7 +1,7 @@
 //! Starts the processes of a read path, all with the same external labels and one bucket.
 
 use anyhow::{Context, ensure};
-use loadtest::{
+use loadtest::harness::{
     http::Client,
     process::{Launch, Server},
 };

@@ -5,7 +5,7 @@ use super::{
     deployment::{Deployment, cut, eventually, grpc},
 };
 use anyhow::ensure;
-use loadtest::process::Server;
+use loadtest::harness::process::Server;
 
 /// The sum of a counter over some processes.
 fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyhow::Result<f64> {
@@ -23,7 +23,7 @@ const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 
 /// The store gateways behind `querier` must not have read any chunk yet.
 fn check_explanation(querier: &Server, at: i64) -> anyhow::Result<()> {
-    let time = loadtest::api::seconds(at);
+    let time = loadtest::harness::api::seconds(at);
     let call = |path: &str, more: &[(&str, &str)]| {
         let query = [
             ("query", "count(count_over_time(requests_total[1d]))"),

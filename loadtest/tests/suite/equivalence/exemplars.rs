@@ -5,7 +5,7 @@ use super::{
     deployment::{Deployment, client, cut, eventually},
 };
 use anyhow::{Context, ensure};
-use loadtest::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server};
 use model::{
     label::Labels,
     metadata::Metadata,

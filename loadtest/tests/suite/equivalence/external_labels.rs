@@ -7,7 +7,7 @@ use crate::equivalence::{
     wait_until_complete,
 };
 use anyhow::ensure;
-use loadtest::process::Server;
+use loadtest::harness::process::Server;
 use serde_json::{Value, json};
 
 fn values(server: &Server, tenant: &str, name: &str, selector: &str) -> anyhow::Result<Value> {

@@ -5,7 +5,7 @@ use crate::equivalence::{
     deployment::client,
 };
 use anyhow::ensure;
-use loadtest::{
+use loadtest::harness::{
     api::seconds,
     http::{Client, form},
     process::Server,

@@ -6,7 +6,7 @@ use super::{
     wait_until_complete,
 };
 use anyhow::ensure;
-use loadtest::process::Server;
+use loadtest::harness::process::Server;
 use serde_json::json;
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -7,7 +7,7 @@ use crate::{
     long_term::site::{Site, damage, post},
 };
 use anyhow::{Context, Result, ensure};
-use loadtest::api::Api;
+use loadtest::harness::api::Api;
 use model::tenant::DEFAULT_TENANT;
 use std::collections::BTreeMap;
 
@@ -136,8 +136,8 @@ fn narthex_tools_and_the_thanos_compactor_lose_nothing_in_turns() -> Result<()> 
         .with(&bucket.site.flag("objstore"))
         .start()
         .map(|server| (server, node))?;
-    let selector = loadtest::http::form(&[("match[]", &bucket.history.labels(2).to_string())]);
-    let end = loadtest::api::seconds(bucket.day(2, 1).end() - 1);
+    let selector = loadtest::harness::http::form(&[("match[]", &bucket.history.labels(2).to_string())]);
+    let end = loadtest::harness::api::seconds(bucket.day(2, 1).end() - 1);
     let path = format!("/api/v1/admin/tsdb/delete_series?{selector}&end={end}");
     post(&node.0, DEFAULT_TENANT, &path, "text/plain", "")?;
     drop(node);

@@ -5,7 +5,10 @@ use super::{
     fleet::{Node, TIMEOUT, eventually},
 };
 use anyhow::{Result, ensure};
-use loadtest::{probe::Probe, process::narthex_binary, wire::Protocol};
+use loadtest::{
+    harness::{probe::Probe, process::narthex_binary},
+    workload::wire::Protocol,
+};
 use model::{
     histogram::{Histogram, Span},
     sample::HistogramSample,

@@ -6,7 +6,7 @@ use crate::{
     interop::fleet::{Node, TIMEOUT, bucket, eventually},
 };
 use anyhow::{Result, ensure};
-use loadtest::api::Api;
+use loadtest::harness::api::Api;
 
 const HOUR_MS: i64 = 3_600_000;
 

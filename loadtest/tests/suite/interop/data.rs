@@ -3,9 +3,11 @@
 use crate::interop::fleet::{Node, TIMEOUT, eventually};
 use anyhow::{Result, ensure};
 use loadtest::{
-    api::{Api, seconds},
-    probe::{Probe, compress},
-    wire::Protocol,
+    harness::{
+        api::{Api, seconds},
+        probe::{Probe, compress},
+    },
+    workload::wire::Protocol,
 };
 use model::{
     histogram::{Histogram, Span},
@@ -29,7 +31,7 @@ pub(crate) struct Data {
 impl Data {
     pub(crate) fn recent() -> Self {
         Self {
-            end: loadtest::clock::now_ms() / STEP_MS * STEP_MS,
+            end: loadtest::harness::clock::now_ms() / STEP_MS * STEP_MS,
             tenant: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Starts Narthex, Thanos and Prometheus processes on loopback.
 
 use anyhow::{Context, Result};
-use loadtest::{
+use loadtest::harness::{
     http::Url,
     process::{Launch, Server, free_port, newer_peer},
 };

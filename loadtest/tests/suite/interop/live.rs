@@ -7,7 +7,7 @@ use crate::interop::{
 };
 use crate::long_term::downsampled;
 use anyhow::{Result, ensure};
-use loadtest::{http::Client, probe::Probe};
+use loadtest::harness::{http::Client, probe::Probe};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -181,7 +181,7 @@ fn narthex_reads_sidecar_and_ruler() -> Result<()> {
     ])?;
     let results = Node::narthex(Some("query"))?.start(&[&ruler.endpoint()])?;
     eventually(|| {
-        let end = loadtest::clock::now_ms();
+        let end = loadtest::harness::clock::now_ms();
         let found = Data { end, ..data }.values(&results, "total")?;
         ensure!(found == [14850.0], "the rule recorded {found:?}");
         Ok(())

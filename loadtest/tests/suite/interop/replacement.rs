@@ -6,13 +6,17 @@ use crate::{
 };
 use anyhow::{Result, ensure};
 use loadtest::{
-    api::Api,
-    clock::{now_ms, run_name},
-    http::Url,
-    ledger::{Ledger, LedgerWorkload, Run},
-    process::{Launch, Server, narthex_binary},
-    verify::verify,
-    write::{Plan, last_scrapes_start, write},
+    driver::{
+        ledger::{Ledger, LedgerWorkload, Run},
+        verify::verify,
+        write::{Plan, last_scrapes_start, write},
+    },
+    harness::{
+        api::Api,
+        clock::{now_ms, run_name},
+        http::Url,
+        process::{Launch, Server, narthex_binary},
+    },
 };
 use serde_json::json;
 use std::{

@@ -7,12 +7,14 @@ use crate::{
 };
 use anyhow::{Context as _, Result, ensure};
 use loadtest::{
-    api::seconds,
-    clock::now_ms,
-    http::{Client, Url, form},
-    probe::{Probe, compress},
-    process::{Launch, Server, narthex_binary},
-    wire::Protocol,
+    harness::{
+        api::seconds,
+        clock::now_ms,
+        http::{Client, Url, form},
+        probe::{Probe, compress},
+        process::{Launch, Server, narthex_binary},
+    },
+    workload::wire::Protocol,
 };
 use model::sample::FloatSample;
 use proto::remote_write::encode::{Points, V1Encoder};
@@ -47,7 +49,7 @@ const TENANTS: [(Option<&str>, f64); 3] = [(None, 1.0), (Some("north"), 10.0), (
 
 const REPLICA_LABELS: [&str; 2] = ["--query.replica-label=replica", "--query.replica-label=receive_replica"];
 
-type Answers = BTreeMap<String, Value>;
+type Results = BTreeMap<String, Value>;
 
 /// Writes one series with a constant value.
 pub(crate) fn send(url: &Url, tenant: Option<&str>, name: &str, value: f64, times: &[i64]) -> Result<()> {
@@ -310,8 +312,8 @@ impl Installation {
     }
 
     /// The answers about fixed times, and about what was written or evaluated since `since`.
-    fn answers(&self, since: i64) -> Answers {
-        let mut answers = Answers::new();
+    fn results(&self, since: i64) -> Results {
+        let mut results = Results::new();
         let user = [("X-Grafana-User", "kim@example.org")];
         let (north, south) = ([("THANOS-TENANT", "north")], [("THANOS-TENANT", "south")]);
         let callers: [(&str, &[(&str, &str)]); 6] = [
@@ -327,13 +329,13 @@ impl Installation {
             for (route, parameters) in self.requests(name) {
                 let parameters = Vec::from_iter(parameters.iter().map(|(name, value)| (*name, &**value)));
                 let key = format!("{name} {headers:?} {route} {parameters:?}");
-                answers.insert(
+                results.insert(
                     key,
                     data(&launch.url, headers, route, &parameters).unwrap_or_else(failure),
                 );
             }
             let fresh = fresh(launch, headers, since).unwrap_or_else(failure);
-            answers.insert(format!("{name} {headers:?} since the swap"), fresh);
+            results.insert(format!("{name} {headers:?} since the swap"), fresh);
         }
         let listing = data(&self.nodes["frontend"].launch.url, &[], "rules", &[]);
         let groups = listing.unwrap_or_else(failure)["groups"].take();
@@ -345,8 +347,8 @@ impl Installation {
             .flatten();
         let mut rules = Vec::from_iter(rules.map(|rule| json!([rule["name"], rule["labels"]])));
         rules.sort_by_key(Value::to_string);
-        answers.insert("rules".to_owned(), rules.into());
-        answers
+        results.insert("rules".to_owned(), rules.into());
+        results
     }
 
     fn requests(&self, server: &str) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
@@ -408,7 +410,7 @@ impl Installation {
     /// Writes new samples and waits for the `recorded` answers. Meanwhile a request may fail or warn, but one wrong
     /// answer about a fixed time fails the test. Only a Thanos querier is excused until it has probed its endpoints
     /// again, because it silently skips those that were down at its last probe.
-    fn check(&self, recorded: &Answers) -> Result<()> {
+    fn check(&self, recorded: &Results) -> Result<()> {
         let mut excused = BTreeMap::new();
         for name in ["querier", "enforcing querier"] {
             if self.nodes[name].launch.binary == self.thanos {
@@ -428,15 +430,17 @@ impl Installation {
             for pause in [0, 1500] {
                 std::thread::sleep(std::time::Duration::from_millis(pause));
                 changed.clear();
-                for (key, answer) in self
-                    .answers(since)
+                for (key, response) in self
+                    .results(since)
                     .iter()
-                    .filter(|(key, answer)| recorded[*key] != **answer)
+                    .filter(|(key, response)| recorded[*key] != **response)
                 {
-                    let text = format!("{key}\n  was {}\n  is  {answer}", recorded[key]);
+                    let text = format!("{key}\n  was {}\n  is  {response}", recorded[key]);
                     let server = key.replacen("frontend", "querier", 1);
                     let may_lag = key == "rules" || key.ends_with("since the swap");
-                    if !may_lag && answer.get(FAILURE).is_none() && !excused.keys().any(|name| server.starts_with(name))
+                    if !may_lag
+                        && response.get(FAILURE).is_none()
+                        && !excused.keys().any(|name| server.starts_with(name))
                     {
                         wrong.push(text.clone());
                     }
@@ -480,14 +484,14 @@ fn fresh(launch: &Launch, headers: &[(&str, &str)], since: i64) -> Result<Value>
 fn swap_and_return(order: &[&'static str]) -> Result<()> {
     let mut installation = Installation::new()?;
     installation.expect("sum(count_over_time(orders[7d]))", installation.recent, "1840")?;
-    let mut recorded = Answers::new();
+    let mut recorded = Results::new();
     // All three queriers have found every endpoint once they agree with these counts.
     eventually(|| {
         let since = now_ms();
         installation.write("live", &[since])?;
         std::thread::sleep(std::time::Duration::from_millis(1500));
-        recorded = installation.answers(since);
-        let failed = recorded.iter().find(|(_, answer)| answer.get(FAILURE).is_some());
+        recorded = installation.results(since);
+        let failed = recorded.iter().find(|(_, response)| response.get(FAILURE).is_some());
         ensure!(failed.is_none() && recorded["rules"] != json!([]), "{failed:?}");
         for (name, count) in [("querier", 7), ("enforcing querier", 2), ("native querier", 5)] {
             let fresh = &recorded[&format!("{name} [] since the swap")];

@@ -6,7 +6,7 @@ use crate::{
     equivalence::deployment::{Deployment, client, cut, eventually},
 };
 use anyhow::{Context, Result, ensure};
-use loadtest::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server};
 use serde_json::{Value, json};
 
 const DAY: i64 = 86_400_000;

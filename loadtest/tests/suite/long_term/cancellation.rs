@@ -7,11 +7,13 @@
 use crate::equivalence::deployment::{Deployment, client, cut, eventually};
 use anyhow::{Context as _, Result, ensure};
 use loadtest::{
-    clock::now_ms,
-    http::{Response, form},
-    probe::compress,
-    process::Server,
-    wire::Protocol,
+    harness::{
+        clock::now_ms,
+        http::{Response, form},
+        probe::compress,
+        process::Server,
+    },
+    workload::wire::Protocol,
 };
 use model::sample::FloatSample;
 use proto::remote_write::encode::{Points, V1Encoder};
@@ -208,16 +210,16 @@ fn a_member_that_was_down_catches_up_before_it_serves() -> Result<()> {
     write(&ring[0], "a", at + 1000, 8.0)?;
 
     // Without the bucket, its peers tell it.
-    let (requests, aside) = (
+    let (requests, moved) = (
         deployment.dir("bucket")?.join("narthex-deletions"),
         deployment.dir("aside")?.join("all"),
     );
-    std::fs::rename(&requests, &aside)?;
+    std::fs::rename(&requests, &moved)?;
     std::fs::write(&requests, "no directory")?;
     let back = down_launch.start()?;
     expect(&back, "14")?;
     std::fs::remove_file(&requests)?;
-    std::fs::rename(&aside, &requests)?;
+    std::fs::rename(&moved, &requests)?;
     cut(&back)?;
     expect(&ring[1], "14")?;
 

@@ -2,7 +2,10 @@
 
 use crate::equivalence::deployment::{Deployment, client, cut, eventually};
 use anyhow::{Result, ensure};
-use loadtest::{clock::now_ms, probe::compress, process::Server, wire::Protocol};
+use loadtest::{
+    harness::{clock::now_ms, probe::compress, process::Server},
+    workload::wire::Protocol,
+};
 use model::{
     label::Labels,
     sample::{Exemplar, FloatSample},

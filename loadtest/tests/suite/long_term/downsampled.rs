@@ -2,7 +2,7 @@
 
 use crate::interop::fleet::{Node, bucket, eventually};
 use anyhow::{Result, ensure};
-use loadtest::{api::seconds, http::form};
+use loadtest::harness::{api::seconds, http::form};
 use model::{
     histogram::{Histogram, Span},
     label::Labels,
@@ -89,7 +89,8 @@ fn graph(node: &Node, query: &str, hours: Range<i64>, extra: &[(&str, &str)]) ->
     let (start, end) = (seconds(START + hours.start * HOUR), seconds(START + hours.end * HOUR));
     let fixed = [("query", query), ("start", &start), ("end", &end), ("step", "6h")];
     let path = format!("/api/v1/query_range?{}", form(&[&fixed, extra].concat()));
-    let response = loadtest::api::Api::new(&node.launch.url, &[], crate::interop::fleet::TIMEOUT).get(&path)?;
+    let response =
+        loadtest::harness::api::Api::new(&node.launch.url, &[], crate::interop::fleet::TIMEOUT).get(&path)?;
     let body: Value = serde_json::from_slice(&response.body)?;
     ensure!(
         body["status"] == "success" && body["warnings"].is_null(),

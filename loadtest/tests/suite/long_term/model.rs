@@ -2,9 +2,9 @@
 //! After each step, every resolution must agree with a map of the samples. `NARTHEX_SEEDS` is a count or `FROM..TO`.
 
 use super::site::{Site, damage, get, output_of, post, server_flag, write};
-use crate::{differential::chance::Chance, equivalence::deployment::cut};
+use crate::{differential::chance::Rng, equivalence::deployment::cut};
 use anyhow::{Context, Result, ensure};
-use loadtest::{api::seconds, clock::now_ms, http::form, process::Server};
+use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +47,7 @@ impl Model {
 }
 
 struct World {
-    chance: Chance,
+    rng: Rng,
     /// The start of the data, a multiple of two days. It crosses a 14-day boundary in some runs.
     start: i64,
     model: Model,
@@ -64,11 +64,11 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Result<Self> {
-        let (dir, mut chance) = (tempfile::tempdir()?, Chance::new(seed));
+        let (dir, mut rng) = (tempfile::tempdir()?, Rng::new(seed));
         let site = Site::new(dir.path(), "site")?;
-        let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + chance.of(&[0, 10]) * DAY;
+        let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + rng.of(&[0, 10]) * DAY;
         Ok(Self {
-            chance,
+            rng,
             start,
             model: Model::default(),
             backed_up: None,
@@ -82,16 +82,16 @@ impl World {
     }
 
     fn below(&mut self, end: i64) -> i64 {
-        self.chance.below(end as usize) as i64
+        self.rng.below(end as usize) as i64
     }
 
     fn step(&mut self) -> Result<()> {
-        match self.chance.weighted(&[4, 4, 3, 3, 2, 6, 1, 2, 2, 2, 1, 1]) {
+        match self.rng.weighted(&[4, 4, 3, 3, 2, 6, 1, 2, 2, 2, 1, 1]) {
             0 => self.append(),
             1 => {
                 let (from, span) = (
                     self.start + self.below(DAYS * DAY - 6 * HOUR),
-                    self.chance.of(&[HOUR, 6 * HOUR]),
+                    self.rng.of(&[HOUR, 6 * HOUR]),
                 );
                 self.write(from, span)
             }
@@ -102,7 +102,7 @@ impl World {
             3 => self.delete(),
             4 => self.cancel(),
             5 => {
-                let finalizes = self.chance.percent(40);
+                let finalizes = self.rng.percent(40);
                 self.compact(finalizes, &[])
             }
             6 => self.expire_for_good(),
@@ -122,7 +122,7 @@ impl World {
 
     /// A timestamp is written only once, because windows cannot tell a repeated sample from a new one.
     fn write(&mut self, from: i64, span: i64) -> Result<()> {
-        let (tenant, metric) = (self.chance.of(&TENANTS), self.chance.of(&METRICS));
+        let (tenant, metric) = (self.rng.of(&TENANTS), self.rng.of(&METRICS));
         let mut samples = BTreeMap::new();
         for _ in 0..span / (20 * MINUTE) {
             let (at, gauge) = (from + self.below(span), self.below(1000) - 300);
@@ -161,10 +161,10 @@ impl World {
 
     /// Windows are hidden whole until they are rebuilt, so a range that cuts one is purged and compacted at once.
     fn delete(&mut self) -> Result<()> {
-        let (tenant, metric) = (self.chance.of(&TENANTS), self.chance.of(&METRICS));
-        let (mut min, hours) = (self.start + self.below(DAYS * 24) * HOUR, self.chance.of(&[1, 7, 40]));
+        let (tenant, metric) = (self.rng.of(&TENANTS), self.rng.of(&METRICS));
+        let (mut min, hours) = (self.start + self.below(DAYS * 24) * HOUR, self.rng.of(&[1, 7, 40]));
         let mut max = min + hours * HOUR - 1;
-        let purges = self.chance.percent(25);
+        let purges = self.rng.percent(25);
         let cuts_windows = purges && !self.model.lacks_raw;
         if cuts_windows {
             (min, max) = (min + self.below(HOUR / 2), max - self.below(HOUR / 2));
@@ -204,7 +204,7 @@ impl World {
         if self.model.cancellable.is_empty() {
             return Ok(());
         }
-        let index = self.chance.below(self.model.cancellable.len());
+        let index = self.rng.below(self.model.cancellable.len());
         let (tenant, id) = self.model.cancellable.remove(index);
         self.log.push(format!("cancel deletion {index} of {tenant}"));
         post(
@@ -222,7 +222,7 @@ impl World {
 
     /// Runs one or two compactors. Without a delete delay, they make all deletions final.
     fn compact(&mut self, finalizes: bool, flags: &[&str]) -> Result<()> {
-        let count = self.chance.of(&[1, 2]);
+        let count = self.rng.of(&[1, 2]);
         let delay = if finalizes {
             "--delete-delay=0s"
         } else {
@@ -252,15 +252,15 @@ impl World {
     }
 
     fn expire_for_good(&mut self) -> Result<()> {
-        let days = self.chance.of(&[2, 4, DAYS]);
+        let days = self.rng.of(&[2, 4, DAYS]);
         let flags = ["retention.resolution-raw", "retention.resolution-5m"].map(|flag| self.retention(flag, days));
-        let count = self.chance.of(&[1, 2]);
+        let count = self.rng.of(&[1, 2]);
         self.model.lacks_raw = true;
         self.compact(true, &Vec::from_iter(flags[..count].iter().map(String::as_str)))
     }
 
     fn expire_by_mistake(&mut self) -> Result<()> {
-        let flag = self.chance.of(&["retention", "retention.resolution-raw"]);
+        let flag = self.rng.of(&["retention", "retention.resolution-raw"]);
         self.compact(false, &[&self.retention(flag, DAYS)])?;
         self.compact(false, &[])
     }
@@ -281,7 +281,7 @@ impl World {
         if blocks.is_empty() {
             return Ok(());
         }
-        let (block, meta) = &blocks[self.chance.below(blocks.len())];
+        let (block, meta) = &blocks[self.rng.below(blocks.len())];
         self.log
             .push(format!("repair {} {}", meta["ulid"], meta["thanos"]["downsample"]));
         damage(block)?;
@@ -305,7 +305,7 @@ impl World {
     fn restore_lost_block(&mut self) -> Result<()> {
         self.back_up()?;
         let blocks = self.site.live_blocks()?;
-        let (block, meta) = &blocks[self.chance.below(blocks.len())];
+        let (block, meta) = &blocks[self.rng.below(blocks.len())];
         self.log.push(format!(
             "lose and restore {} {}",
             meta["ulid"], meta["thanos"]["downsample"]

@@ -1,13 +1,15 @@
-//! Queries give the answer of the raw samples wherever the resolutions are stored, and after the compactor has added
-//! backfill or merged HA replicas.
+//! Queries return the same results as over raw samples, wherever each resolution is stored and after the compactor has
+//! added backfill or merged HA replicas.
 
 use crate::interop::fleet::{Node, TIMEOUT, bucket, eventually};
 use anyhow::{Result, ensure};
 use loadtest::{
-    api::{Api, seconds},
-    http::{Client, form},
-    probe::{Probe, compress},
-    wire::Protocol,
+    harness::{
+        api::{Api, seconds},
+        http::{Client, form},
+        probe::{Probe, compress},
+    },
+    workload::wire::Protocol,
 };
 use model::{
     histogram::{Histogram, Span},
@@ -37,7 +39,7 @@ const START: i64 = 1_700_006_400_000;
 
 type Series = BTreeMap<Labels, SampleBuffer>;
 
-/// Adds a sample to the series `NAME label=value …`. That of `latency` is a histogram with this count.
+/// Adds a sample to the series `NAME label=value …`. For `latency`, it adds a histogram with `value` as its count.
 fn add(series: &mut Series, name: &str, at: i64, value: f64) -> Result<()> {
     let pairs = name
         .split(' ')
@@ -156,7 +158,7 @@ fn history(minutes: impl Iterator<Item = i64>) -> Result<Series> {
 const GAP: Range<i64> = 62..100;
 const ZONE: (&str, &str) = ("zone", "a");
 
-/// Twelve hours, of which the first six are left only as windows, but for a gap that was filled later.
+/// Writes twelve hours. The first six remain only as downsampled windows, except for a gap that was backfilled.
 fn write_history(raw: &Path, downsampled: &Path) -> Result<()> {
     let stored = history((0..720).filter(|minute| !GAP.contains(minute)))?;
     write(downsampled, (&[1, 2], HOUR), 0..720, ZONE, &stored)?;
@@ -249,14 +251,15 @@ fn constant(minutes: impl Iterator<Item = i64>, offset: i64) -> Result<Series> {
     Ok(series)
 }
 
-/// Four hours of `up` with a gap, of which only windows are left.
+/// Writes four hours of `up` with a gap, then downsamples them and expires the raw data.
 fn write_expired(dir: &Path, bucket: &str, label: (&str, &str)) -> Result<()> {
     let stored = constant((0..240).filter(|minute| !GAP.contains(minute)), 5_000)?;
     write(dir, (&[1], 0), 0..240, label, &stored)?;
     compact(bucket, &["--retention.resolution-raw=1d", "--delete-delay=0s"])
 }
 
-// Constant samples on another schedule cannot be recognised in the windows, so only the lineage tells that they are there.
+// Constant samples with a different scrape offset cannot be detected in downsampled windows, so only the block's
+// lineage shows that they are included.
 #[test]
 fn a_local_block_is_left_out_once_its_samples_are_in_the_windows() -> Result<()> {
     let (dir, bucket) = bucket()?;
@@ -344,8 +347,8 @@ fn a_raw_block_that_is_merged_across_expired_data_does_not_hide_its_windows() ->
     Ok(())
 }
 
-/// What a replica scrapes in the two hours from `minute` on. The first is down three times: inside a block, across
-/// the end of one, and for a whole one.
+/// Returns a replica's samples for the two hours from `minute`. Replica `a` is down three times: within a block, across
+/// a block boundary, and for a whole block.
 fn scrapes(replica: &str, minute: i64) -> Result<Series> {
     let (mut series, is_first) = (Series::new(), replica == "a");
     let is_down = |minute: &i64| is_first && [50..62, 230..250, 480..600].iter().any(|down| down.contains(minute));
@@ -367,9 +370,9 @@ fn scrapes(replica: &str, minute: i64) -> Result<Series> {
 }
 
 #[test]
-fn merging_ha_replicas_keeps_the_answers_of_deduplication() -> Result<()> {
+fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
     let (dir, bucket) = bucket()?;
-    let mut answers = Vec::new();
+    let mut results = Vec::new();
     for block in 0..7 {
         for (replica, source) in [("a", 10 + block), ("b", 20 + block)] {
             let minute = i64::from(block) * 120;
@@ -401,11 +404,11 @@ fn merging_ha_replicas_keeps_the_answers_of_deduplication() -> Result<()> {
             expect(&node, text, minute * MINUTE, 1.0, 0.16)?;
         }
         expect(&node, "increase(idle_total[10m])", minute * MINUTE, 0.0, 0.0)?;
-        answers.extend(query(&node, "alarm * time()", minute * MINUTE)?.0);
+        results.extend(query(&node, "alarm * time()", minute * MINUTE)?.0);
     }
     ensure!(
-        answers == [42, 51].map(|minute| ((START + minute * MINUTE) / 1000) as f64),
-        "{answers:?}"
+        results == [42, 51].map(|minute| ((START + minute * MINUTE) / 1000) as f64),
+        "{results:?}"
     );
     expect(&node, "resets(restarted_total[12h])", 720 * MINUTE, 13.0, 0.0)?;
     expect(&node, "level", 56 * MINUTE, 6.0, 0.0)?;

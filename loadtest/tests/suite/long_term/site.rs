@@ -3,9 +3,11 @@
 use crate::equivalence::deployment::client;
 use anyhow::{Result, ensure};
 use loadtest::{
-    probe::compress,
-    process::{Launch, Server, narthex_binary},
-    wire::Protocol,
+    harness::{
+        probe::compress,
+        process::{Launch, Server, narthex_binary},
+    },
+    workload::wire::Protocol,
 };
 use model::sample::FloatSample;
 use proto::remote_write::encode::{Points, V1Encoder};

@@ -3,7 +3,7 @@
 use super::{JSON, SDK_SERIES, get, latest, post, python};
 use crate::interop::fleet::Node;
 use anyhow::{Result, ensure};
-use loadtest::clock::now_ms;
+use loadtest::harness::clock::now_ms;
 use serde_json::{Value, json};
 
 /// Narthex and Prometheus with the same `otlp` section and features.

@@ -5,7 +5,7 @@
 use super::{latest, with_tokens};
 use crate::interop::fleet::TIMEOUT;
 use anyhow::Result;
-use loadtest::http::Client;
+use loadtest::harness::http::Client;
 
 /// The tenant, method, key, headers and body of a request, and its status.
 type Step<'a> = (&'a str, &'a str, &'a str, &'a str, &'a [u8], u16);
