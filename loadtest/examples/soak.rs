@@ -50,7 +50,7 @@ const VERIFIED_AGES: [usize; 3] = [0, 2, 6];
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// What is measured, and by how much its mean may grow: a share, or an amount if that is more.
+/// Each resource, with the relative and the absolute growth allowed for its mean; the larger applies.
 const RESOURCES: [(&str, f64, f64); 3] = [
     ("memory MiB", 0.1, 1.0),
     ("descriptors", 0.0, 2.0),

@@ -1,4 +1,4 @@
-//! Stands between a Prometheus and a node, and records the response to each write.
+//! A proxy between a Prometheus and a node that records the response to each write.
 
 use anyhow::Result;
 use loadtest::harness::http::{Client, Url};

@@ -1,4 +1,4 @@
-//! What queries cost in a replicated ring, as CPU time summed over all processes, beside one node with the same data.
+//! Compares the CPU time of queries in a replicated ring, summed over all processes, with one node on the same data.
 
 use crate::{
     benchmark::{

@@ -1,4 +1,4 @@
-//! What dashboards cost on one node, on a ring, and on a ring whose members have each missed some scrapes.
+//! Measures dashboard queries on one node, on a ring, and on a ring whose members have each missed some scrapes.
 //!
 //! All deployments run side by side and take turns, so that a changing machine affects them alike.
 

@@ -44,7 +44,7 @@ impl Form {
     }
 }
 
-/// What is compared of a response.
+/// A summary of a response, for comparing results.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
     /// Series or label values.

@@ -1,4 +1,4 @@
-//! What the charts and operators of Thanos ask of its components.
+//! Tests the behaviour that Thanos's Helm charts and operators expect of its components.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::{
@@ -14,7 +14,7 @@ use serde_json::json;
 use std::{path::Path, process::Command};
 use tempfile::TempDir;
 
-/// Nobody can create it, not even root.
+/// A path that cannot be created, even by root.
 const UNWRITABLE: &str = "/dev/null/narthex";
 
 /// Narthex on the command line of a Thanos receiver, and its gRPC address.

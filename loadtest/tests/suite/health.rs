@@ -1,4 +1,4 @@
-//! What processes say and serve when a part of them is damaged.
+//! Tests what a process reports and serves when one of its components is damaged.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::interop::fleet::{bucket, eventually};

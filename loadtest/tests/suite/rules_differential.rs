@@ -94,7 +94,7 @@ fn rule_files(rng: &mut Rng) -> [String; 2] {
     files.map(|groups| json!({"groups": groups}).to_string())
 }
 
-/// The samples of `metric` in `slots`, which are the same whenever they are asked for.
+/// Returns the samples of `metric` in `slots`, deterministically.
 fn samples(seed: u64, start: i64, metric: &str, slots: RangeInclusive<i64>) -> Vec<AnySeries> {
     let mut rng = Rng::new(metric.bytes().fold(seed, |seed, byte| seed * 31 + u64::from(byte)));
     let series = [("a", "0"), ("a", "1"), ("b", "0"), ("b", "1")].map(|(job, instance)| {

@@ -140,7 +140,7 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
         (&querier, &[two], "220"),
         (&querier, &[all, north], "20"),
         (&querier, &[all, default], "2"),
-        // What Thanos's frontend sends for a client without a tenant, and with one.
+        // The requests that Thanos's frontend sends for a client without a tenant, and with one.
         (&querier, &[all, default, ("X-Scope-OrgID", "kim@example.org")], "222"),
         (&querier, &[all, north, ("X-Scope-OrgID", "kim")], "20"),
         (&frontend, &[all, ("X-User", "kim@example.org")], "222"),

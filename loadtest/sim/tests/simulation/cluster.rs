@@ -38,7 +38,7 @@ enum Switch {
     Guest(Option<Rc<Machine>>),
 }
 
-/// What differs between the clusters of two seeds.
+/// The cluster parameters that depend on the seed.
 #[derive(Clone, Copy)]
 pub(crate) struct Layout {
     pub(crate) has_ring_file: bool,

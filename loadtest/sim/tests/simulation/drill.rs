@@ -25,7 +25,7 @@ const FORMATION: Duration = Duration::from_secs(14);
 /// Within this time another member has taken over a rule group, and evaluated it.
 const ALERT_DELAY: Duration = Duration::from_secs(30);
 
-/// What happens to the members of one zone.
+/// The fault injected into all members of one zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ZoneFault {
     None,

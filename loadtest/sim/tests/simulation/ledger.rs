@@ -27,7 +27,7 @@ pub(crate) struct Ledger {
     deletions: Vec<Deletion>,
 }
 
-/// What the result of a query must do with a sent sample, unless it warns.
+/// Whether a query result without warnings must include a sent sample.
 #[derive(PartialEq)]
 enum Duty {
     Include,
@@ -100,7 +100,7 @@ impl Ledger {
         self.check_samples_after(i64::MIN, matrix, started, warns)
     }
 
-    /// The same for the samples that are newer than `after`.
+    /// Like `check_samples`, for the samples newer than `after`.
     pub(crate) fn check_samples_after(
         &self,
         after: i64,

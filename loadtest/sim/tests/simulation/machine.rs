@@ -31,7 +31,7 @@ pub(crate) type Response = (StatusCode, String);
 
 type Call = (Request, oneshot::Sender<Response>);
 
-/// What a crash leaves of the disk.
+/// The kind of crash, which determines the data that remains on disk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Crash {
     Kill,

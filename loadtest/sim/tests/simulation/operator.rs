@@ -13,7 +13,7 @@ pub(crate) struct Operator<'a> {
     pub(crate) cluster: &'a Cluster,
     /// Replaces a second disk without waiting for the repair of the first, which may lose samples.
     pub(crate) is_reckless: bool,
-    /// Tells what a run that is stuck was waiting for.
+    /// The last response, to show what a stuck run was waiting for.
     pub(crate) last_response: RefCell<String>,
 }
 
@@ -66,7 +66,7 @@ impl Operator<'_> {
         }
     }
 
-    /// What `narthex tools ring wait` does.
+    /// The equivalent of `narthex tools ring wait`.
     pub(crate) async fn wait_for_redundancy(&self) {
         let is_whole = |ring: &Value| {
             // The warning about a loss is one of the reasons, and stays.

@@ -1,4 +1,4 @@
-//! What all hosts of a run share: time, random numbers, and the trace.
+//! The state that all hosts of a run share: time, random numbers, and the trace.
 
 use std::{
     cell::{Cell, RefCell},

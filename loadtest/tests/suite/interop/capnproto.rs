@@ -105,7 +105,7 @@ fn a_thanos_router_writes_to_narthex_with_capnproto() -> Result<()> {
     let push = |value| anyhow::Ok(Probe::new(&router.write).push_one("once", data.end, value)?.status);
     assert_eq!([push(1.0)?, push(2.0)?], [200, 409]);
 
-    // What was acknowledged is durable, and the router connects again.
+    // Acknowledged samples are durable, and the router reconnects.
     server.kill()?;
     assert!(push(1.0)? >= 500);
     let server = narthex.launch.start()?;

@@ -1,5 +1,5 @@
-//! Records the answers of a Thanos installation, replaces its components one at a time and puts them back. Only the
-//! program changes, and no answer may.
+//! Records the results of a Thanos installation, replaces its components one at a time and puts them back. Only the
+//! program changes, and no result may.
 
 use crate::{
     interop::fleet::{Node, TIMEOUT, bucket, eventually},
@@ -311,7 +311,7 @@ impl Installation {
         Ok(())
     }
 
-    /// The answers about fixed times, and about what was written or evaluated since `since`.
+    /// The results about fixed times, and about what was written or evaluated since `since`.
     fn results(&self, since: i64) -> Results {
         let mut results = Results::new();
         let user = [("X-Grafana-User", "kim@example.org")];
@@ -407,8 +407,8 @@ impl Installation {
             .collect())
     }
 
-    /// Writes new samples and waits for the `recorded` answers. Meanwhile a request may fail or warn, but one wrong
-    /// answer about a fixed time fails the test. Only a Thanos querier is excused until it has probed its endpoints
+    /// Writes new samples and waits for the `recorded` results. Meanwhile a request may fail or warn, but one wrong
+    /// result about a fixed time fails the test. Only a Thanos querier is excused until it has probed its endpoints
     /// again, because it silently skips those that were down at its last probe.
     fn check(&self, recorded: &Results) -> Result<()> {
         let mut excused = BTreeMap::new();
@@ -460,7 +460,7 @@ impl Installation {
     }
 }
 
-/// What stands for the answer of a request that failed or warned.
+/// Returns a placeholder for the result of a request that failed or warned.
 fn failure(error: anyhow::Error) -> Value {
     json!({FAILURE: format!("{error:#}")})
 }

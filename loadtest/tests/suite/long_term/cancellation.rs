@@ -209,7 +209,7 @@ fn a_member_that_was_down_catches_up_before_it_serves() -> Result<()> {
     cancel(&ring[0], &early, 200)?;
     write(&ring[0], "a", at + 1000, 8.0)?;
 
-    // Without the bucket, its peers tell it.
+    // If the restarted node cannot read the requests from the bucket, it gets them from its peers.
     let (requests, moved) = (
         deployment.dir("bucket")?.join("narthex-deletions"),
         deployment.dir("aside")?.join("all"),
