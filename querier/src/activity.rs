@@ -89,7 +89,7 @@ struct Active {
     cancel: CancellationToken,
 }
 
-/// The registry. The admission queue bounds the number of running queries.
+/// The registry of running and slow queries. The admission queue bounds the number of running ones.
 pub(crate) struct Activity {
     env: Env,
     slow_after: Duration,

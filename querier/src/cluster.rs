@@ -44,12 +44,12 @@ pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
     type Reply: Serialize + DeserializeOwned + Send;
 }
 
-/// What became of a request at one process.
+/// The outcome of a request to one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Outcome<R> {
     /// Its reply.
     Reply(R),
-    /// Its role has nothing to say on the topic.
+    /// The process has no handler for the topic in its role.
     NotServed,
     /// It is a Thanos component, or a Narthex process without this service.
     Foreign,
@@ -74,7 +74,8 @@ pub struct Report<R> {
 }
 
 impl<R> Report<R> {
-    /// Differs between two reports if the process has restarted or changed its sources meanwhile, even if only briefly.
+    /// Returns a fingerprint that differs between two reports if the process restarted or changed its sources in
+    /// between, even briefly.
     pub(crate) fn continuity(&self) -> u64 {
         self.process.unwrap_or(0).wrapping_add(self.epoch)
     }
@@ -169,7 +170,8 @@ impl Cluster {
         fanout
     }
 
-    /// For each range, a hash of what this process believes its endpoints to hold there. It is part of its data versions.
+    /// Returns, for each range, a hash of what the endpoints have announced to hold in it. The hash is part of this
+    /// process's data versions, which validate cached results.
     pub fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {
         let mut sums = vec![0u64; ranges.len()];
         for endpoint in self.sets.iter().flat_map(|set| set.endpoints()) {
@@ -180,7 +182,7 @@ impl Cluster {
         sums
     }
 
-    /// Asks the endpoints that seem to lack a part of `range` whether they still do.
+    /// Refreshes the `Info` of the endpoints whose announced time range does not include all of `range`.
     pub(crate) async fn refresh_scopes(&self, range: TimeRange) {
         let endpoints = Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints()));
         join_all(endpoints.iter().map(|endpoint| endpoint.refresh_scope(range))).await;

@@ -104,7 +104,7 @@ impl Read {
         };
         replicas.hints.newest_only = false;
         if self.dedup == Dedup::Penalty {
-            // Its choice depends on where it starts, and Thanos starts where Prometheus does.
+            // The penalty algorithm's choice depends on the start time, so start where Thanos and Prometheus do.
             replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms);
         }
         replicas

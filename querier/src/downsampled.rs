@@ -32,7 +32,7 @@ pub(crate) enum Replicas<'a> {
     ByChunk(&'a dyn Fn(Vec<Chunk>, ReadChunks) -> Box<dyn Samples>),
 }
 
-/// What a read of downsampled data has met.
+/// Describes the downsampled data that one read used.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
     /// The coarsest resolution that contributed.
@@ -41,7 +41,7 @@ pub(crate) struct Usage {
     pub(crate) is_uncertain: bool,
 }
 
-/// Is told of each read of a series with aggregate chunks.
+/// A callback that runs for each read of a series with aggregate chunks.
 pub(crate) type OnUse = Arc<dyn Fn(Usage) + Send + Sync>;
 
 /// The samples for a selector with these `hints` that reads `range`, from the replicas of one series.
@@ -131,7 +131,7 @@ impl Source {
         resolved.as_ref().map_err(Clone::clone)
     }
 
-    /// Whether raw samples stand for all that the query reads, so that the windows around it are of no use.
+    /// Returns whether raw samples cover all that the query reads, so that no downsampled window is needed.
     fn is_raw(&self) -> bool {
         self.resolved().is_ok_and(|resolved| !has_windows(resolved, self.range))
     }
@@ -151,7 +151,7 @@ pub(crate) fn resolve(replicas: &[Vec<Chunk>], range: TimeRange) -> Result<Resol
     all.resolve(range).map_err(corrupt)
 }
 
-/// Whether any window stands for samples in `range`.
+/// Returns whether any downsampled window is used within `range`.
 pub(crate) fn has_windows(resolved: &Resolved, range: TimeRange) -> bool {
     resolved.spans().any(|(span, _)| span.overlaps(range))
 }

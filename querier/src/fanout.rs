@@ -101,9 +101,9 @@ impl Source {
 /// Replicas that exist, but are not among the sources of a read. They count against [`FailureTolerance`] like failed ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unqueried {
-    /// Those that may hold samples.
+    /// The number of unqueried replicas that may hold samples.
     pub replicas: usize,
-    /// Those that count only if another replica fails.
+    /// The number of unqueried replicas that are still joining; they count only if another replica fails.
     pub arriving: usize,
 }
 
@@ -148,7 +148,7 @@ struct Options {
     incomplete_reason: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
-    /// `None` where every source is asked for all it has.
+    /// The state for push-down; `None` if it is disabled and every source is read in full.
     scans: Option<Arc<Scans>>,
     /// The zone whose replicas are preferred, for a process outside the ring.
     zone: Option<Arc<str>>,
@@ -359,7 +359,8 @@ struct TenantFanout {
 type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 impl TenantFanout {
-    /// Reads a selector. With `work`, `None` leaves it to a call without, which plans it again.
+    /// Plans and reads a selector. With `work`, it returns `None` if push-down is not possible; the caller then repeats
+    /// the call without `work`.
     async fn read(
         &self,
         request: &SelectRequest,
@@ -508,7 +509,8 @@ impl TenantFanout {
         Ok(all)
     }
 
-    /// The failures of a read over `range`, none so far. An error if the result must be complete and cannot be.
+    /// Creates the failure record for a read over `range`. Fails if the policy is strict and data is already known to
+    /// be missing.
     fn failures(&self, range: TimeRange) -> Result<Failures, SelectError> {
         let is_sole = self.topology.is_sole;
         let gaps = if is_sole { Vec::new() } else { self.options.gaps(range) };

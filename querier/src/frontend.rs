@@ -1,9 +1,10 @@
 //! The query frontend: splits range queries, caches their results, and merges identical concurrent ones.
 //!
-//! It sits above a [`Backend`], which is the local evaluator or a remote Prometheus API. A query is divided into cells.
-//! The key of a cell includes the version of the data that it read, which the sources report for every query, so late
-//! samples and deletions take effect at once. Whenever joining cells might not give exactly the result of one
-//! evaluation, the query is evaluated whole instead.
+//! It sits above a [`Backend`], which is the local evaluator or a remote Prometheus API. A query is divided into
+//! *cells*, runs of consecutive steps that are cached separately. A cell's key includes the *version* of the data it
+//! read: a value that the sources report for every query and that changes with the data, so late samples and deletions
+//! take effect at once. Whenever joining cells might not give exactly the result of one evaluation, the query is
+//! evaluated whole instead.
 
 mod reach;
 mod grid;
@@ -49,13 +50,13 @@ use tokio_rustls::rustls::ClientConfig;
 /// A larger result is evaluated whole, streamed and not cached.
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;
 
-/// Cells that read newer data are not stored, because the next write would invalidate them.
+/// Cells that read data younger than this are not cached, because the next write would invalidate them.
 const SETTLED_MS: i64 = 60_000;
 
 /// After its parts could not be joined, a query is evaluated whole for this long.
 const WHOLE_PERIOD: Duration = Duration::from_secs(300);
 
-/// Memory for remembering such queries.
+/// The memory limit for remembering which queries must be evaluated whole.
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 
 /// How the frontend splits and caches.
@@ -80,7 +81,7 @@ pub struct FrontendSettings {
     pub redis_tls: Option<Arc<ClientConfig>>,
     /// How long results are reused if a source cannot report changes; zero does not cache them.
     pub foreign_ttl: Duration,
-    /// Of such sources, results that read newer data than this are not cached.
+    /// If a source cannot report changes, results that read data younger than this are not cached.
     pub foreign_freshness: Duration,
 }
 
@@ -102,13 +103,14 @@ impl Default for FrontendSettings {
     }
 }
 
-/// What the sources of a query say about their data.
+/// The data versions that the sources report for the cells of a query.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "state", content = "versions", rename_all = "lowercase")]
 pub(crate) enum Versions {
     /// For each range of steps, a text that changes whenever the result may.
     Exact(Vec<String>),
-    /// The same, but some source cannot report changes.
+    /// Like `Exact`, but at least one source cannot report changes, so a text may stay the same when the result
+    /// changes.
     Foreign(Vec<String>),
     /// A source is down or incomplete, so nothing cached can be trusted.
     Unavailable,
@@ -116,10 +118,11 @@ pub(crate) enum Versions {
     Unsplittable,
 }
 
-/// Begins the versions of a querier that also reports which versions an evaluation has read.
+/// The prefix of versions from a querier that can also report, in a query response, which versions it read.
 pub(crate) const CONFIRMING: &str = "2-";
 
-/// The parameter by which a frontend asks for that, and the last member of the response, which has them.
+/// The request parameter that asks a querier for the versions it read. `VERSIONS_MEMBER` starts the last JSON member of
+/// the response, which lists them.
 pub(crate) const CELLS_PARAMETER: &str = "cells";
 pub(crate) const VERSIONS_MEMBER: &str = ",\"narthexVersions\":";
 
@@ -134,7 +137,8 @@ impl Versions {
         }
     }
 
-    /// Those of the versions `before` an evaluation that still hold.
+    /// Compares these versions with those from `before` an evaluation. Returns each version if unchanged, otherwise
+    /// `None`.
     pub(crate) fn unchanged(&self, before: &[String]) -> Read {
         let same = |(index, old): (usize, &String)| self.texts().get(index).filter(|new| *new == old).cloned();
         before.iter().enumerate().map(same).collect()
@@ -145,7 +149,8 @@ impl Versions {
 pub(crate) enum Uncut {
     /// It is an error, which the whole query would have too.
     Error,
-    /// The whole query may end otherwise: the part met a limit or a full queue, or one of several possible errors.
+    /// The whole query may have a different outcome: the part hit a limit, a full queue or one of several possible
+    /// errors.
     Refused,
     /// It has warnings, is too large, or depends on its range.
     Unmergeable,
@@ -161,7 +166,8 @@ pub(crate) trait Backend: Sync {
     /// Evaluates some of the steps, or with `None` the query as it was sent.
     fn evaluate(&self, steps: Option<TimeRange>) -> impl Future<Output = Self::Response> + Send;
 
-    /// Like [`Self::evaluate`], for a result that is to be cached in consecutive `cells` with the versions `before`.
+    /// Like [`Self::evaluate`], but also returns the data version that was read for each of the consecutive `cells`.
+    /// `before` has their versions from before the evaluation.
     fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,
@@ -216,7 +222,7 @@ pub struct Frontend {
     settings: FrontendSettings,
     cache: Arc<Cache>,
     flights: Mutex<HashMap<Key, Weak<Flight>>>,
-    /// Queries that are evaluated whole, with the monotonic second until which.
+    /// Queries that must be evaluated whole, each with the second on the monotonic clock at which that expires.
     whole: Mutex<Lru>,
     metrics: Metrics,
 }
@@ -227,7 +233,7 @@ struct Plan<'a> {
     id: Key,
     grid: Grid,
     keys: Vec<Option<Key>>,
-    /// Of each cell; empty if they are unknown.
+    /// The data version of each cell; empty if the versions are unknown.
     versions: Vec<String>,
     /// Makes the keys expire if a source cannot report changes.
     period: String,
@@ -316,7 +322,8 @@ impl Frontend {
         if let Some((plan, flight_key)) = self.plan(query, backend).await {
             let flight = flight_key.map_or_else(Arc::default, |key| self.flight(key));
             let mut is_leader = false;
-            // If the leader's client disconnects, the next one in line takes over.
+            // The first request (the leader) evaluates the query. If its client disconnects, the next waiting one takes
+            // over.
             let lead = async || {
                 is_leader = true;
                 served = self.run(&plan, backend).await;
@@ -380,7 +387,8 @@ impl Frontend {
             (has_cache && is_settled).then(|| plan.key(index, &plan.versions[index]))
         };
         plan.keys = cells.iter().enumerate().map(key).collect();
-        // With the versions in the key, nobody shares a query that began before their own write.
+        // The key includes the versions, so a client never shares a query that began before its own write. This does
+        // not hold for sources that report no versions, whose results can be stale for up to the TTL.
         let times = [grid.steps.min, grid.steps.max].map(i64::to_le_bytes).concat();
         let flight_key =
             age_min.map(|_| digest(&[&id, &times, plan.versions.join(",").as_bytes(), plan.period.as_bytes()]));
@@ -397,7 +405,8 @@ impl Frontend {
         })
     }
 
-    /// `None` if the query must be repeated whole.
+    /// Reads the cached cells, evaluates and caches the missing ones, and merges them. Returns `None` if the query must
+    /// be repeated whole.
     async fn run<B: Backend>(&self, plan: &Plan<'_>, backend: &B) -> Option<Served<B::Response>> {
         let (grid, account) = (plan.grid, backend.account());
         let mut cells = self.cached(plan).await;
@@ -443,7 +452,8 @@ impl Frontend {
                 if is_whole {
                     return Some(Served::Whole(response));
                 }
-                // A part that is dropped frees its memory only later, and the whole query may need all of it.
+                // Wait for the other parts: a dropped part frees its memory only later, and the whole query may need
+                // that memory.
                 drop(response);
                 is_given_up.store(true, Relaxed);
                 while responses.next().await.is_some() {}

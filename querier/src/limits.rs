@@ -108,7 +108,7 @@ pub(crate) struct Limits {
     pub(crate) values: QueryLimits,
     now: Timestamp,
     refusals: Option<Refusals>,
-    /// Whether a selection that comes again is another one, and no retry.
+    /// Whether a repeated identical selection counts again. Otherwise it is treated as a retry and counts once.
     counts_repeats: bool,
 }
 
@@ -120,7 +120,7 @@ impl Limits {
         Exceeded(format!("tenant limit {key}: {what}"))
     }
 
-    /// These limits for a read that may name a selection several times, and retries none.
+    /// Returns these limits with repeated selections counted each time, for reads that never retry a selection.
     pub(crate) fn counting_repeats(&self) -> Self {
         Self {
             counts_repeats: true,
@@ -167,7 +167,7 @@ impl Limits {
         Err(self.refuse(RANGE, format_args!("the query covers more than {max} ms; {advice}")))
     }
 
-    /// Without `has_end`, the range counts until now.
+    /// Fails if `range` is longer than the tenant may read. Without `has_end`, it is measured up to now.
     pub(crate) fn check_range(&self, range: TimeRange, has_end: bool) -> Result<(), Exceeded> {
         self.check_span(if has_end { range.max } else { self.now }.saturating_sub(range.min))
     }
@@ -178,7 +178,8 @@ impl Limits {
         self.refuse(TIMEOUT, format_args!("the query ran longer than {max} ms"))
     }
 
-    /// Whether series or bytes are limited. Parts and cached results cannot tell those of the whole query.
+    /// Returns whether series or bytes are limited. Such queries are not split or cached, as their totals would be
+    /// unknown.
     pub(crate) fn counts_data(&self) -> bool {
         self.values.series_max.or(self.values.bytes_max).is_some()
     }

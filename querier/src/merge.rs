@@ -5,7 +5,7 @@ pub(crate) mod exemplar;
 pub(crate) use storage::merge::stragglers;
 pub use storage::merge::{FailAlways, MergedSet, OnFailure};
 
-/// The released name of [`storage::merge::MergedSamples`].
+/// Keeps the path that [`storage::merge::MergedSamples`] had in earlier releases.
 #[doc(hidden)]
 pub mod union {
     pub use storage::merge::MergedSamples as UnionSamples;

@@ -45,7 +45,7 @@ struct SourceName {
     source: String,
 }
 
-/// 40 s and 90 s are the thresholds of the Thanos mixin's alerts.
+/// Creates a request duration histogram. It has bounds at 40 s and 90 s, the thresholds of the Thanos mixin's alerts.
 fn duration_histogram() -> Histogram {
     Histogram::new([
         0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 40.0, 90.0, 120.0,

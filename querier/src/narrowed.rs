@@ -43,23 +43,23 @@ pub(crate) fn escaped(id: &str) -> String {
 
 /// How matchers change.
 enum Change {
-    /// They stay.
+    /// The matchers are passed on unchanged.
     None,
-    /// This one, on the tenant label, is added.
+    /// This matcher on the tenant label is added.
     Within(Result<Matcher, SelectError>),
-    /// This one replaces all on the tenant label, as with Thanos's `--query.enforce-tenancy`.
+    /// This matcher replaces all matchers on the tenant label, as with Thanos's `--query.enforce-tenancy`.
     Enforced(Matcher),
-    /// This one is added, and the tenant label is neither shown nor matched.
+    /// This matcher on the tenant label is added, and the label is hidden from results and from the request's matchers.
     Hiding(Result<Matcher, SelectError>),
-    /// Those on these labels are decided here. Series do not get the labels.
+    /// Matchers on these labels are checked against them here and not passed on. The labels are not added to series.
     Selector(Labels),
 }
 
-/// A part of another source.
+/// A view of another source that is restricted by rewriting matchers.
 pub(crate) struct Narrowed {
     inner: Arc<dyn Select>,
     change: Change,
-    /// Metadata has no labels, so it is read from these.
+    /// The sources for metric metadata, which has no labels and so cannot be restricted by matchers.
     metadata: Vec<Arc<dyn Select>>,
 }
 
@@ -106,7 +106,7 @@ impl Narrowed {
         matches!(self.change, Change::Hiding(_))
     }
 
-    /// `None` if no series can match.
+    /// Applies the change to `matchers`. Returns `None` if no series can match.
     fn rewrite(&self, mut matchers: Vec<Matcher>) -> Result<Option<Vec<Matcher>>, SelectError> {
         match &self.change {
             Change::None => {}

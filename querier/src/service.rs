@@ -159,7 +159,8 @@ impl Querier {
         })
     }
 
-    /// Sets how to find out whether a source is a Thanos component. Queries that use start timestamps then say so.
+    /// Sets the check for whether any source is a Thanos component. If one is, queries that use start timestamps report
+    /// it.
     pub fn detect_thanos_by(&self, has_thanos: impl Fn() -> bool + Send + Sync + 'static) {
         self.has_thanos_source.get_or_init(|| Box::new(has_thanos));
     }

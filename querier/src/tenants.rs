@@ -12,25 +12,25 @@ use storage::merge::external_labels::WithExternalLabels;
 /// The label that names the tenant in the result of a query over several, as in Mimir and Cortex.
 pub const TENANT_ID: &str = "__tenant_id__";
 
-/// Tenants that one request may name.
+/// The maximum number of tenants in one request.
 const TENANTS_MAX: usize = 100;
 
 /// The tenants of a read request: at least one, sorted and distinct.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantSet(Arc<[Tenant]>, Option<StoredLabels>);
 
-/// An extension of a request whose series show their stored labels as in Thanos, the tenant label included.
+/// A request extension that makes series keep their stored labels, including the tenant label, as in Thanos.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoredLabels {
-    /// It reads all tenants. The tenant in its header is charged with it, and its limits apply.
+    /// The request reads all tenants. It is charged to the tenant in its header, whose limits apply.
     AllTenants,
-    /// It reads the tenants in its header. Series without the tenant label belong to this one, or to none.
+    /// The request reads the tenants in its header. Series without a tenant label belong to the given tenant, if any.
     Named(Option<Tenant>),
 }
 
-/// An extension of a request whose tenant header may have been added by Thanos's query frontend. The request stays within
-/// that tenant, with a warning if it would have got more by naming none.
+/// A request extension for when the tenant header may have been added by Thanos's query frontend. The request reads
+/// only that tenant, with a warning if it would have returned more without the header.
 #[derive(Debug, Clone)]
 pub struct IfUnnamed(pub(crate) TenantSet);
 

@@ -71,7 +71,7 @@ pub struct Assembly {
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
-    /// What `--remote-write.address` serves.
+    /// The handlers, TLS and credentials of the separate write listener (`--remote-write.address`), if there is one.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
     /// Handles writes from Thanos receivers.
     pub(crate) write_handler: Option<proto::grpc::thanos_write::WriteHandler>,
@@ -87,7 +87,7 @@ pub struct Addresses {
 }
 
 impl Assembly {
-    /// True once everything is served, except while senders should write to another node.
+    /// Returns a channel that is true once start-up is complete, except while senders should write to another node.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.ready.clone()
     }

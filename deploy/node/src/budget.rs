@@ -1,4 +1,4 @@
-//! Gives the process its memory budget, keeps the budget informed of the resident memory, and exports it as metrics.
+//! Creates the process's memory budget, updates it with the measured resident memory, and exports it as metrics.
 #![expect(
     clippy::disallowed_methods,
     reason = "resident memory belongs to the process, not to the simulated part"
@@ -29,16 +29,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Uncharged allocations are assumed to be no faster than this. It sets the time between two measurements.
+/// The assumed fastest growth of memory that is not charged to the budget. It determines the time between measurements.
 const GROWTH_BYTES_PER_MS: usize = 4 << 20;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Under pressure, freed memory returns to the system this often, so that it does not count as used.
+/// How often freed memory is returned to the system while memory is short, so that it does not count as used.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After a large request, it returns at this many measurements in a row.
+/// The number of consecutive measurements at which freed memory is returned to the system after a large request.
 const PURGES_AFTER_REQUEST: u32 = 3;
 
 /// The least time between two warnings about the same kind of refusal.
@@ -72,9 +72,10 @@ pub(crate) fn attach(env: Env, settings: &ServerSettings) -> anyhow::Result<Env>
     Ok(env.with_memory(budget))
 }
 
-/// Runs for as long as the budget exists. It has its own thread, because it matters most when the runtimes are busy.
+/// Measures resident memory, purges freed memory and shrinks caches until the budget is dropped. It runs on its own
+/// thread because it matters most when the runtimes are busy.
 fn monitor(budget: &Weak<Budget>) {
-    // Stays open, so that it works when descriptors run out. Without it, only charges count.
+    // Keep the file open so that it is readable when descriptors run out. Without it, only charged memory counts.
     let status = File::open("/proc/self/status").ok();
     let measure = |budget: &Budget| {
         if let Some(bytes) = status.as_ref().and_then(anonymous_bytes) {
@@ -82,12 +83,13 @@ fn monitor(budget: &Weak<Budget>) {
         }
     };
     let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
-    // The most that requests have held since they last freed much, and the purges that are still to follow that.
+    // The peak memory of requests since the last large release, and the number of purges still due for that release.
     let (mut requests_peak, mut follow_ups) = (0, 0);
     while let Some(budget) = budget.upgrade() {
         let requests = budget.charged(Consumer::Reads) + budget.charged(Consumer::Writes);
         requests_peak = requests.max(requests_peak);
-        // What a large request has freed must not get the next one refused. Its threads need a moment to give it up.
+        // Purge after a large release so that the next request is not refused. Repeat, as threads give up memory with a
+        // delay.
         if requests_peak - requests > budget.small_bytes() {
             (requests_peak, follow_ups) = (requests, PURGES_AFTER_REQUEST);
         }
@@ -117,7 +119,7 @@ fn anonymous_bytes(status: &File) -> Option<usize> {
     Some(kib.strip_suffix("kB")?.trim().parse::<usize>().ok()? << 10)
 }
 
-/// For each demand, the refusals that were logged, and when.
+/// For each kind of memory demand, the number of refusals logged so far and the time of the last warning.
 #[derive(Default)]
 struct Warnings([(u64, Option<Instant>); Demand::ALL.len()]);
 
@@ -171,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn touched_memory_is_measured() {
+    fn anonymous_bytes_includes_memory_that_was_written_to() {
         let touched = std::hint::black_box(vec![1_u8; 64 << 20]);
         let measured = anonymous_bytes(&File::open("/proc/self/status").unwrap()).unwrap();
         assert!(measured >= touched.len(), "{measured}");

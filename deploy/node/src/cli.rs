@@ -68,7 +68,7 @@ enum Command {
     Check(Check),
 }
 
-/// [`tools::Tool`] is released with a fixed set of variants, so further tools go here.
+/// All tools. New ones are added here because [`tools::Tool`] is a public enum whose variants must not change.
 #[derive(Debug, Subcommand)]
 enum Tool {
     #[command(flatten)]
@@ -241,7 +241,7 @@ fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::R
     if !role.ingests() {
         let runtime = runtime()?;
         let env = env::real(runtime.handle().clone());
-        // A store gateway starts without its bucket too.
+        // A store gateway must start even if its bucket is unreachable, so only warn.
         if fits_both
             && role == Role::Store
             && let Err(error) = runtime.block_on(lineage::follow_bucket(&mut settings, &env))
@@ -314,7 +314,8 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     let hangup = listen_for_hangup()?;
     let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
     let bucket = stateless::adapt(role, &mut settings, &mut env);
-    // Only under Thanos's controllers is a short hashring a stage of a normal start.
+    // Too few hashring members is an error, except on a Thanos command line: Thanos's controllers add members
+    // gradually.
     if role.ingests() && !settings.is_thanos() {
         membership::member::require_full_hashrings(&membership::ToRingSettings::to_ring_settings(&settings), &env)?;
     }
@@ -429,7 +430,7 @@ fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
             TcpSocket::new_v6()
         }?;
         socket.set_reuseaddr(true)?;
-        // Connections inherit it, so those of a peer that has vanished end.
+        // Accepted connections inherit keepalive, so those to a vanished peer are eventually closed.
         socket.set_keepalive(true)?;
         socket.bind(address)?;
         socket.listen(BACKLOG)
@@ -445,7 +446,8 @@ fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
     })
 }
 
-/// Call it before a start that may take long: a reloader's SIGHUP then waits instead of ending the process.
+/// Installs the SIGHUP handler. Call it before a slow start-up, so that a config reloader's SIGHUP is queued instead of
+/// killing the process.
 fn listen_for_hangup() -> anyhow::Result<Signal> {
     signal(SignalKind::hangup()).context("listen for SIGHUP")
 }

@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use model::env::Fs;
 use std::{io::ErrorKind, path::Path};
 
-/// Raise it with any change to the WAL, the head checkpoint or the ring's state that the previous release would misread.
-/// Version 2 has start timestamps in the WAL.
+/// The current format version. Raise it with any change to the WAL, the head checkpoint or the ring's state that the
+/// previous release would misread. Version 2 has start timestamps in the WAL.
 const VERSION: u32 = 2;
 
 const FILE: &str = "format-version";

@@ -15,7 +15,7 @@ mod backup;
 pub mod tools;
 pub mod cli;
 
-// Released module paths.
+// Re-exports that keep the module paths of earlier releases working.
 #[doc(hidden)]
 pub use config::{reload as watch, role};
 #[doc(hidden)]

@@ -16,12 +16,12 @@ use std::{
 /// The least time between two collections by a runtime's thread.
 const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The same while memory is short.
+/// Replaces `RUNTIME_INTERVAL` while memory is short.
 const SHORT_INTERVAL: Duration = Duration::from_millis(2);
 
 static IS_SHORT: AtomicBool = AtomicBool::new(false);
 
-/// Compute threads have to be woken for a collection.
+/// The time between collections on the compute threads. It is long because each collection wakes them all.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an idle blocking thread lives. Work goes to these threads in turn, so with tokio's ten seconds a light load
@@ -35,7 +35,7 @@ pub(crate) fn collect(purge: bool) {
     unsafe { libmimalloc_sys::mi_collect(purge) }
 }
 
-/// While memory is short, threads collect more often.
+/// Records whether memory is short, in which case threads collect more often.
 pub(crate) fn set_short(is_short: bool) {
     IS_SHORT.store(is_short, Relaxed);
 }
@@ -45,7 +45,7 @@ pub(crate) fn collect_on_compute_threads() {
     rayon::spawn_broadcast(|_| collect(false));
 }
 
-/// Returns the memory that all threads have collected to the system. For a thread that does not allocate.
+/// Returns the memory that all threads have collected to the system. Works even on a thread that has never allocated.
 #[expect(unsafe_code, reason = "the allocator has only a C interface")]
 pub(crate) fn purge() {
     // SAFETY: any thread may call this, also repeatedly. The allocator collects only for threads that it knows.
@@ -53,7 +53,7 @@ pub(crate) fn purge() {
     collect(true);
 }
 
-/// For a runtime's thread that is about to become idle.
+/// Collects this thread's free pages if the interval has passed. Called when a runtime thread is about to become idle.
 pub(crate) fn collect_if_due() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
     let interval = if IS_SHORT.load(Relaxed) {
@@ -67,7 +67,7 @@ pub(crate) fn collect_if_due() {
     }
 }
 
-/// Never returns.
+/// Makes the compute threads collect every `COMPUTE_INTERVAL`. Never returns.
 pub(crate) async fn collect_compute_threads() {
     loop {
         tokio::time::sleep(COMPUTE_INTERVAL).await;

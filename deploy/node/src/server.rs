@@ -97,8 +97,8 @@ fn as_misdirected(mut response: Response) -> Response {
     response
 }
 
-/// Closes the connection after the response to a write, while its sender should write to another node. A load balancer
-/// chooses a node only for a new connection.
+/// Marks a write response to close its connection if senders should move to another node. A load balancer chooses a
+/// node only for a new connection.
 pub(crate) fn send_elsewhere(receiver: &Receiver, response: Response) -> Response {
     match receiver.closes_connections() {
         true => as_misdirected(response),
@@ -403,7 +403,7 @@ mod tests {
     const WRITE: &str = "POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n1";
 
     #[tokio::test]
-    async fn at_the_limit_stalled_connections_make_room_and_busy_ones_leave_probes_answered() {
+    async fn at_connection_limit_stalled_connections_are_closed_and_only_probes_are_served() {
         let env = crate::env::real(tokio::runtime::Handle::current());
         let (address, mut hanging) = limited_server(3, env.clone()).await;
         let hang = "POST /hang HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn near_the_limit_responses_end_their_connections_so_that_every_sender_is_served() {
+    async fn near_connection_limit_responses_close_their_connections() {
         let (address, _) = limited_server(16, crate::env::real(tokio::runtime::Handle::current())).await;
         let mut senders = Vec::new();
         for sender in 0..100 {

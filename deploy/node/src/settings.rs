@@ -67,7 +67,7 @@ const FEATURES: [&str; 16] = [
     "native-histograms",
 ];
 
-/// Maximum samples that one query may hold in memory
+/// The default of `--query.max-samples`.
 pub(crate) const QUERY_SAMPLES_MAX_DEFAULT: usize = 50_000_000;
 
 /// Settings of a serving process.

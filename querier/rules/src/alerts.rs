@@ -17,7 +17,8 @@ pub(crate) const FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// A resolved alert is sent again for this long, in case Alertmanager missed it.
 const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 
-/// A firing alert must outlast a takeover by another node, however short its interval.
+/// The shortest time until a sent alert expires. It must outlast a takeover by another node, however short the
+/// interval.
 const VALIDITY_MIN_MS: i64 = 60_000;
 
 /// The names of the series that a rule writes.
@@ -34,7 +35,8 @@ pub(crate) fn state_series(labels: &Labels, state: AlertState) -> Labels {
     labels.with(METRIC_NAME, "ALERTS").with("alertstate", state.as_str())
 }
 
-/// Whether the rule's alerts prove that it is evaluated, so that they must expire while it is not.
+/// Returns whether the rule is a watchdog: its alerts prove that rules are evaluated, so they must expire if that
+/// stops.
 pub(crate) fn is_watchdog(rule: &RuleSpec) -> bool {
     rule.alerting.is_some() && rule.labels.get("watchdog").is_some_and(|value| value == "true")
 }

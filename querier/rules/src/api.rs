@@ -33,10 +33,10 @@ pub const PATHS: [&str; 3] = [
 /// Reloads the rule files.
 pub const RELOAD_PATH: &str = "/-/reload";
 
-/// A name in base64 must fit a file name.
+/// The length limit of a namespace or group name, so that its base64 form fits in a file name.
 const NAME_BYTES_MAX: usize = 160;
 
-/// Regular expressions can take long to compile.
+/// The timeout for parsing a group; regular expressions can take long to compile.
 const PARSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the routes of the rules API and `/-/reload`.
@@ -120,7 +120,7 @@ fn open<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'
     Ok((store, tenant_of(header).map_err(invalid)?))
 }
 
-/// [`open`] for a request that relies on the bucket having the tenant's groups.
+/// Like [`open`], but fails with 503 if the bucket has lost the tenant's groups.
 fn open_intact<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'a RuleStore, Tenant), Refusal> {
     let (store, tenant) = open(ruler, headers, names)?;
     match ruler.has_lost(Some(&tenant)) {

@@ -121,7 +121,7 @@ pub(crate) fn instant(expr: &str, at: Timestamp) -> Query {
     }
 }
 
-/// A scalar counts as one sample without labels.
+/// Converts a query result to a vector. A scalar becomes one sample without labels.
 pub(crate) fn vector(value: Value) -> Result<Vec<VectorSample>, Failure> {
     match value {
         Value::Vector(samples) => Ok(samples),

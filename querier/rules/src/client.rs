@@ -158,8 +158,9 @@ impl Client {
         Ok(())
     }
 
-    /// The tenant that a request for the data of `tenant` must name. The server may have another `default`, so that is
-    /// left out only if it is the standard one, or if `url`, `headers` or `http_headers` name a tenant for it.
+    /// Returns the tenant to name in a request for `tenant`'s data. The `default` tenant is omitted only if it is the
+    /// standard one, or if `url`, `headers` or `http_headers` already name a tenant; the server's default may differ
+    /// from ours.
     pub(crate) fn tenant_to_name<'a>(
         &self,
         tenant: &'a Tenant,
@@ -177,7 +178,7 @@ impl Client {
         Some(tenant).filter(|_| tenant != default || (*default != Tenant::default() && !is_named()))
     }
 
-    /// Credential files are read for each request, so that they can be rotated.
+    /// Adds the credentials to a request. Credential files are read each time, so that they can be rotated.
     fn authenticate(&self, request: RequestBuilder) -> anyhow::Result<RequestBuilder> {
         let secret = |inline: &Secret, file: &str| match (inline.expose(), file) {
             (inline, "") => Ok(inline.to_owned()),

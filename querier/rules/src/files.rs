@@ -36,8 +36,9 @@ impl Loaded {
         self.groups.values().flatten().cloned().collect()
     }
 
-    /// Applies each source whose files are all valid. Any other keeps its groups, or gets those of its valid files if it
-    /// is new, so that a mistake affects only its own tenant.
+    /// Loads each source (a tenant's directory, or the patterns) whose files are all valid. A source with an invalid
+    /// file keeps its previous groups or, if it is new, gets those of its valid files, so that a mistake affects only
+    /// its own tenant.
     pub(crate) fn update(&mut self, sources: Sources, default_tenant: &Tenant, options: ParserOptions) {
         self.sources.retain(|source, _| sources.contains_key(source));
         self.groups.retain(|source, _| sources.contains_key(source));
@@ -119,7 +120,7 @@ impl RuleFiles {
     }
 }
 
-/// The groups of a file whose text in use is `old`.
+/// Parses the groups of a file. `old` is the text currently in use, against which truncation is detected.
 fn parse(
     path: &Path,
     old: Option<&str>,

@@ -41,10 +41,10 @@ use std::{
 };
 use stored::Written;
 
-/// No other member takes a group over in less time.
+/// The shortest interruption that counts as a gap. No other member takes over a group in less time.
 pub(crate) const GAP_MIN_MS: i64 = 5_000;
 
-/// An evaluation that takes longer than this dates its notifications by the clock.
+/// After an evaluation has taken this long, notifications use the actual time instead of the scheduled one.
 const SLOW: Duration = Duration::from_secs(10);
 
 /// Settings that apply to all groups.
@@ -137,9 +137,9 @@ pub struct Group {
     orphans: Vec<Labels>,
     /// Whether the group continues stored output, and has not been evaluated yet.
     is_resuming: bool,
-    /// The first evaluation of such a group, until the gap before it is known.
+    /// The time of a resumed group's first evaluation; `None` once the gap before it has been found.
     resumed: Arc<Mutex<Option<Timestamp>>>,
-    /// Whether the rules know what they read.
+    /// Whether the rules' selectors have been extracted from their expressions.
     is_analysed: bool,
     /// The time that the last evaluation was for.
     scheduled: Option<Timestamp>,
@@ -193,7 +193,8 @@ impl Group {
         self
     }
 
-    /// Notes that the process stood still: another may have evaluated the group, and samples are late.
+    /// Records that the process was paused: another member may have evaluated the group meanwhile, and samples arrive
+    /// late.
     pub(crate) fn continue_after_pause(&mut self) {
         self.rules.iter_mut().for_each(|rule| rule.interrupt(true));
     }
@@ -266,7 +267,7 @@ impl Group {
                     inputs.services.watchdog_fired.set(clock.now() / 1000);
                 }
             }
-            // Also after a failure: Alertmanager would otherwise expire the alerts.
+            // Notify even after a failure, or Alertmanager would expire the alerts.
             let delay = Some(clock.monotonic().saturating_sub(begun)).filter(|delay| *delay > SLOW);
             rule::notify(inputs, &rule.spec, &rule.alerts, at + delay.map_or(0, milliseconds));
         }
@@ -337,7 +338,7 @@ impl Group {
     }
 }
 
-/// The output of the earlier rules of one evaluation that later rules cannot read.
+/// The output of earlier rules in one evaluation that queries cannot see yet.
 #[derive(Default)]
 struct Outputs {
     /// Written but perhaps not delivered.

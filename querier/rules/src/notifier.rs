@@ -49,8 +49,8 @@ const REQUESTS: Bounds = Bounds {
 pub struct NotifierSettings {
     /// Added where an alert has no label of that name.
     pub external_labels: Labels,
-    /// The alerts of any other tenant get the label `tenant_id`, so that Alertmanager keeps them apart. Another
-    /// value that they had there moves to `exported_tenant_id`.
+    /// Alerts of every tenant but this one get the label `tenant_id`, so that Alertmanager keeps them apart. A
+    /// different existing value of that label moves to `exported_tenant_id`.
     pub default_tenant: Tenant,
     /// Labels to remove.
     pub drop_labels: Vec<String>,
@@ -85,7 +85,7 @@ struct Metrics {
 struct Target {
     url: String,
     client: Arc<Client>,
-    /// Each has a sender, which removes it once it is empty.
+    /// The queue of each tenant. Each has a sender task, which removes the queue once it is empty.
     queues: Mutex<HashMap<Tenant, Queue>>,
     slots: Gate,
     /// Whether its last request failed.
@@ -111,7 +111,8 @@ fn bytes_of(value: &Value) -> usize {
 }
 
 impl Queue {
-    /// Returns how many alerts were dropped, oldest first, to make room. Without any room, this one is among them.
+    /// Queues an alert, and returns how many were dropped, oldest first, to make room. If nothing fits, the new one is
+    /// dropped too.
     fn push(&mut self, key: Labels, alert: Arc<Value>) -> u64 {
         let (bytes, mut dropped) = (bytes_of(&alert), 0);
         while self.lease.as_ref().is_some_and(|lease| lease.hold(bytes).is_err()) {
@@ -162,7 +163,8 @@ impl Queue {
     }
 }
 
-/// No rule can give its alert to another tenant, and alerts that differ in their own label stay apart.
+/// Sets the tenant label, so that no rule can attribute its alert to another tenant. A different existing value is kept
+/// under an `exported_` name, so that distinct alerts stay distinct.
 fn with_tenant(labels: &Labels, tenant: &Tenant) -> Labels {
     let (mut name, marked) = (TENANT_LABEL.to_owned(), labels.with(TENANT_LABEL, tenant.as_str()));
     let Some(own) = labels.get(TENANT_LABEL).filter(|own| *own != tenant.as_str()) else {
@@ -409,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alert_keeps_its_own_tenant_label_beside_that_of_its_tenant() {
+    fn conflicting_tenant_label_moves_to_exported_tenant_id() {
         let marked =
             |own: &[(&str, &str)]| with_tenant(&Labels::new(own.to_vec()).unwrap(), &Tenant::new("a").unwrap());
         let own = Labels::empty().with("tenant_id", "a");
@@ -423,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_during_a_request_is_sent_afterwards() {
+    fn alert_that_changes_while_being_sent_stays_queued() {
         let mut queue = Queue::default();
         queue.push(key(0), Arc::new("firing".into()));
         queue.push(key(1), Arc::new("firing".into()));

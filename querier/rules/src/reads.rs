@@ -21,7 +21,7 @@ pub(crate) struct Selector {
     pub(crate) text: String,
     /// The metric, if it names exactly one.
     pub(crate) name: Option<Arc<str>>,
-    /// Those that need no regular expression. A compiled one would hold memory that queries need.
+    /// The matchers without regular expressions. Compiled regular expressions would hold memory that queries need.
     matchers: Vec<Matcher>,
     /// The hashes of the group's metrics that the regular expressions on the name match; `None` for all.
     matched: Option<Box<[u64]>>,
@@ -37,7 +37,7 @@ pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
 }
 
 impl Reads {
-    /// Those of each rule of a group. They know only the rules of that group.
+    /// Returns the selectors of each rule in a group. Name patterns are resolved only against that group's metrics.
     pub(crate) fn of_each(rules: &[Arc<RuleSpec>]) -> Vec<Self> {
         let metrics = rules.iter().flat_map(|rule| metric_names(rule)).collect();
         rules.iter().map(|rule| Self::of(&rule.expr, &metrics)).collect()
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_follow_the_matchers() {
+    fn rule_depends_on_another_only_if_its_matchers_can_select_the_output() {
         let file =
             "groups: [{name: g, rules: [{record: 'job:up', expr: up, labels: {a: b}}, {alert: Down, expr: up}]}]";
         let rules = (crate::spec::parse_file("f", file, Default::default())

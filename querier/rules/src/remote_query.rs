@@ -42,7 +42,7 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Memory for each byte of a response: the text and what it is decoded to.
 const DECODED_BYTES_PER_BYTE: usize = 4;
 
-/// Memory for each JSON object besides. A series has two.
+/// Additional memory for each JSON object. A series has two.
 const DECODED_BYTES_PER_OBJECT: usize = 384;
 
 /// Queries one server, and moves on to the next when it fails.
@@ -80,7 +80,8 @@ struct Series {
     values: Vec<(f64, String)>,
 }
 
-/// Thanos and Prometheus respond with 422 to a failed store as to a wrong expression. These words tell them apart.
+/// Returns whether an error text indicates a failed store. Thanos and Prometheus return 422 both for that and for an
+/// invalid expression.
 fn is_storage_failure(error: &str) -> bool {
     const LIMITS: [&str; 3] = ["ResourceExhausted", "limit", "too many samples"];
     const FAILURES: [&str; 8] = [
@@ -99,9 +100,10 @@ fn is_storage_failure(error: &str) -> bool {
 
 /// The outcome of a query on one server.
 enum Attempt {
-    /// Another server would give the same.
+    /// A result or error that another server would return too.
     Final(Result<Data, Failure>),
-    /// Another server may do better. The outcomes are in descending order of use.
+    /// A partial result. This and the following variants, in descending order of usefulness, make the next server worth
+    /// trying.
     Partial(Data),
     Refused(String),
     Unavailable(String),
@@ -179,7 +181,7 @@ impl RemoteQuery {
         }
     }
 
-    /// The preferred server, unless it has lost more stores than another.
+    /// Returns the index of the server to try first: the preferred one, unless another has fewer unreachable stores.
     async fn choose(&self, servers: &[(String, Arc<Client>)]) -> usize {
         let preferred = self.preferred.load(Ordering::Relaxed) % servers.len().max(1);
         let lost = async |index: usize| stores::lost(&servers[index].0, &servers[index].1).await;

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Tenancy {
-    /// The only one whose output a destination's configuration may send to another tenant.
+    /// The only tenant whose output a destination's configuration may redirect to another tenant.
     pub default_tenant: Tenant,
     /// Headers that name the tenant, besides the usual ones.
     pub headers: Vec<String>,
@@ -49,10 +49,10 @@ pub struct RemoteWrite {
     dropped: Counter,
 }
 
-/// For each of the queues `dirs` in `root`, the directories whose requests it takes over.
+/// Returns, for each queue directory in `dirs`, the directories whose requests it takes over.
 ///
-/// The first takes those in `root` itself, where a single queue used to be. If one destination has replaced another, as
-/// when a URL is corrected, it takes over that queue.
+/// The first queue takes those in `root` itself, where earlier releases kept a single queue. If one destination has
+/// replaced another, as when a URL is corrected, the old queue is renamed to the new one.
 fn inheritance(fs: &dyn Fs, root: &Path, dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
     let existing = fs.list(root)?.into_iter().filter(|entry| entry.is_dir);
     let existing: Vec<_> = existing.map(|entry| root.join(entry.name)).collect();

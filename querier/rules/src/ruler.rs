@@ -47,7 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changed files must stay the same for this long, so that a write in progress is not applied.
 const SETTLE: Duration = Duration::from_millis(250);
 
-/// A group is charged only once it is parsed, and a tenant's limits hold only if its groups are checked in turn.
+/// Limits concurrent parsing of groups. A group's memory is charged only after parsing, and a tenant's limits hold only
+/// if its groups are checked one at a time.
 const PARSERS: Bounds = Bounds {
     running: 4,
     tenant_running: 1,
@@ -95,7 +96,7 @@ pub struct Ruler {
     peers: Option<Arc<dyn Peers>>,
     notifier: Arc<Notifier>,
     slots: Gate,
-    /// For the API to list a group, or to parse, check and store one.
+    /// Limits concurrent API requests that list a group, or parse, check and store one.
     pub(crate) api_gate: Gate,
     /// Charged for the responses of the API.
     pub(crate) listings: Arc<Quota>,
@@ -123,7 +124,7 @@ struct State {
     /// Why the files of a tenant's directory are not in use.
     file_problems: BTreeMap<Option<Tenant>, String>,
     bucket: Known,
-    /// The bucket cannot be read, and another member has a newer copy of its groups.
+    /// Whether the bucket is unreadable and another member has a newer copy of the stored groups.
     is_outdated: bool,
     /// `None` until the first poll.
     members: Option<Members>,
@@ -132,7 +133,8 @@ struct State {
 
 struct Running {
     tenant: Tenant,
-    /// `None` retires the group. Dropping the sender hands it over.
+    /// Sends new definitions to the group's task. `None` means that the group was removed; dropping the sender means
+    /// that it moved to another member.
     spec: watch::Sender<Option<Arc<GroupSpec>>>,
     status: Arc<Mutex<GroupStatus>>,
 }
@@ -148,7 +150,7 @@ impl State {
     }
 }
 
-/// Each group waits at most once, so the queue needs no limit.
+/// Creates an admission gate for rule groups. Each group waits at most once, so the queue needs no limit.
 fn gate(running: usize, report: impl Fn(usize, usize) + Send + Sync + 'static) -> Gate {
     let bounds = Bounds {
         running,
@@ -375,8 +377,8 @@ impl Ruler {
         });
     }
 
-    /// Without spare slots, keeps one for each further tenant, up to half of all. With the API, another tenant can appear
-    /// at any time.
+    /// Reserves evaluation slots for tenants with nothing running: the spare slots if there are any, otherwise one per
+    /// additional tenant, up to half of all. One more tenant is assumed if the rules API is enabled.
     fn reserve_slots(&self, tenants: usize) {
         let others = (tenants + usize::from(self.store.is_some())).saturating_sub(1);
         let reserved = |slots: usize, spare: usize| if spare > 0 { spare } else { others.min(slots / 2) };

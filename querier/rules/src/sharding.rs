@@ -14,14 +14,15 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Begins every request to a member. Alone it asks for the groups that the member has loaded; followed by a tenant, for
-/// the state of those that it evaluates.
+/// The prefix of every request to a member. Alone, it asks which groups the member has loaded. Followed by a tenant, it
+/// asks for the state of that tenant's groups that the member evaluates.
 pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
-/// Among the groups that a member has loaded, this says that it has read the bucket.
+/// A pseudo group ID in a member's list of loaded groups, which means that it has read the bucket.
 pub(crate) const SYNCED: u64 = 0;
 
-/// The groups that a member has loaded may end with this and the three numbers of a [`Version`].
+/// A marker in a member's list of loaded groups. If present, the three numbers of a [`Version`] follow it and end the
+/// list.
 const VERSION: u64 = 1;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);

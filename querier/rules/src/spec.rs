@@ -28,7 +28,8 @@ const RULE_KEYS: &[&str] = &[
     "annotations",
 ];
 
-/// The size of a file's rules, and of a stored group's. Aliases and group labels can make it far exceed the text.
+/// The size limits of a file's rules and of a stored group, after expansion. Aliases and group labels can make the
+/// rules far larger than the text.
 const FILE_BYTES_MAX: usize = 64 << 20;
 const STORED_GROUP_BYTES_MAX: usize = 4 << 20;
 
@@ -77,7 +78,8 @@ impl RuleSpec {
         (self.labels.iter().chain(annotations)).map(|(name, value)| name.len() + value.len())
     }
 
-    /// The status and the selectors hold copies of the texts.
+    /// Returns the memory of the loaded rule. Texts count several times, because the status and the selectors hold
+    /// copies.
     fn loaded_bytes(&self) -> usize {
         let pairs: usize = self.pair_lengths().map(|length| LOADED_LABEL_BYTES + 2 * length).sum();
         let texts = self.name.len() + self.expr.len() + self.formatted.len();

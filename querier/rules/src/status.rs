@@ -16,7 +16,7 @@ pub fn override_labels(groups: &mut [GroupStatus], external: &Labels) {
 }
 
 type Pairs = Vec<(String, String)>;
-/// The value is in bits, since JSON has no NaN.
+/// An alert on the wire. Its value is sent as bits, since JSON has no NaN.
 type WireAlert = (Pairs, Pairs, bool, Timestamp, Option<Timestamp>, u64);
 type WireAlerting = (Duration, Duration, Pairs, Vec<WireAlert>);
 type WireRule = (

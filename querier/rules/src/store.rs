@@ -94,7 +94,7 @@ impl RuleStore {
         Ok(self.list_with_marker(prefix).await?.0)
     }
 
-    /// The same, and whether the [`MARKER`] is below `prefix`.
+    /// Like `list`, and also returns whether the [`MARKER`] is below `prefix`.
     pub(crate) async fn list_with_marker(&self, prefix: &Path) -> Result<(Vec<ObjectMeta>, bool)> {
         let mut objects: Vec<_> = self.0.list(Some(prefix)).try_collect().await?;
         let is_marked = objects.iter().any(|object| object.location.as_ref() == MARKER);
@@ -107,7 +107,7 @@ impl RuleStore {
         self.0.put(&MARKER.into(), Default::default()).await.map(drop)
     }
 
-    /// `None` if the group does not exist.
+    /// Reads a group's text. Returns `None` if it does not exist, and an empty text if it exceeds the size limit.
     pub(crate) async fn read(&self, path: &Path) -> Result<Option<String>> {
         match self.0.get(path).await {
             Err(object_store::Error::NotFound { .. }) => Ok(None),

@@ -78,7 +78,7 @@ pub(crate) struct Site {
     pub(crate) storage: Arc<Storage>,
     pub(crate) time: Arc<Time>,
     pub(crate) sent: Mutex<Vec<Notification>>,
-    /// Added to all that is written.
+    /// Labels that are added to every written series.
     pub(crate) added: Mutex<Vec<(&'static str, &'static str)>>,
     faults: Mutex<Faults>,
 }
@@ -94,7 +94,7 @@ impl Site {
         })
     }
 
-    /// Decides for each query, by its text and time.
+    /// Sets the function that decides, from a query's text and time, whether it fails or hangs.
     pub(crate) fn disturb(&self, faults: impl Fn(&str, Timestamp) -> Option<Fault> + Send + 'static) {
         *self.faults.lock() = Box::new(faults);
     }
@@ -154,7 +154,7 @@ pub(crate) async fn serve(routes: axum::Router) -> String {
     address
 }
 
-/// Waits in real time.
+/// Waits in real time until `holds` returns true. Panics after about 20 seconds.
 pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
     for _ in 0..2000 {
         if holds() {

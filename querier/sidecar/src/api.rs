@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_probe_that_times_out_ends_the_requests_in_progress() {
+    async fn probe_timeout_fails_the_requests_in_progress() {
         // It accepts connections and never answers.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let env = Env {

@@ -75,7 +75,7 @@ struct JsonTarget {
     health: String,
 }
 
-/// Prometheus writes the year 1 for "never".
+/// Parses a timestamp. Returns `None` for the year 1, which Prometheus writes for "never".
 fn time(text: &str) -> Option<Timestamp> {
     Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()).filter(|at| *at > 0)
 }

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_joined_wherever_the_body_is_cut_and_a_broken_one_is_an_error() {
+    fn frames_are_reassembled_from_any_split_and_a_broken_body_is_an_error() {
         let mut body = Vec::new();
         for (at, site) in [(0, "eu"), (1, "eu"), (2, "us")] {
             let chunk = Chunk {

@@ -48,7 +48,7 @@ struct Snapshot {
 }
 
 impl Reloader {
-    /// Writes the output file, which Prometheus needs in order to start.
+    /// Creates the reloader and writes the output file, which Prometheus needs in order to start.
     pub fn new(settings: ReloaderSettings, env: &Env, registry: &mut Registry) -> anyhow::Result<Self> {
         let is_successful = Gauge::default();
         is_successful.set(1);

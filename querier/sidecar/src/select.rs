@@ -49,7 +49,7 @@ struct JsonMetadata {
     unit: String,
 }
 
-/// Prometheus rejects a selector whose matchers all match the empty string.
+/// Adds a matcher on the metric name if all matchers match the empty string, which Prometheus would reject.
 fn anchored(mut matchers: Vec<Matcher>) -> Vec<Matcher> {
     if matchers.iter().all(Matcher::matches_empty) {
         matchers.push(Matcher::not_equal(METRIC_NAME, ""));

@@ -48,7 +48,7 @@ pub struct Sidecar {
     prometheus: Arc<Prometheus>,
     settings: SidecarSettings,
     env: Env,
-    /// The last safe set-up. It outlives an outage, so that queriers know which data they miss.
+    /// The last safe set-up. It is kept while Prometheus is down, so that queriers know which data is missing.
     setup: RwLock<Option<Setup>>,
     ready: watch::Sender<bool>,
     is_up: Gauge,
@@ -114,7 +114,7 @@ impl Sidecar {
         }))
     }
 
-    /// Uploads blocks every `interval`, also while Prometheus is down: its disk may be about to go too.
+    /// Uploads blocks every `interval`, even while Prometheus is down, since its disk may be about to be lost too.
     pub async fn ship(&self, mut shipper: Shipper, interval: Duration) {
         let _ = self.readiness().wait_for(|ready| *ready).await;
         loop {
@@ -132,7 +132,8 @@ impl Sidecar {
         }
     }
 
-    /// The external labels, with the tenant of the live data. Readers take a block without one for the default tenant's.
+    /// Returns the labels for uploaded blocks: the external labels, plus the tenant label if the tenant is not the
+    /// default one. Readers assign blocks without that label to the default tenant.
     fn block_labels(&self, setup: &Setup) -> Labels {
         match (&setup.tenant, &self.settings.default_tenant) {
             (None, tenant) if *tenant != Tenant::default() => setup.external.with(TENANT_LABEL, tenant.as_str()),
@@ -140,8 +141,8 @@ impl Sidecar {
         }
     }
 
-    /// What queriers are told; `None` until Prometheus has responded once. It stays while Prometheus hangs, since Thanos
-    /// would drop the endpoint and report partial results as complete.
+    /// Returns the StoreAPI `Info` data, or `None` until Prometheus has responded once. It is still returned while
+    /// Prometheus hangs, since Thanos would otherwise drop the endpoint and report partial results as complete.
     pub fn describe(&self) -> Option<Description> {
         Some(Description {
             component: "sidecar",
@@ -150,7 +151,7 @@ impl Sidecar {
         })
     }
 
-    /// The same with the tenant label, as Thanos's sidecar announces it.
+    /// Like `describe`, but includes the tenant label, as Thanos's sidecar does.
     pub fn describe_with_tenant(&self) -> Option<Description> {
         let label_sets = vec![self.block_labels(self.setup.read().as_ref()?)];
         Some(Description {
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_prometheus_that_hangs_stays_announced_and_fails_requests() {
+    async fn hanging_prometheus_is_still_described_but_its_reads_fail() {
         // It accepts connections and never answers.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let env = Env {

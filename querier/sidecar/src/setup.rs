@@ -28,7 +28,8 @@ struct Config {
 
 type Flags = BTreeMap<String, String>;
 
-/// The outer error means that Prometheus did not respond, and the inner one that its set-up is unsafe.
+/// Reads and checks the configuration and flags of Prometheus. The outer error means that it did not respond, and the
+/// inner one that its set-up is unsafe.
 pub(crate) async fn fetch(
     prometheus: &Prometheus,
     requirements: &Requirements,

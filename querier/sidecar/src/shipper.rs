@@ -167,7 +167,7 @@ impl Shipper {
             }
         }
         self.reported.retain(|ulid| present.contains(ulid));
-        // In order, so that a compactor never works around a gap.
+        // Upload oldest first, so that a compactor never compacts across a missing block.
         pending.sort_by_key(|meta| (meta.min_time, meta.compaction.level, meta.ulid));
         self.pending.set(pending.len() as i64);
         let compacted = pending.iter().filter(|meta| meta.compaction.level > 1);
@@ -228,7 +228,7 @@ impl Shipper {
         !is_skipped
     }
 
-    /// Those of the level-1 blocks `sources` whose samples are in no block of this server in the bucket.
+    /// Returns those of the level-1 blocks `sources` that no block of this server in the bucket contains.
     async fn missing_in_bucket(
         &self,
         mut sources: BTreeSet<Ulid>,

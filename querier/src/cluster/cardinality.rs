@@ -1,7 +1,7 @@
 //! Head statistics over several nodes, counting a replicated series once.
 //!
-//! Copies cannot be told from totals, least of all after an outage or a ring change. So the label sets of all heads
-//! stream through the usual merge, and only the counts per label pair are kept.
+//! The nodes' totals do not reveal how many series are copies, especially after an outage or a ring change. So the
+//! label sets of all heads stream through the usual merge, and only the counts per label pair are kept.
 
 use super::topics::HeadTotals;
 use crate::status::HeadStats;

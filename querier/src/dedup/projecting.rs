@@ -49,7 +49,7 @@ impl Downsampling {
         })
     }
 
-    /// Tells the user that part of the result comes from coarser data than the query prefers.
+    /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does.
     pub(crate) fn notice(&self) -> Option<String> {
         let level = match self.fallback_ms.load(Ordering::Relaxed) / 60_000 {
             0 => return None,
@@ -61,7 +61,7 @@ impl Downsampling {
         ))
     }
 
-    /// Tells the user that overlapping data could not be combined exactly.
+    /// Returns the warning for overlapping data that could not be combined exactly, if there was any.
     pub(crate) fn warning(&self) -> Option<String> {
         let text = "counts, sums and averages in this result may be inexact: downsampled windows overlap other data, \
                     such as backfill, that may repeat some of their samples";

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_merge_without_losing_an_alert_and_sites_stay_apart() {
+    fn merging_replica_groups_keeps_all_alerts_and_keeps_sites_separate() {
         use AlertState::{Firing, Pending};
         let groups = vec![
             group("eu", "a", 2, &[("api", Firing), ("db", Pending)]),

@@ -80,7 +80,7 @@ pub(super) struct Selector {
     /// The width of a range selector; 0 for an instant selector.
     pub(super) range_ms: i64,
     pub(super) lookback_ms: i64,
-    /// The coarsest resolution at which it holds enough windows.
+    /// The coarsest resolution at which the selector's range contains enough windows.
     pub(super) coarsest: i64,
     /// Whether results are to be Thanos's, where a window is current from its end for as long as it is wide.
     pub(super) is_like_thanos: bool,
@@ -88,12 +88,12 @@ pub(super) struct Selector {
 
 /// A window or a raw sample.
 struct Point {
-    /// The time it stands for; its timestamp is the end.
+    /// The time span that the point covers; its timestamp is the end.
     span: TimeRange,
-    /// That of the data around it; 0 for raw data.
+    /// The resolution of the data that the point belongs to; 0 for raw data.
     resolution: i64,
     value: Value,
-    /// From when an instant selector sees it, and until when if nothing follows.
+    /// The times at which an instant selector returns the point, if no other point follows.
     alive: TimeRange,
 }
 
@@ -105,8 +105,8 @@ pub(super) struct NarrowReader {
 }
 
 impl NarrowReader {
-    /// `spans` are those that windows stand for, ascending, with their resolutions. `counts` has the number of samples
-    /// in each window, for an instant selector.
+    /// Creates a reader. `spans` are the ascending time ranges that downsampled windows cover, with their resolutions.
+    /// `counts` has the number of samples in each window, for an instant selector.
     pub(super) fn new(
         samples: SampleBuffer,
         counts: &SampleBuffer,
@@ -202,8 +202,8 @@ impl NarrowReader {
         self.points.partition_point(|point| point.span.max <= at)
     }
 
-    /// The newest point. A window stays current until the next one ends, and the first one is current from its first
-    /// sample. Returns until when the appended points serve.
+    /// Appends the newest point for an instant selector. A window stays current until the next one ends, and the first
+    /// one is current from its first sample. Returns the last evaluation time for which the appended points are valid.
     fn newest(&self, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
         let (now, count) = (window.max, self.count_until(window.max));
         let (last, next) = (self.points[..count].last(), self.points.get(count));
@@ -257,7 +257,8 @@ impl NarrowReader {
         }
     }
 
-    /// The points of one resolution from `first` on, as they are. Returns until when they serve.
+    /// Appends the points from `first` up to the next change of resolution, unmodified. Returns the last evaluation
+    /// time for which they are valid.
     fn unchanged(&self, first: usize, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
         let change = self
             .changes
@@ -340,7 +341,8 @@ impl WindowReader for NarrowReader {
             is_narrow(first) || (is_mixed && self.points[around.clone()].iter().chain(next).any(is_narrow));
         match usage {
             _ if !is_mixed && !is_any_narrow => return self.unchanged(around.start, window, buffer),
-            // `rate` extrapolates by the average distance of samples, which says nothing where that changes.
+            // Interpolate, because `rate` extrapolates by the average sample distance, which is misleading where that
+            // changes.
             WindowUse::Counter | WindowUse::NewestTwo | WindowUse::Trend => self.trend(window, buffer),
             _ if is_any_narrow => self.overlapping(window, buffer),
             _ => {

@@ -101,7 +101,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(40), ..ProptestConfig::default() })]
 
     #[test]
-    fn blocks_cut_anywhere_keep_the_totals(steps in vec(0u8..60, 2..1500), blocks in vec((1usize..500, level()), 1..6)) {
+    fn totals_match_raw_data_for_any_block_boundaries_and_resolutions(steps in vec(0u8..60, 2..1500), blocks in vec((1usize..500, level()), 1..6)) {
         let points = counter(steps);
         let (mut chunks, mut rest) = (Vec::new(), &points[..]);
         for (len, resolution) in blocks {
@@ -267,7 +267,7 @@ fn seen(samples: &dyn Samples, usage: WindowUse, at: i64, width: i64) -> Points 
 }
 
 #[test]
-fn a_series_is_current_from_its_first_sample_to_its_last() {
+fn instant_selector_sees_a_downsampled_series_only_from_first_to_last_sample() {
     let all = counter([1; 600]);
     for resolution in [RESOLUTION_5M, HOUR] {
         // Inside one window, over several, and with a pause inside a chunk.
@@ -331,7 +331,7 @@ fn late_raw_samples_are_added_to_the_windows_of_their_time() {
 }
 
 #[test]
-fn windows_beside_complete_raw_samples_change_nothing() {
+fn windows_are_not_used_when_raw_samples_cover_the_range() {
     let mut points = counter([10; 240]);
     points[130].1 = model::sample::STALE_NAN;
     // Raw samples are read only for the query's range.

@@ -11,7 +11,7 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    /// A call that exceeds a limit or is cancelled is no failure of the endpoint.
+    /// Counts one call. A call that exceeds a limit or is cancelled does not count as a failure of the endpoint.
     pub(super) fn count(&self, error: Option<&SelectError>) {
         match error {
             Some(SelectError::Unavailable(_) | SelectError::Corrupt(_)) => self.failed.inc(),

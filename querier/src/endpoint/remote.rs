@@ -192,7 +192,8 @@ impl Shared {
         }
     }
 
-    /// A ring file may list Thanos receivers, which send no identity, but no other Thanos component.
+    /// Fails if a ring member's address is served by the wrong component. A ring file may list Thanos receivers, but no
+    /// other Thanos component.
     fn check_component(&self, info: EndpointInfo) -> Result<EndpointInfo, SelectError> {
         if !self.is_member || info.component == "receive" || (info.isolates_tenants && info.component == "rule") {
             return Ok(info);
@@ -289,9 +290,9 @@ struct RemoteSelect {
 enum Reach {
     /// What belongs to its tenant.
     Tenant,
-    /// The same, on an endpoint that was not known to be Thanos when the read began.
+    /// Like `Tenant`, on an endpoint that was not yet known to be Thanos when the read began.
     Presumed,
-    /// The same, but label lookups read only the matching blocks of a Thanos store gateway.
+    /// Like `Tenant`, but label lookups read only the matching blocks of a Thanos store gateway.
     Blocks(Matcher),
     /// All that a Thanos querier returns to a call in the name of the tenant, with the tenant label.
     Everything,

@@ -62,8 +62,8 @@ pub(super) fn scope(
     }
     let may_hold = |set: &Labels| {
         let fits = |matcher: &Matcher| set.get(&matcher.name).is_none_or(|value| matcher.matches(value));
-        // An endpoint that isolates tenants does not show the tenant label, whatever it announces.
-        // Nor does it show one tenant the copy labels that it announces beside that label.
+        // Ignore matchers on labels that an endpoint with tenant isolation announces but does not return: the tenant
+        // label and, for a single tenant, the receiver replica labels.
         let hides_copies = !tenant.is_all() && set.get(label).is_some();
         let is_unshown = |name: &str| name == label || (hides_copies && COPY_LABELS.contains(&name));
         let concerns = |matcher: &&Matcher| !(info.isolates_tenants && is_unshown(&matcher.name));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lookup_through_a_thanos_querier_is_valid_for_its_sidecars() {
+    fn lookup_through_a_thanos_querier_adds_a_name_matcher_if_sidecars_need_one() {
         let mut querier = info(false, &[&[("cluster", "x")], &[("tenant_id", "a")]]);
         querier.component = "query".into();
         let last = |matchers: &[Matcher]| {

@@ -188,7 +188,7 @@ impl EndpointSet {
     /// Returns the external label sets and the time range of all endpoints, for a process that proxies them. No label
     /// sets means that any series may be present.
     pub fn holds(&self) -> (Vec<Labels>, TimeRange) {
-        // A querier above this one must not skip it, or the warning would be lost.
+        // Announce everything, so that a querier above does not skip this process and lose the warning.
         if self.fanout.has_gaps() || self.statuses().iter().any(|status| status.error.is_some()) {
             return (Vec::new(), TimeRange::ALL);
         }

@@ -1,8 +1,9 @@
 //! Decides which source reads which block, so that each is read once. A pure function of the sources' catalogs.
 //!
-//! Overlapping blocks of one stream are a unit, because they are copies that must be merged and may have to vote. A unit
-//! is not read from the bucket if receivers still hold all its blocks. Otherwise it goes to one gateway by rendezvous
-//! hashing, so adding or losing a gateway moves only that gateway's share and the others keep their caches.
+//! Overlapping blocks with the same external labels (one *stream*) form a *unit*: they are copies that must be merged,
+//! and conflicting values are settled by a majority *vote*. A unit is not read from the bucket if receivers still hold
+//! all its blocks. Otherwise it goes to one gateway by rendezvous hashing, so adding or losing a gateway moves only
+//! that gateway's *share* of the blocks and the others keep their caches.
 
 use super::resolutions::{LOCAL, Skipped};
 use model::{
@@ -30,7 +31,7 @@ pub(super) struct Peer {
 #[derive(Clone)]
 pub(super) struct Topology {
     pub(super) peers: Arc<[Peer]>,
-    /// How many are of this process; they are the first.
+    /// The number of sources in this process; they come first in `peers`.
     pub(super) local_count: usize,
     /// Whether there is one source, and none is known to be missing.
     pub(super) is_sole: bool,
@@ -106,7 +107,7 @@ impl Input {
         })
     }
 
-    /// Whether its source has no catalog, or is read without one.
+    /// Returns whether the input reads everything that its source has, rather than assigned blocks.
     pub(super) fn is_whole(&self) -> bool {
         self.matchers.is_empty()
     }
@@ -159,7 +160,8 @@ impl Assignment {
         }
     }
 
-    /// For the sources of one process: everything but the local blocks in whose place windows are read.
+    /// Returns an assignment for the sources of one process that reads everything except the local blocks that
+    /// downsampled blocks replace.
     pub(super) fn without_local_blocks(topology: &Topology, offers: &[Offer<'_>], skipped: &Skipped) -> Self {
         let mut inputs = Vec::from_iter((0..topology.peers.len()).map(Input::whole));
         for offer in offers.iter().filter(|offer| offer.catalog.has_local) {
@@ -171,7 +173,8 @@ impl Assignment {
         }
     }
 
-    /// The sources `unknown` have no catalog, and read all that they have.
+    /// Divides the blocks of `offers` among their sources. The sources in `unknown` have no catalog, and read all they
+    /// have.
     pub(super) fn new(
         topology: &Topology,
         offers: &[Offer<'_>],
@@ -213,7 +216,7 @@ impl Offer<'_> {
 /// Block ids by source.
 #[derive(Debug, Default)]
 struct Blocks {
-    /// The sources whose local data is read, each with its blocks that stand in for the bucket's.
+    /// The sources whose local data is read, each with the local blocks that are read instead of the bucket's copies.
     local: BTreeMap<usize, Vec<String>>,
     /// The blocks that each source reads from the bucket.
     shares: BTreeMap<usize, Vec<String>>,

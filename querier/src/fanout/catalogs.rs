@@ -1,4 +1,4 @@
-//! Fetches the catalogs of a read, and removes from them what other sources make up for.
+//! Fetches each source's catalog (the blocks it would read), and removes the blocks that other sources make redundant.
 
 use super::{
     TenantFanout,

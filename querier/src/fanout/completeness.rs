@@ -1,7 +1,8 @@
-//! Whether a read is complete: a pure function of its time range, the ring, and what each source reported.
+//! Decides whether a read is complete: a pure function of its time range, the ring, and what each source reported.
 //!
-//! An acknowledged sample is on a write quorum of members. Any member can stand in for an owner, also outside the
-//! tenant's shard, so the rule counts failures in the whole ring and never asks which series a member owns.
+//! An acknowledged sample is on a write quorum of members. Any member can accept a write in place of the series' owner,
+//! even outside the tenant's shard, so the rule counts failures in the whole ring and ignores which series a member
+//! owns.
 
 use model::{
     select::{BucketStatus, BucketView},
@@ -37,7 +38,7 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// For samples from `since` on, no other member of the zone `name` has counted towards the same write quorum.
+    /// Creates a zone. `since` is the time from which no write quorum has included two members of the zone `name`.
     pub fn new(name: String, since: Timestamp) -> Self {
         Self { name, since }
     }
@@ -69,21 +70,21 @@ pub(super) struct Member<'a> {
     pub(super) zone: Option<&'a Zone>,
 }
 
-/// What fails together, and holds at most one copy of a quorum.
+/// A failure domain: members that fail together, and hold at most one copy in any write quorum.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Domain<'a> {
     Zone(&'a str),
     Member(usize),
 }
 
-/// What a source means for the result.
+/// How a source's state affects the completeness of the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It has nothing to make up for.
+    /// The source responded and is healthy.
     Sound,
     /// It failed, or cannot rely on its bucket, and others make up for that.
     Replaced,
-    /// The same, but the result may lack its data.
+    /// The source failed or cannot rely on its bucket, and the result may lack its data.
     Gap,
 }
 
@@ -115,7 +116,8 @@ impl Report<'_> {
         if self.view.zip(other.view).is_some_and(|(a, b)| a.id == b.id) {
             return true;
         }
-        // Members share a bucket, however old one listing is. Two sites may well use the same name for two.
+        // Ring members always share a bucket. Other sources must have a common anchor, since two sites may use one
+        // bucket name.
         let are_members = self.member.is_some() && other.member.is_some();
         let is_same = match (&own.anchors[..], &theirs.anchors[..]) {
             ([], []) => are_members || other.view.is_some(),

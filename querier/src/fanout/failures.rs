@@ -44,7 +44,7 @@ pub(super) struct Failures {
 pub(super) struct Bucket {
     pub(super) status: BucketStatus,
     pub(super) needs_blocks: bool,
-    /// Whether its blocks and warnings were left out because other sources made up for them.
+    /// Whether the bucket's blocks and warnings were left out because other sources have the same data.
     is_left_out: bool,
 }
 
@@ -135,7 +135,8 @@ impl Failures {
         buckets.filter_map(|(index, bucket)| Some((index, &bucket.as_ref().filter(|of| of.is_left_out)?.status)))
     }
 
-    /// The warnings of the buckets that are left out, provided that the failures of an `earlier` read change nothing.
+    /// Returns the warnings of the buckets that were left out, or none if the `earlier` read had a failure that this
+    /// one lacks.
     pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<String> {
         let is_known = |index: &usize| self.failed.iter().any(|(failed, _)| failed == index);
         let is_same = earlier.failed.iter().all(|(index, _)| is_known(index));
@@ -143,7 +144,7 @@ impl Failures {
         left_out.flat_map(|(_, status)| status.warnings.clone()).collect()
     }
 
-    /// The failures that nothing makes up for.
+    /// Returns the failures whose data no other source has.
     fn uncovered(&self) -> impl DoubleEndedIterator<Item = &(usize, SelectError)> {
         self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
     }
@@ -211,7 +212,7 @@ impl OnFailure for Failures {
         let failed = self
             .uncovered()
             .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
-        // Those that made up for a bucket may have failed since.
+        // Check again, because the sources that replaced a bucket may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
             .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))

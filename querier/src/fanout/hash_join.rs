@@ -17,7 +17,8 @@ use storage::merge::{
 const BATCH_SERIES: usize = 512;
 
 impl TenantFanout {
-    /// Sources without identities, and results that are too large for the table, are merged in label order instead.
+    /// Joins the sources by series identity. Falls back to a sorted merge if a source has no identities or the result
+    /// is too large for the table.
     pub(super) async fn join(&self, request: &SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         // Results do not depend on the key, so it need not be repeatable.
         let key = RandomState::new().hash_one(0);

@@ -11,7 +11,8 @@ use model::{
 };
 use std::{collections::HashSet, pin::pin, time::Duration};
 
-/// How long the other replicas wait for the first one's labels, so that they need not send the same.
+/// How long to wait for the preferred replica's labels before asking the others, which then need not send identical
+/// ones.
 const FIRST_LABELS_TIMEOUT: Duration = Duration::from_millis(50);
 
 type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;

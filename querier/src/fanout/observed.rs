@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use proto::thanos::selectors_to_query;
 use std::{sync::Arc, time::Duration};
 
-/// What the record of one source in one read takes.
+/// The memory of the record of one source in one read.
 const RECORD_BYTES: usize = 512;
 
 /// What was read from one source, or for one selector.
@@ -183,7 +183,7 @@ struct Meter {
 #[derive(Clone, Default)]
 pub(super) struct Probe(Option<Arc<Meter>>);
 
-/// Also counts a call that is abandoned, as that to a slow replica is.
+/// Adds a call's duration when dropped, so that abandoned calls, such as those to a slow replica, count too.
 struct Running<'a>(&'a Meter, Duration);
 
 impl Drop for Running<'_> {
@@ -247,7 +247,7 @@ impl Probe {
 
 struct Observed<S>(Probe, S);
 
-/// The two kinds of set differ only in how a batch holds its series.
+/// Implements measuring for both set traits, which differ only in how a batch holds its series.
 macro_rules! observed_set {
     ($set:ident, $batch:ty, $series:expr) => {
         impl $set for Observed<Box<dyn $set>> {

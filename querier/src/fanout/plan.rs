@@ -66,7 +66,7 @@ pub(super) struct Read<'a> {
     pub(super) resolution: Resolution,
     /// Whether the caller takes series in any order, and can repeat the read if it fails.
     pub(super) allows_push_down: bool,
-    /// Whether the range reaches back to where windows may exist.
+    /// Whether the range reaches back far enough for downsampled data to exist.
     pub(super) is_old: bool,
 }
 
@@ -78,7 +78,7 @@ impl Read<'_> {
             return false;
         }
         match topology.is_local() {
-            // Only to leave out local blocks for which windows stand.
+            // Locally, catalogs serve only to skip local blocks that downsampled blocks replace.
             true => self.is_old && self.resolution.max_ms() > 0 && !request.labels_only && !topology.is_sole,
             false => self.allows_push_down || !topology.is_sole,
         }
@@ -91,7 +91,7 @@ impl Read<'_> {
     }
 }
 
-/// Without catalogs, every source reads all that it has.
+/// Chooses the plan for a read. Without `catalogs`, every source reads all that it has.
 pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPlan, SelectError> {
     let Read { request, topology, .. } = read;
     let assigned = catalogs.map(|catalogs| plan_by_catalogs(read, catalogs));
@@ -103,7 +103,7 @@ pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPla
     })
 }
 
-/// `None` if reading everything costs no more.
+/// Plans a read from the catalogs. Returns `None` if reading everything from every source costs no more.
 fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<ReadPlan>, SelectError> {
     let Read { request, topology, .. } = read;
     // Labels are the same at every resolution.

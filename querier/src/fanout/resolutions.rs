@@ -14,8 +14,8 @@ pub(super) const LOCAL: &str = "";
 /// By block, the matchers that name the times to skip in it.
 pub(super) type Skipped = HashMap<String, Vec<Matcher>>;
 
-/// Replaces the blocks that each source would read on its own by those that it has of the common choice. `None` if
-/// there is nothing to choose.
+/// Chooses resolutions across all catalogs, and replaces each catalog's bucket blocks by the chosen ones it has.
+/// Returns the time ranges to skip in each block, or `None` if no block is downsampled.
 pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution: Resolution) -> Option<Skipped> {
     let offered = || catalogs.iter().flat_map(|catalog| &catalog.lineage);
     offered().find(|block| block.resolution > 0)?;
@@ -23,7 +23,7 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
     let blocks = Vec::from_iter(by_id.into_values());
     let mut chosen = Skipped::new();
     let choices = choose_resolutions(&blocks, range, resolution);
-    // A receiver keeps a block for hours, also after its samples were added to windows that are read in its place.
+    // Skip local blocks whose samples are read from downsampled blocks instead; a receiver keeps its blocks for hours.
     let is_downsampled = |id: &&String| {
         let source = source_hash(id);
         let read = choices.iter().map(|choice| blocks[choice.index]);
@@ -46,7 +46,7 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
         let matchers = choice.skipped.iter().map(|span| skip_matcher(id, *span));
         chosen.insert(id.clone(), matchers.collect());
     }
-    // A released gateway reports no lineage, and reads what it has chosen itself.
+    // A gateway of an earlier release reports no block lineage, and keeps its own choice of blocks.
     for catalog in catalogs.iter_mut().filter(|catalog| !catalog.lineage.is_empty()) {
         let blocks = catalog.lineage.iter().map(|block| &block.block);
         catalog.bucket_blocks = blocks.filter(|block| chosen.contains_key(&block.id)).cloned().collect();

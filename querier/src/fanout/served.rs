@@ -31,13 +31,13 @@ impl TenantFanout {
         }
         let mut all = Catalog::default();
         for select in self.selects.iter() {
-            // A plain read decides whether a failing source fails the whole process.
+            // Offer no catalog; the plain read that follows decides whether this source's failure is fatal.
             match select.catalog(request).await {
                 Ok(Some(catalog)) => all.extend(catalog),
                 _ => return Ok(None),
             }
         }
-        // A querier skips a process that offers nothing, and would miss these.
+        // Put the warnings in the catalog, because a querier never reads from a process whose catalog is empty.
         all.warnings.extend(self.failures(request.range)?.warnings());
         Ok(Some(all))
     }

@@ -24,7 +24,7 @@ fn is_retryable(error: &SelectError) -> bool {
 }
 
 impl TenantFanout {
-    /// `failures` are those of the catalogs.
+    /// Opens the sorted merge for `assignment`. `failures` has the sources that failed while catalogs were fetched.
     pub(super) async fn merge_sorted(
         &self,
         request: &SelectRequest,
@@ -46,7 +46,7 @@ impl TenantFanout {
         }
     }
 
-    /// Reads all that every source has.
+    /// Merges all matching series of every source, without dividing blocks among the sources.
     pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
         let failures = self.failures(request.range)?;
         match self.topology.can_join(request) {
@@ -55,7 +55,8 @@ impl TenantFanout {
         }
     }
 
-    /// The fallback after `error`. A gateway may just have lost its bucket, which is left out if others make up for it.
+    /// Repeats the read after `error`. If fetching the catalogs again shows a failed source, such as a gateway that
+    /// lost its bucket, the read is planned without it. Otherwise every source is read in full.
     async fn repeat(&self, request: &SelectRequest, error: &SelectError) -> Opened {
         self.count_fallback(error);
         self.trace.add_plan("sorted merge of everything");
@@ -104,7 +105,8 @@ impl TenantFanout {
         }))
     }
 
-    /// The first source has the head, and sorting that costs much. It need not if the others have nothing.
+    /// Merges all sources, but skips sorting if only the first has series. That source has the head, which is costly to
+    /// sort.
     async fn merge_unless_alone(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
         let ordered = &sorted(request);
         let peek = async |source: usize| {
@@ -151,7 +153,8 @@ fn sorted(request: &SelectRequest) -> SelectRequest {
     }
 }
 
-/// The source of each input, or `None` if no other input reads its blocks. The failure of such an input ends the merge.
+/// Maps failures of merge inputs to their sources. An input is `None` if no other input reads its blocks; its failure
+/// ends the merge.
 struct ByInput(Vec<Option<usize>>, Failures);
 
 impl OnFailure for ByInput {
@@ -227,10 +230,10 @@ impl SeriesSet for FirstSource {
     }
 }
 
-/// A merge that turns to the fallback if it fails.
+/// A merge that, on a retryable error, repeats the read once and resumes after the last returned series.
 struct Resuming {
     set: Box<dyn SeriesSet>,
-    /// `None` once it was used.
+    /// What is needed to repeat the read; `None` once it has been repeated.
     fallback: Option<(TenantFanout, SelectRequest)>,
     /// The last series that was returned.
     last: Option<Labels>,

@@ -1,7 +1,7 @@
-//! The result of a query over one cell, and its encoding in the cache.
+//! The result of a query over one cell (a run of consecutive steps), and its encoding in the cache.
 //!
-//! Labels and points stay the JSON text that the evaluator wrote. A merged response is then the same to the byte, also
-//! for the native histograms of a foreign server, and a cache hit formats no numbers.
+//! Labels and points stay the JSON text that the evaluator wrote. A merged response is then byte-identical, even for
+//! the native histograms of another kind of server, and a cache hit formats no numbers.
 
 use super::grid::Grid;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -144,7 +144,7 @@ impl Cutter {
         }
     }
 
-    /// Whether so many points can fit at all.
+    /// Returns whether this many points could fit in the remaining size limit, at a typical small size per point.
     pub(crate) fn may_fit(&self, points: usize) -> bool {
         points.saturating_mul("[1700000000,\"1\"],".len()) <= self.bytes_left
     }
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_is_trimmed_to_the_query_and_truncation_does_not_panic() {
+    fn cell_is_trimmed_to_the_requested_steps_and_truncated_encodings_do_not_panic() {
         let grid = Grid::new(0, 3000, 1000, i64::MAX).unwrap();
         let mut cutter = Cutter::new(grid, 0..1, 1000);
         let histogram = |at: i64| format!(r#"[{at},{{"count":"1","buckets":[[0,"1","2","1"]]}}]"#);

@@ -9,7 +9,7 @@ use std::ops::Range;
 /// A query has about this many cells, or up to twice as many. A refresh evaluates the last one or two.
 const CELLS: i64 = 32;
 
-/// Each cell repeats the labels of its series, which very small cells are not worth.
+/// The minimum number of steps in a cell. Each cell repeats its series' labels, so smaller ones would waste memory.
 const CELL_STEPS_MIN: i64 = 8;
 
 /// The most cells of a query, however short the split interval is.
@@ -30,7 +30,8 @@ pub(crate) struct Grid {
 }
 
 impl Grid {
-    /// `None` for times that are not worth handling. A cell is no longer than `split_ms` unless that gives too many.
+    /// Divides a query into cells no longer than `split_ms`, unless that gives too many. Returns `None` if the times or
+    /// the step are invalid or out of range.
     pub(crate) fn new(start: Timestamp, end: Timestamp, step_ms: i64, split_ms: i64) -> Option<Self> {
         if start < -TIME_MAX || end > TIME_MAX || end < start || !(1..TIME_MAX).contains(&step_ms) {
             return None;

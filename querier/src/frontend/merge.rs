@@ -53,7 +53,8 @@ pub(crate) fn are_mergeable(infos: &[String]) -> bool {
     infos.len() < INFOS_MAX && !infos.iter().any(is_summary)
 }
 
-/// `cells` has one cell for each of `grid`. `None` if the result might differ from that of one evaluation.
+/// Merges `cells`, which has one entry per cell of `grid`. Returns `None` if the result might differ from that of one
+/// evaluation.
 pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account>>) -> Option<Merged> {
     let infos = merge_infos(grid, cells)?;
     let mut by_metric: HashMap<Bytes, [Vec<Bytes>; 2]> = HashMap::new();
@@ -83,8 +84,10 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
     })
 }
 
-/// An info does not say which step caused it. It certainly applies if its evaluation lies inside the query and is current;
-/// otherwise it only may, and the result is known only if another evaluation confirms it.
+/// Returns the info annotations of the whole query, or `None` if they are uncertain.
+///
+/// An info does not say which step caused it. It certainly applies only if it comes from an evaluation that lies inside
+/// the query and whose cells are all still current.
 fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
     // The data that caused it may be in another cell of that evaluation, which has changed since.
     let is_current = |cell: &&Cell| {

@@ -69,7 +69,8 @@ impl Walk {
                 when = self.shifted(&subquery.shift, when)?;
                 when.range = moved(when.range, self.duration(&subquery.range)?.checked_neg()?, 0);
             }
-            // `info` joins by the series of the whole range.
+            // These functions depend on the query's range; `info` does because it joins with the series of the whole
+            // range.
             Expr::Call(call) => {
                 if matches!(
                     call.function,
@@ -91,7 +92,8 @@ impl Walk {
     }
 
     fn select(&mut self, selector: &VectorSelector, range_ms: i64, when: When) -> Option<()> {
-        // Series of different metrics can collide once a function drops the name, even if they never overlap in time.
+        // Require one metric name: series of different metrics can collide once a function drops the name, even across
+        // parts.
         let mut matchers = selector.matchers.iter();
         matchers.find(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)?;
         let when = self.shifted(&selector.shift, when)?;
@@ -165,7 +167,7 @@ mod tests {
     use promql::{ast::ParserOptions, parse::parse};
 
     #[test]
-    fn the_reach_covers_windows_offsets_and_pins() {
+    fn reach_includes_lookback_ranges_offsets_and_at_modifiers() {
         let seconds = |text: &str| {
             let reach = Reach::of(&parse(text, ParserOptions::ALL).unwrap(), 10_000, 300_000)?;
             let data = reach.data(TimeRange::new(10_000_000, 11_000_000));

@@ -34,7 +34,7 @@ const BACKOFF: Duration = Duration::from_secs(5);
 
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
-/// Writes in progress; further ones are dropped.
+/// The maximum number of concurrent writes; further ones are dropped.
 const WRITES_MAX: usize = 4;
 
 /// Seconds after which Redis may drop an entry.
@@ -106,7 +106,7 @@ pub(super) struct Redis {
     prefix: String,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<Connection>>,
-    /// The monotonic time of the next attempt, while it is failing.
+    /// While Redis is failing, the monotonic time of the next attempt.
     retry_at: Mutex<Option<Duration>>,
     writes: Arc<Semaphore>,
     failures: Counter,
@@ -136,8 +136,8 @@ impl Pipeline {
         self.commands += 1;
     }
 
-    /// One reply for each command: `Some` for a string, `None` for a status, a missing key or a string that exceeds
-    /// `bytes_left` or the memory of the current read.
+    /// Sends the commands and returns one reply for each: `Some` for a string, `None` for a status, a missing key or a
+    /// string that exceeds `bytes_left` or the memory of the current read.
     async fn run(&self, connection: &mut Connection, mut bytes_left: usize) -> io::Result<Vec<Option<Bytes>>> {
         connection.write_all(&self.bytes).await?;
         connection.flush().await?;
@@ -171,7 +171,7 @@ impl Pipeline {
     }
 }
 
-/// Follows each value, so that a damaged or misplaced one is a miss.
+/// Returns the checksum that is appended to each value, so that a damaged value or one under the wrong key is a miss.
 fn checksum(name: &[u8], value: &[u8]) -> [u8; 8] {
     let mut hasher = Xxh3::new();
     hasher.update(name);
@@ -218,7 +218,7 @@ impl Redis {
         let Ok(permit) = Arc::clone(&self.writes).try_acquire_owned() else {
             return;
         };
-        // The values, and their copy in the commands.
+        // Charge twice the size: for the values, and for their copy in the commands.
         let bytes: usize = entries.iter().map(|(_, value)| value.len() + 256).sum();
         let charge = self.env.memory().charge(Consumer::Reads);
         if charge.try_grow(Demand::Cache, 2 * bytes).is_err() {
@@ -263,7 +263,8 @@ impl Redis {
         result.ok()
     }
 
-    /// A connection returns to the pool only after a complete exchange.
+    /// Runs `pipeline` on a pooled or new connection. The connection returns to the pool only after a complete
+    /// exchange.
     async fn exchange(&self, pipeline: &Pipeline, bytes_max: usize) -> io::Result<Vec<Option<Bytes>>> {
         let mut idle = self.idle.lock().pop();
         loop {

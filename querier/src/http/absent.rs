@@ -14,7 +14,7 @@ fn constant(data: &str) -> ApiResponse {
     response
 }
 
-/// The Targets API carries no metadata, so nothing is ever found.
+/// Validates the request and returns an empty list, because the gRPC Targets API carries no metadata.
 pub(super) async fn targets_metadata(request: ApiRequest) -> Result<ApiResponse, ApiError> {
     if atoi(request.first("limit")).is_err() && !request.first("limit").is_empty() {
         return Err(ApiError::bad_data("limit must be a number"));

@@ -26,7 +26,7 @@ use std::sync::Arc;
 /// The response header with the id of a deletion.
 const ID_HEADER: &str = "x-narthex-deletion-id";
 
-/// Parts of names, and whole names, by which other tools restrict a deletion.
+/// Substrings of parameter names by which other tools restrict a deletion. `RESTRICTING_NAMES` has whole names.
 const RESTRICTING_PARTS: [&str; 12] = [
     "dry", "preview", "simulat", "start", "match", "select", "filter", "label", "tenant", "before", "after", "older",
 ];
@@ -59,7 +59,7 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     let (deletion, series) = (receipt.id.as_deref(), receipt.deleted.series);
     tracing::info!(tenant, deletion, series, "deleted series");
     let mut response = empty_unless_warned(receipt.deleted.unreached);
-    // Not in the body, because that would change the status that clients of earlier releases expect.
+    // Send warnings as headers: a body would change the status 204 that existing clients expect.
     for warning in ignored {
         tracing::warn!(tenant, deletion, "delete_series: {warning}");
         let value = HeaderValue::from_str(&format!("299 narthex {}", quote(&warning)));
@@ -102,7 +102,8 @@ fn unknown_parameters<'a>(
     )))
 }
 
-/// Warnings about what a deletion does not read. Fails if that may have been meant to spare samples.
+/// Returns warnings for the parameters and body that a deletion ignores. Fails if they may have been meant to restrict
+/// it.
 fn ignored_by_deletion(api_request: &ApiRequest, body: &[u8]) -> Result<Vec<String>, ApiError> {
     let unknown = unknown_parameters(api_request, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
     let warning = |name: &&str| format!("unknown parameter {} was ignored", quote(name));
@@ -129,7 +130,7 @@ fn may_restrict(name: &str) -> bool {
         .to_ascii_lowercase()
         .replace(|c: char| !c.is_ascii_alphanumeric(), "");
     let is_similar = |word: &&str| {
-        // The same but for one letter, or for two that are swapped.
+        // Detect typos: names that differ in one letter or, for longer words, in two adjacent ones.
         let same_start = letters.bytes().zip(word.bytes()).take_while(|(a, b)| a == b).count();
         let ends = letters.bytes().rev().zip(word.bytes().rev());
         let same = same_start + ends.take_while(|(a, b)| a == b).count();
@@ -142,7 +143,7 @@ fn may_restrict(name: &str) -> bool {
         || ["dryrun", "purge", "start", "end", "match"].iter().any(is_similar)
 }
 
-/// A flag that is off by default, and that must not be empty or ambiguous.
+/// Parses a boolean parameter that defaults to false. Fails if it is empty or has conflicting values.
 fn switch(api_request: &ApiRequest, name: &str) -> Result<bool, ApiError> {
     let first = api_request.first(name);
     match api_request.all(name).any(|value| value.is_empty() || value != first) {
@@ -151,7 +152,7 @@ fn switch(api_request: &ApiRequest, name: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Reads series as they are stored: HA replicas apart, and with a warning where a source fails.
+/// Returns options that read series as stored: without deduplication, and with a warning if a source fails.
 fn as_stored(querier: &Querier) -> ReadOptions {
     ReadOptions {
         partial: true,

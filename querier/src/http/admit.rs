@@ -20,7 +20,7 @@ use axum::{
 use model::{env::Env, quota, tenant::Tenant};
 use std::{sync::Arc, time::Duration};
 
-/// A longer response that was built whole is charged, and must be read within the send timeout.
+/// A non-streamed response larger than this is charged to the memory quota, and must be read within the send timeout.
 const UNCHARGED_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) struct Admission {
@@ -44,7 +44,7 @@ pub(super) async fn admit(
         limits,
         send_timeout,
     } = &*admission;
-    // The calls that need a tenant report an invalid one.
+    // An invalid tenant is reported later, by the handlers that need one.
     let tenants = tenants_of(request.headers()).unwrap_or_else(|_| Tenant::default().into());
     let lease = limits.quota.lease(&tenants.as_slice()[0]);
     let limits = match reads_series(call) {

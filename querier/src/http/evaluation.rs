@@ -40,7 +40,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// How long a query waits for data versions before it does without the cache.
 const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// After a source missed that timeout, queries do without the cache for this long.
+/// After a source has missed `VERSIONS_TIMEOUT`, queries bypass the cache for this long.
 const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The usual length of a point in JSON.
@@ -153,7 +153,8 @@ impl<'a> Evaluation<'a> {
         Ok(evaluated)
     }
 
-    /// The query as the frontend takes it, with what evaluates its parts. `None` if it must be evaluated whole.
+    /// Returns the query in the frontend's form and the backend that evaluates its parts, or `None` if it must be
+    /// evaluated whole.
     pub(super) fn splittable(&self, start: Timestamp, end: Timestamp) -> Option<(RangeQuery, Local<'_>)> {
         let (
             settings,
@@ -163,7 +164,7 @@ impl<'a> Evaluation<'a> {
                 dedup,
             },
         ) = (&self.querier.settings, &self.read_options);
-        // Data versions cover all sources.
+        // Data versions describe all sources together, so they do not fit a query of selected stores.
         if !self.stores.is_empty() {
             return None;
         }
@@ -233,12 +234,13 @@ pub(super) struct Local<'a> {
     reach: Reach,
     /// A hash of the settings that results depend on, which a frontend in another process does not know.
     semantics: u64,
-    /// Stands for the processes and their sources when the versions were read before the evaluation.
+    /// A fingerprint of the processes and their sources, taken with the versions before the evaluation. If it differs
+    /// afterwards, the versions are not comparable and the result is not cached.
     continuity: AtomicU64,
 }
 
 impl Local<'_> {
-    /// The current versions. Adds the processes that have reported them to `continuity`.
+    /// Requests the current data versions from all processes, and adds each process's fingerprint to `continuity`.
     async fn gather(&self, steps: &[TimeRange], continuity: &mut u64) -> Versions {
         let Evaluation {
             querier, api_request, ..
@@ -294,7 +296,8 @@ impl Backend for Local<'_> {
         versions
     }
 
-    /// Versions never repeat within a process, so those that are the same afterwards held throughout.
+    /// Evaluates, then requests the versions again. Versions never repeat within a process, so an unchanged one held
+    /// throughout the evaluation.
     async fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,

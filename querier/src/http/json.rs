@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_survive_a_round_trip() {
+    fn escaped_strings_parse_back_to_the_original_text() {
         for text in [
             "",
             "plain",

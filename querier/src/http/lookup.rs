@@ -227,7 +227,8 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequ
     let first = async {
         let mut writer = SeriesWriter::open(&*select, sets, range, bound, account).await?;
         let mut state = writer.write(&mut json).await?;
-        // A response that has begun can no longer name the limit that ends it.
+        // With a series or byte limit, buffer the whole response: a limit error cannot be reported once streaming has
+        // begun.
         while request.limits.counts_data() && matches!(state, Written::Part) {
             let before = json.out.len();
             state = writer.write(&mut json).await?;

@@ -18,7 +18,7 @@ pub(super) fn is_no_store(headers: &HeaderMap) -> bool {
     directives.any(|directive| directive.trim().eq_ignore_ascii_case("no-store"))
 }
 
-/// A small result in one piece, a large one as a stream that the client must read within `send_timeout`.
+/// Builds the response for a merged result. A large one is streamed, and must be read within `send_timeout`.
 pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) -> Response {
     let mut head = ApiResponse::new().json;
     head.raw("{\"resultType\":\"matrix\",\"result\":[");

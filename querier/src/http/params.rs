@@ -69,7 +69,8 @@ pub(crate) struct ApiRequest {
 #[derive(Debug, Clone)]
 pub struct WholeQuery(pub Arc<str>);
 
-/// An extension of a request. A range query without a step then has 250 steps of at least this length, as in Thanos.
+/// A request extension that makes the step optional. A range query without one then has 250 steps of at least this
+/// length, as in Thanos.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultStep(pub Duration);
 
@@ -90,7 +91,7 @@ impl<S: Send + Sync> FromRequest<S> for ApiRequest {
     }
 }
 
-/// A body of at most `limit` bytes, charged to the current read as it arrives. `unreadable` makes the client's errors.
+/// Reads a body of at most `limit` bytes, charging it to the current read. `unreadable` builds the error if that fails.
 pub(super) async fn receive(body: Body, limit: usize, unreadable: fn(&str) -> ApiError) -> Result<Bytes, ApiError> {
     let unreadable = |error: &dyn Display| unreadable(&format!("{error} (the limit is {limit} bytes)"));
     let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
@@ -130,7 +131,7 @@ impl Form {
 }
 
 impl ApiRequest {
-    /// A request with its body. Fails if it has a blocked query.
+    /// Parses the parameters from the URL and the form body. Fails if a query or selector is blocked for the tenant.
     pub(super) async fn with_body(parts: Parts, body: Bytes) -> Result<Self, ApiError> {
         let request = match Form::of(&parts) {
             None => Self::new(parts, &[])?,
@@ -160,7 +161,7 @@ impl ApiRequest {
         let mut pairs = Vec::new();
         read_pairs(form, &mut pairs)?;
         let whole = parts.extensions.get::<WholeQuery>().map(|query| &*query.0);
-        // A short address costs no more than its connection.
+        // Charge only a query string that was too long for the URL; a short one is covered by the connection's charge.
         quota::hold(whole.map_or(0, str::len) * BODY_COPIES)?;
         read_pairs(whole.or(parts.uri.query()).unwrap_or("").as_bytes(), &mut pairs)?;
         Ok(Self {
@@ -309,7 +310,7 @@ impl ApiRequest {
         Ok(range)
     }
 
-    /// `start` and `end` as parameters, where the request leaves them to its [`DefaultRange`].
+    /// Returns `start=…` and `end=…` from the [`DefaultRange`], for each bound that the request omits.
     pub(crate) fn defaulted_bounds(&self) -> Vec<String> {
         let bounds = self
             .default_range
@@ -353,7 +354,8 @@ impl ApiRequest {
         }
     }
 
-    /// `max_source_resolution`. A duration is a limit. Otherwise coarser data is used where nothing finer exists.
+    /// Parses `max_source_resolution`. An explicit duration is a strict limit. Otherwise coarser data is used where
+    /// nothing finer exists.
     pub(crate) fn resolution(&self, step_ms: i64, is_auto_by_default: bool) -> Result<Resolution, ApiError> {
         const NAME: &str = "max_source_resolution";
         let preferred = match self.first(NAME) {
@@ -427,7 +429,7 @@ impl ApiRequest {
         texts.into_iter().map(parse).collect()
     }
 
-    /// The series that the request may read, in the way that it wants.
+    /// Returns the source for this request, with its tenants, store selectors, read options and limits applied.
     pub(crate) fn select(&self, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
         self.select_of(&self.tenants, querier)
     }

@@ -1,7 +1,7 @@
-//! `narthex query-frontend`: the frontend as a proxy before any Prometheus API.
+//! `narthex query-frontend`: the frontend as a proxy in front of any Prometheus API.
 //!
-//! Range queries are split and cached. The other routes of the API are passed on with retries, and queries and
-//! look-ups wait in a queue that is fair between tenants.
+//! Range queries are split and cached. The other routes of the API are passed on with retries, and queries and look-ups
+//! wait in a queue that is fair between tenants.
 
 mod callers;
 mod target;
@@ -59,7 +59,8 @@ const ACCEPTED_PERIOD: Duration = Duration::from_secs(3);
 /// A downstream that does not report data versions is asked again after this long.
 const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
 
-/// For this long after a downstream has reported data versions, a 404 is a failure and no sign of another server.
+/// For this long after a downstream has reported data versions, a 404 from that route is treated as a failure rather
+/// than as lack of support.
 const NATIVE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The downstream server and how it is called.
@@ -86,7 +87,7 @@ struct Proxy {
     accepted: Recent,
     /// Callers to whom the downstream does not report data versions.
     foreign: Recent,
-    /// Has the digest of the downstream URL while that is known to report data versions.
+    /// Contains the digest of the downstream URL while the downstream is known to report data versions.
     native: Recent,
 }
 
@@ -183,7 +184,7 @@ impl Proxy {
             Some(Err(error)) if is_too_large(&error) => return Err(EvaluateError::Query(error).into()),
             _ => None,
         };
-        // The downstream may know more than PromQL.
+        // If the query does not parse here, use the span of its steps: the downstream may support a larger language.
         let of_steps = match times {
             Times::Range { start, end, .. } => end.saturating_sub(start),
             Times::Instant(_) => 0,
@@ -191,7 +192,7 @@ impl Proxy {
         Ok(api_request.limits.check_span(span_ms.unwrap_or(of_steps))?)
     }
 
-    /// The send timeout frees the slot of a client or a downstream that stalls.
+    /// Wraps `body` so that it holds `permit` until it is sent. The send timeout frees the slot if either side stalls.
     fn holding(&self, permit: Permit, body: Body) -> Body {
         stream::body_within(&self.env, self.settings.send_timeout, async move |pieces| {
             let (_permit, mut chunks) = (permit, body.into_data_stream());
@@ -219,7 +220,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
         headers: proxy.forwarded(&parts.headers, false),
         body: body.clone(),
     };
-    // An address that is too long for the HTTP library travels as a form.
+    // Send a query string that is too long for the HTTP library as a form body.
     if let Some(WholeQuery(query)) = parts.extensions.get() {
         outgoing = Outgoing::form(Method::POST, &path, query.to_string(), outgoing.headers);
     }

@@ -80,7 +80,7 @@ async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Res
     Ok(ApiResponse::of(&explain::explanation(request.first("query"), &reads)).warned(warnings))
 }
 
-/// `query_versions`: what a frontend in another process validates its cache with.
+/// Handles `query_versions`: returns the data versions by which a frontend in another process validates its cache.
 pub(super) async fn versions(
     State(querier): State<Arc<Querier>>,
     request: ApiRequest,
@@ -105,7 +105,8 @@ pub(super) async fn versions(
     }))
 }
 
-/// The cells for which a frontend in another process wants to know the versions that the evaluation has read.
+/// Parses the `cells` parameter, `FIRST,WIDTH,COUNT`, into consecutive ranges of steps. A separate query frontend sends
+/// it to learn which data version the evaluation read for each range that it caches.
 fn cells_of(request: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError> {
     let Times::Range { step_ms, .. } = times else {
         return Ok(Vec::new());
@@ -297,7 +298,7 @@ fn truncate(value: &mut Value, limit: usize) -> bool {
     true
 }
 
-/// Leaves the object open for more members.
+/// Writes the `stats` member, and leaves its object open for more members.
 fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Timings) {
     let total = spent.queued + spent.prepared + spent.evaluated;
     let timings = [

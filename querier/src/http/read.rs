@@ -42,7 +42,7 @@ use storage::chunk::{ENCODING_FLOAT_HISTOGRAM, ENCODING_XOR, encode_samples};
 /// The maximum compressed size of a request, which holds only matchers and times.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// No snappy body expands more.
+/// The highest possible decompression ratio of snappy.
 const SNAPPY_RATIO_MAX: usize = 22;
 
 /// Memory for each byte of a message while it is decoded. An empty matcher has two bytes on the wire.

@@ -143,7 +143,7 @@ impl Steps {
             }
             let start = json.out.len();
             match self.0.get(index) {
-                // A copy of fixed size needs no call.
+                // Copy the whole array and then truncate: a fixed-size copy avoids a call to `memcpy`.
                 Some((step, text, len)) if *step == at => {
                     json.out.extend_from_slice(text);
                     json.out.truncate(start + usize::from(*len));
@@ -244,7 +244,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn series_with_different_steps_keep_their_own(all in proptest::collection::vec(proptest::collection::btree_set(0..14_usize, 1..9), 1..6)) {
+        fn series_with_different_steps_are_written_with_their_own_timestamps(all in proptest::collection::vec(proptest::collection::btree_set(0..14_usize, 1..9), 1..6)) {
             let time = |index: &usize| [i64::MIN, -1500].get(*index).copied().unwrap_or(*index as i64 * 250);
             let series = |steps: &std::collections::BTreeSet<usize>| MatrixSeries {
                 labels: labels("1"),

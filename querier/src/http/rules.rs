@@ -108,7 +108,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiReque
         request.all(parameter).next().is_none() || request.all(parameter).any(|wanted| wanted == name)
     };
     let is_wanted = |rule: &RuleStatus| {
-        // Templates have no value to match.
+        // Treat label values that are templates as empty.
         let value = |name: &str| {
             rule.labels
                 .get(name)

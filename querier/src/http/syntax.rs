@@ -34,7 +34,8 @@ pub(super) async fn parse_query(
     Ok(response)
 }
 
-/// The query of the request, printed on a thread that may block, and the charge for that.
+/// Parses the query parameter and formats it with `print` on a blocking thread. Returns the text and its memory
+/// reservation.
 async fn printed(
     querier: &Querier,
     request: &ApiRequest,

@@ -55,7 +55,7 @@ async fn fetch_of(
     Ok(list)
 }
 
-/// The Targets API does not carry the pool of a dropped target; its job is the closest.
+/// Returns a target's scrape pool. The Targets API omits it for dropped targets, so their `job` label is used.
 fn pool(target: &Target) -> &str {
     match &target.scrape {
         Some(scrape) => &scrape.pool,

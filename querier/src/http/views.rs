@@ -13,7 +13,7 @@ use axum::extract::State;
 use serde_json::{Value, json};
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-/// Slow queries in one response.
+/// The maximum number of slow queries in one response.
 const SLOW_LISTED_MAX: usize = 500;
 
 /// The endpoints and the other ring members by component, in the format of Thanos.

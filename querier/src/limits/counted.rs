@@ -35,7 +35,7 @@ struct Tally {
     measure: Measure,
     max: u64,
     limits: Limits,
-    /// The total, and the most that each selection has had. One that is retried therefore counts once.
+    /// The total, and the highest count of each selection, so that a retried selection counts once.
     counts: Mutex<(u64, HashMap<u128, u64>)>,
 }
 
@@ -87,7 +87,7 @@ impl Counted {
             tally: self.tally.clone(),
             selection: key_of((&request.matchers, request.range, repeat)),
             count: 0,
-            // A limit includes one series that only shows whether there are more.
+            // The request's limit includes one extra series that only detects truncation. Do not count it.
             count_max: match self.tally.measure {
                 Measure::Series => (request.limit as u64).wrapping_sub(1),
                 Measure::Bytes => u64::MAX,
@@ -111,7 +111,7 @@ impl Select for Counted {
         Box::pin(async move { Ok(self.set(self.inner.select(request.clone()).await?, &request)) })
     }
 
-    /// Series that are aggregated elsewhere would not be counted, so none are.
+    /// Disables push-down, because series that are aggregated in other processes would not be counted.
     fn select_distributed<'a>(
         &'a self,
         request: &'a SelectRequest,

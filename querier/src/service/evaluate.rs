@@ -33,7 +33,7 @@ use std::{
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, trace_span};
 
-/// How much of a query its span holds.
+/// The maximum length of the query text that is recorded in a trace span.
 const TRACED_BYTES_MAX: usize = 2048;
 
 /// How long after its deadline an evaluation may take to stop, before the client gets a timeout without waiting for it.

@@ -130,7 +130,7 @@ async fn each_admin_operation_reaches_the_handler_with_its_arguments() {
 }
 
 #[tokio::test]
-async fn a_deletion_ignores_only_what_cannot_have_been_meant_to_restrict_it() {
+async fn deletion_rejects_unknown_parameters_that_look_restrictive_and_warns_of_others() {
     let fake = Arc::new(FakeAdmin::default());
     let api = api(&fake);
     let (uri, json) = (

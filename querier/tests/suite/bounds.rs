@@ -129,7 +129,7 @@ async fn invalid_query_parameters_give_prometheus_error_texts() {
 }
 
 #[tokio::test]
-async fn too_many_samples_are_refused() {
+async fn query_over_the_sample_limit_fails_with_422() {
     let settings = QuerierSettings {
         samples_max: 10,
         ..QuerierSettings::default()
@@ -386,7 +386,7 @@ fn many_series() -> Memory {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn labels_of_many_series_are_streamed() {
+async fn large_series_response_is_complete_sorted_and_respects_limit() {
     let api = Api::new(many_series());
     let reply = api.get("/api/v1/series?match[]=many").await;
     assert!(reply.body.len() > 1 << 20, "{}", reply.body.len());

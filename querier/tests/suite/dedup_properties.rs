@@ -137,7 +137,7 @@ proptest! {
     })]
 
     #[test]
-    fn no_reset_appears_that_no_replica_saw(
+    fn deduplication_adds_no_counter_resets(
         mut replicas in prop_oneof![replicas(i64::MAX), replicas(900)],
         base in select(vec![0.0, 0.0, 5000.0]),
         raised in 0..2_usize,
@@ -155,7 +155,7 @@ proptest! {
     }
 
     #[test]
-    fn a_point_does_not_depend_on_the_range(replicas in replicas(900), steps in prop::collection::vec(0..END / 13, 3)) {
+    fn deduplicated_points_do_not_depend_on_the_query_range(replicas in replicas(900), steps in prop::collection::vec(0..END / 13, 3)) {
         run(async {
             let api = serve(&replicas);
             for query in QUERIES.into_iter().chain(["absent_over_time(c[20s])", "rate(c[2m:10s])"]) {
@@ -170,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn replicas_yield_a_point_wherever_one_alone_does(replicas in replicas(900)) {
+    fn deduplicated_result_has_a_point_wherever_any_replica_has_one(replicas in replicas(900)) {
         run(async {
             let api = serve(&replicas);
             for query in QUERIES {
@@ -188,7 +188,7 @@ fn scrapes(seconds: impl Iterator<Item = i64>, value: impl Fn(i64) -> f64) -> Hi
 }
 
 #[tokio::test]
-async fn a_slow_scrape_that_fills_a_gap_is_no_reset() {
+async fn filling_a_gap_with_a_slow_scrape_does_not_cause_a_counter_reset() {
     let a = scrapes((0..900).step_by(15), |at| {
         if at == 600 { STALE_NAN } else { 1e6 + at as f64 }
     });
@@ -207,7 +207,7 @@ async fn a_slow_scrape_that_fills_a_gap_is_no_reset() {
 }
 
 #[tokio::test]
-async fn counters_with_different_bases_keep_their_rate_through_a_handover() {
+async fn rate_stays_correct_when_switching_between_replicas_with_different_counter_values() {
     for (base, overlap) in [(9000.0, 60), (11_000.0, 60), (0.0, 0)] {
         let a = scrapes((0..900 + overlap).step_by(15), |at| 10_000.0 + at as f64);
         let b = scrapes((907..END).step_by(15), |at| base + at as f64);
@@ -221,7 +221,7 @@ async fn counters_with_different_bases_keep_their_rate_through_a_handover() {
 }
 
 #[tokio::test]
-async fn a_longer_scrape_interval_is_no_gap() {
+async fn longer_scrape_interval_is_not_filled_from_the_other_replica() {
     let a = scrapes((5..1200).step_by(15).chain((1205..3000).step_by(60)), |_| 1.0);
     let b = scrapes((12..1200).step_by(15).chain((1235..3000).step_by(60)), |_| 1.0);
     let api = serve(&[a, b]);

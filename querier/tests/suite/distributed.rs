@@ -1,4 +1,5 @@
-//! Distributed and divided reads, between real servers on loopback whose data and faults the tests choose.
+//! Tests push-down and reads whose blocks are divided among processes, using real servers on loopback with injected
+//! faults.
 
 mod cluster;
 
@@ -74,7 +75,7 @@ async fn check(cluster: &Cluster, text: &str, reading: &ReadOptions) -> QueryRes
     let expected = cluster.evaluate(&engine, &graph(text), reading, false).await.unwrap();
     cluster.set_block_reads(reads);
     assert_eq!(format!("{:?}", found.value), format!("{:?}", expected.value), "{text}");
-    // The HTTP API sorts them.
+    // Compare infos as sets; the HTTP API sorts them anyway.
     let infos = |result: &QueryResult| std::collections::BTreeSet::from_iter(result.infos.clone());
     assert_eq!(infos(&found), infos(&expected), "{text}");
     let counts = |result: &QueryResult| (result.stats.series, result.stats.total_queryable_samples);
@@ -91,7 +92,7 @@ fn last_value(result: &QueryResult) -> f64 {
 }
 
 #[tokio::test]
-async fn equal_replicas_send_each_series_once_or_not_at_all() {
+async fn identical_copies_of_a_series_are_sent_or_aggregated_only_once() {
     let cluster = Cluster::start((0..3).map(|_| Node::member(counters(200, 0..11))).collect()).await;
     check(&cluster, "m_total", &plain()).await;
     assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (200, 0));
@@ -101,7 +102,7 @@ async fn equal_replicas_send_each_series_once_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn an_aggregation_holds_a_bounded_number_of_series() {
+async fn count_succeeds_on_more_series_than_fit_in_memory_but_quantile_fails() {
     // More than a page, on members that overlap in part. Together the series take several times the limit.
     let all = counters(70_000, 10..11);
     let part = |skip: usize| Node::member(all.iter().skip(skip).take(60_000).cloned().collect());
@@ -128,7 +129,7 @@ async fn an_aggregation_holds_a_bounded_number_of_series() {
 }
 
 #[tokio::test]
-async fn series_of_several_metrics_are_not_aggregated_in_parts() {
+async fn duplicate_labelset_error_is_detected_across_members() {
     let gauge = |kind| {
         series(
             &[("__name__", "m"), ("__type__", kind)],
@@ -167,7 +168,7 @@ fn with_bucket() -> Vec<Node> {
 const TOTAL: &str = "sum(sum_over_time(m_total[1h]))";
 
 #[tokio::test]
-async fn each_block_is_read_once() {
+async fn block_available_from_several_processes_is_read_once() {
     let cluster = Cluster::start(with_bucket()).await;
     let once = ["0a", "0b", "1a", "1b", "2a", "2b", "3a", "3b"];
     assert_eq!(last_value(&check(&cluster, TOTAL, &plain()).await), 40.0 * 55.0);
@@ -178,7 +179,7 @@ async fn each_block_is_read_once() {
 }
 
 #[tokio::test]
-async fn any_one_process_may_fail_at_any_point() {
+async fn result_is_complete_when_any_one_process_fails_at_any_stage() {
     let mut fallbacks = 0;
     for fault in [Fault::Down, Fault::MissesBlocks, Fault::FailsMidway, Fault::FailsFetch] {
         for faulty in 0..4 {
@@ -202,7 +203,7 @@ async fn any_one_process_may_fail_at_any_point() {
 }
 
 #[tokio::test]
-async fn a_gateway_is_replaced_only_by_one_with_the_same_blocks() {
+async fn failed_gateway_causes_a_warning_unless_another_serves_the_same_blocks() {
     let bucket = [("a".to_owned(), 0, counters(5, 0..2))];
     let (other, same) = (Node::store(&[]), Node::store(&bucket));
     other.view.store(2, Ordering::Relaxed);
@@ -303,7 +304,7 @@ async fn rankings_and_label_and_histogram_functions_are_pushed_down() {
 }
 
 #[tokio::test]
-async fn series_that_belong_together_may_be_on_different_members() {
+async fn histogram_buckets_and_label_collisions_spread_over_members_are_handled_correctly() {
     let all = buckets();
     // One member has the last histograms whole, and the first ones are spread over all.
     let part = |member: usize| {
@@ -373,7 +374,7 @@ async fn a_series_lookup_sends_each_series_once() {
 }
 
 #[tokio::test]
-async fn a_block_that_only_one_member_has_uploaded_changes_no_vote() {
+async fn block_seen_by_several_processes_counts_as_one_copy_when_values_conflict() {
     let data = |value: f64| vec![series(&[("__name__", "m")], [(10, value)])];
     let bucket = [("a".to_owned(), 0, data(3.0))];
     let nodes = vec![
@@ -387,7 +388,8 @@ async fn a_block_that_only_one_member_has_uploaded_changes_no_vote() {
     assert_eq!(last_value(&check(&cluster, "m", &plain()).await), 1.0);
 }
 
-/// What one process holds of twelve series, three HA pairs in two groups: nothing, the usual samples, or others.
+/// Generates one process's data for twelve series (two groups of three HA pairs). Each series is absent, has the usual
+/// samples, or has random ones.
 fn holdings() -> impl Strategy<Value = Data> {
     let odd = proptest::collection::btree_map(0i64..11, 0u8..3, 1..11);
     let one = prop_oneof![1 => Just(None), 5 => Just(Some(None)), 1 => odd.prop_map(|odd| Some(Some(odd)))];
@@ -417,7 +419,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn holes_and_conflicts_give_the_result_of_reading_everything(
+    fn distributed_result_equals_plain_read_despite_missing_and_conflicting_samples(
         members in proptest::collection::vec(holdings(), 1..5),
         bucket in proptest::option::of(holdings()),
         is_member: bool,
@@ -478,7 +480,7 @@ impl Target for Ring {
 }
 
 #[test]
-fn the_language_scripts_pass_through_push_down() {
+fn promql_test_scripts_pass_with_push_down() {
     let runtime = runtime();
     let cluster = runtime.block_on(Cluster::start((0..4).map(|_| Node::member(Vec::new())).collect()));
     let mut ring = Ring {

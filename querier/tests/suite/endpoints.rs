@@ -255,7 +255,7 @@ async fn exemplars_and_metadata_are_served_over_grpc() {
 }
 
 #[tokio::test]
-async fn rules_and_targets_of_a_program_that_replaced_narthex_are_refused() {
+async fn rules_and_targets_fail_after_another_program_takes_over_a_narthex_address() {
     use proto::thanos::inventory::{Inventory as _, TargetState};
     let replaced = Arc::new(AtomicUsize::new(0));
     let is_replaced = replaced.clone();
@@ -338,7 +338,7 @@ async fn a_lookup_by_block_is_refused_once_narthex_has_replaced_thanos() {
 }
 
 #[tokio::test]
-async fn the_first_read_of_a_thanos_querier_takes_no_series_label_for_the_tenant() {
+async fn first_read_from_a_thanos_querier_does_not_mistake_a_series_label_for_the_tenant() {
     let field = |number: u8, bytes: &[u8]| [&[number * 8 + 2, bytes.len() as u8], bytes].concat();
     let label = |name: &str, value: &str| field(1, &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat());
     let receiver = [label("replica", "0"), label("tenant_id", "b")].concat();

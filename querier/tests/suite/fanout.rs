@@ -125,7 +125,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_union_has_every_timestamp_once(
+    fn merged_samples_have_every_timestamp_once(
         parts in prop::collection::vec(buffer(), 1..5),
         copies in 0..3_usize,
         (min, max) in (-30..80_i64, -30..80_i64),

@@ -240,7 +240,7 @@ fn the_promql_scripts_pass_through_both_frontends() {
 }
 
 #[tokio::test]
-async fn random_windows_over_a_warm_cache_equal_one_evaluation() {
+async fn random_range_queries_on_a_warm_cache_equal_uncached_results() {
     let queries = [
         "m_total",
         "topk(1, m_total)",
@@ -272,7 +272,7 @@ async fn random_windows_over_a_warm_cache_equal_one_evaluation() {
 }
 
 #[tokio::test]
-async fn a_refresh_reads_only_the_new_steps_also_with_an_info() {
+async fn shifted_query_reuses_cached_steps_even_with_info_annotations() {
     for query in ["m_total", "rate(m[5m])"] {
         let samples = Vec::from_iter((0..600).map(|n| (START + n * 60_000, n as f64)));
         let memory = memory(1.0).floats(&[("__name__", "m")], &samples);
@@ -288,7 +288,7 @@ async fn a_refresh_reads_only_the_new_steps_also_with_an_info() {
 }
 
 #[tokio::test]
-async fn versions_tenants_and_parameters_are_part_of_the_key() {
+async fn cached_results_are_not_shared_across_data_versions_tenants_or_parameters() {
     let data = Data::new(memory(1.0));
     for front in Front::both(&data, QuerierSettings::default(), 3600) {
         data.replace(Arc::new(memory(1.0)));
@@ -388,7 +388,7 @@ async fn a_running_query_is_listed_and_canceled_only_for_its_tenant() {
 }
 
 #[tokio::test]
-async fn a_foreign_downstream_is_retried_and_cached_within_the_bound() {
+async fn downstream_without_data_versions_is_retried_and_cached_until_the_ttl() {
     let (data, failures) = (Data::new(memory(1.0)), Arc::new(AtomicUsize::new(2)));
     let (inner, left) = (
         Api::with(data.clone(), QuerierSettings::default()).router,
@@ -476,7 +476,7 @@ async fn a_cached_result_needs_the_same_headers_and_recently_accepted_credential
 }
 
 #[tokio::test]
-async fn behind_a_load_balancer_a_result_is_stored_under_the_versions_that_it_read() {
+async fn stale_result_from_a_lagging_querier_is_not_cached_as_current() {
     let (lagging, current) = (Data::new(memory(1.0)), Data::new(memory(1.0)));
     current.replace(Arc::new(memory(2.0)));
     let routers = [&lagging, &current].map(|data| Front::embedded(data, QuerierSettings::default(), 3600).api.router);
@@ -506,7 +506,7 @@ async fn behind_a_load_balancer_a_result_is_stored_under_the_versions_that_it_re
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_result_that_raced_with_a_change_is_not_stored() {
+async fn result_is_not_cached_if_data_changed_during_evaluation() {
     let slow = Memory {
         delay: Duration::from_millis(200),
         ..memory(1.0)
@@ -536,7 +536,7 @@ async fn a_label_name_cannot_change_the_downstream_route() {
 }
 
 #[tokio::test]
-async fn several_tenants_are_told_apart_by_a_label() {
+async fn multi_tenant_query_labels_series_with_tenant_id() {
     let front = Front::embedded(&Data::new(memory(1.0)), QuerierSettings::default(), 3600);
     let tenants = &[("x-scope-orgid", "b|empty|a|b")];
     let uri = hours("count by (__tenant_id__) (m_total{__tenant_id__!='b'})", 1, 1);

@@ -40,8 +40,8 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Answers on downsampled data that differ on purpose: prefixes of their names, how far they may be from our answer on
-/// raw data where the two are comparable, and why.
+/// Recorded queries on downsampled data whose results deliberately differ from Thanos's. Each entry has the name
+/// prefixes, the tolerated deviation from our result on raw data (if comparable), and the reason.
 const KNOWN_DOWNSAMPLED_DIFFERENCES: &[(&[&str], Option<f64>, &str)] = &[
     (
         &[

@@ -156,7 +156,7 @@ fn range(query: &str, seconds: i64) -> String {
 }
 
 #[tokio::test]
-async fn the_range_limit_covers_the_whole_query_and_its_selectors() {
+async fn range_limit_counts_query_span_selector_ranges_and_lookback() {
     for process in Process::both(ten_minutes(), QuerierSettings::default()) {
         process.book.0.lock().range_max = Some(Duration::from_secs(300));
         let labels = |seconds| format!("/api/v1/labels?{}", last_seconds(seconds));
@@ -186,8 +186,8 @@ async fn the_range_limit_covers_the_whole_query_and_its_selectors() {
 }
 
 #[tokio::test]
-async fn series_and_bytes_count_for_the_whole_query() {
-    // No part of a minute selects both.
+async fn series_and_byte_limits_apply_to_the_whole_query_not_its_parts() {
+    // The series are far enough apart that no one-minute part of a split query selects both.
     let memory = Memory::new()
         .floats(&[("__name__", "up"), ("pod", "a")], &[(NOW - 900_000, 1.0)])
         .floats(&[("__name__", "up"), ("pod", "b")], &[(NOW, 1.0)]);
@@ -240,7 +240,7 @@ async fn blocked_queries_are_refused_with_their_reason() {
 }
 
 #[tokio::test]
-async fn the_timeout_of_a_tenant_is_named() {
+async fn tenant_timeout_error_names_the_limit() {
     let slow = Memory {
         delay: Duration::from_millis(100),
         ..ten_minutes()
@@ -271,7 +271,7 @@ async fn a_split_query_succeeds_where_only_one_part_fits_at_a_time() {
 }
 
 #[tokio::test]
-async fn large_reads_are_refused_first_and_return_their_memory() {
+async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memory_is_released() {
     let pods = (0..100).fold(Memory::new(), |memory, pod| {
         memory.floats(
             &[("__name__", "busy"), ("pod", &pod.to_string())],
@@ -337,7 +337,7 @@ async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
 }
 
 #[tokio::test]
-async fn long_labels_and_regular_expressions_are_bounded() {
+async fn queries_with_huge_labels_or_many_regexes_fail_with_422() {
     let long = "x".repeat(50_000);
     let info = Memory::new().floats(&[("__name__", "info"), ("z", &long)], &[(NOW, 1.0)]);
     let pods = (0..1000).fold(info, |memory, pod| {
@@ -372,7 +372,7 @@ async fn long_labels_and_regular_expressions_are_bounded() {
 }
 
 #[tokio::test]
-async fn buffered_and_streamed_selectors_are_merged() {
+async fn series_lookup_with_many_overlapping_selectors_returns_their_union() {
     let pods = (0..10).fold(Memory::new(), |memory, pod| {
         memory.floats(&[("__name__", "up"), ("pod", &pod.to_string())], &[(NOW, 1.0)])
     });
@@ -384,7 +384,7 @@ async fn buffered_and_streamed_selectors_are_merged() {
 }
 
 #[tokio::test]
-async fn operators_are_refused_before_they_multiply_series_by_steps() {
+async fn subqueries_too_large_for_memory_fail_before_allocating() {
     let pods = (0..2000).fold(Memory::new(), |memory, pod| {
         memory.floats(
             &[("__name__", "busy"), ("pod", &pod.to_string())],

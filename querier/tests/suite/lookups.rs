@@ -16,7 +16,7 @@ fn api() -> Api {
 // --- Grafana -----------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn grafana_label_names_for_the_editor() {
+async fn label_names_with_grafana_parameters_are_listed_by_get_and_post() {
     let form = format!(
         "start=1709250000&end=1709251200&limit=40000&match[]={}",
         encoded("{__name__!=\"\"}")
@@ -45,7 +45,7 @@ async fn grafana_label_names_are_truncated_by_limit() {
 }
 
 #[tokio::test]
-async fn grafana_metric_names() {
+async fn values_of_the_name_label_list_all_metric_names() {
     let reply = api()
         .get("/api/v1/label/__name__/values?start=1709250000&end=1709251200&limit=40000")
         .await;
@@ -53,7 +53,7 @@ async fn grafana_metric_names() {
 }
 
 #[tokio::test]
-async fn grafana_variable_with_an_escaped_utf8_label() {
+async fn label_values_accept_escaped_plain_and_percent_encoded_utf8_names() {
     let expected = json!(["5\"0\\0\n"]);
     assert_eq!(
         api().get("/api/v1/label/U__http_2e_status/values").await.data(),
@@ -64,7 +64,7 @@ async fn grafana_variable_with_an_escaped_utf8_label() {
 }
 
 #[tokio::test]
-async fn grafana_classic_variable_by_series() {
+async fn series_lookup_by_post_returns_matching_label_sets() {
     let form = format!("match[]={}&limit=40000&start=1709250000&end=1709251200", encoded("up"));
     let expected = concat!(
         r#"{"status":"success","data":[{"__name__":"up","instance":"a:1","job":"node"},"#,
@@ -85,7 +85,7 @@ async fn grafana_classic_variable_by_series() {
 }
 
 #[tokio::test]
-async fn grafana_metadata_at_start_and_for_one_metric() {
+async fn metadata_is_filtered_by_metric_and_cut_by_limits() {
     let expected = concat!(
         r#"{"status":"success","data":{"http_requests_total":[{"type":"counter","unit":"","help":"Requests"},"#,
         r#"{"type":"counter","unit":"","help":"Requests, differently"}],"#,
@@ -106,7 +106,7 @@ async fn grafana_metadata_at_start_and_for_one_metric() {
 }
 
 #[tokio::test]
-async fn grafana_exemplar_probe_with_milliseconds() {
+async fn exemplar_query_with_millisecond_times_returns_an_empty_list() {
     let form = format!("query=test&start={}&end={}", NOW - 3_600_000, NOW);
     api()
         .post("/api/v1/query_exemplars", &form)
@@ -115,7 +115,7 @@ async fn grafana_exemplar_probe_with_milliseconds() {
 }
 
 #[tokio::test]
-async fn grafana_exemplars_of_a_panel() {
+async fn exemplar_query_returns_exemplars_of_its_selectors_within_the_range() {
     let query = encoded("rate(http_requests_total{code=\"200\"}[5m]) > 0");
     let reply = api()
         .get(&format!(
@@ -199,7 +199,7 @@ async fn buildinfo_makes_grafana_detect_prometheus_not_mimir() {
 // --- pint, promtool, the Prometheus UI -------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn pint_reads_flags_and_config() {
+async fn status_routes_return_flags_and_config() {
     let reply = api().get("/api/v1/status/flags").await;
     reply.is(r#"{"status":"success","data":{"data.dir":"./data","http.address":"127.0.0.1:10902"}}"#);
     let config = api().get("/api/v1/status/config").await.data();
@@ -221,7 +221,7 @@ async fn promtool_extreme_time_bounds_are_accepted() {
 }
 
 #[tokio::test]
-async fn the_ui_reads_runtime_and_head_status() {
+async fn status_routes_return_runtime_info_and_head_statistics() {
     let info = api().get("/api/v1/status/runtimeinfo").await.data();
     assert_eq!(info["startTime"], "2024-02-29T23:59:00Z");
     assert_eq!(info["serverTime"], "2024-03-01T00:00:00Z");
@@ -372,7 +372,7 @@ async fn format_query_pretty_prints_or_reports_the_parse_error() {
 // --- Federation ----------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn prometheus_federates_the_newest_samples() {
+async fn federate_returns_the_newest_sample_of_each_series() {
     let all = encoded("{__name__=~\".+\"}");
     let reply = api().get(&format!("/federate?match[]={all}&match[]=up")).await;
     assert_eq!(reply.status, StatusCode::OK);

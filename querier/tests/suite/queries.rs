@@ -25,7 +25,7 @@ fn api() -> Api {
 // --- Grafana -----------------------------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn grafana_health_check() {
+async fn scalar_query_returns_the_same_body_by_get_and_post() {
     let expected = r#"{"status":"success","data":{"resultType":"scalar","result":[4,"2"]}}"#;
     api().post("/api/v1/query", "query=1%2B1&time=4").await.is(expected);
     api().get("/api/v1/query?query=1%2B1&time=4").await.is(expected);
@@ -66,7 +66,7 @@ async fn overlapping_range_queries_return_the_same_points() {
 }
 
 #[tokio::test]
-async fn grafana_instant_panel_with_stats() {
+async fn instant_query_includes_stats_only_when_requested() {
     let form = format!("query=up&time={SECOND}&stats=all&max_samples_processed_warning_threshold=1");
     let data = api().post("/api/v1/query", &form).await.data();
     assert_eq!(data["resultType"], "vector");
@@ -137,7 +137,7 @@ async fn per_step_stats_are_reported_when_enabled() {
 }
 
 #[tokio::test]
-async fn grafana_custom_parameters_in_the_url_of_a_post() {
+async fn post_uses_url_parameters_but_form_values_take_precedence() {
     let reply = api()
         .post(
             "/api/v1/query?lookback_delta=1s&time=1709250907",
@@ -156,7 +156,7 @@ async fn grafana_custom_parameters_in_the_url_of_a_post() {
 }
 
 #[tokio::test]
-async fn special_values_and_empty_results_keep_their_shape() {
+async fn nan_inf_strings_and_empty_results_use_the_prometheus_json_format() {
     let data = api()
         .get(&format!("/api/v1/query?query=odd&time={SECOND}"))
         .await
@@ -182,7 +182,7 @@ async fn special_values_and_empty_results_keep_their_shape() {
 }
 
 #[tokio::test]
-async fn native_histograms_have_their_buckets() {
+async fn native_histogram_results_include_their_buckets() {
     let histogram = Histogram {
         count: 3.0,
         sum: 2.5,
@@ -216,7 +216,7 @@ async fn native_histograms_have_their_buckets() {
 // --- promtool, vmalert, autoscalers ------------------------------------------------------------------------------
 
 #[tokio::test]
-async fn promtool_instant_and_range() {
+async fn instant_and_range_queries_by_form_post_return_all_series() {
     let form = format!("query=up&time={SECOND}&timeout=120s");
     assert_eq!(
         api().post("/api/v1/query", &form).await.data()["result"]
@@ -244,7 +244,7 @@ async fn vmalert_post_with_an_empty_json_body_is_accepted() {
 }
 
 #[tokio::test]
-async fn vmalert_restores_its_state() {
+async fn post_with_json_content_type_and_empty_body_uses_url_parameters() {
     let query = encoded("last_over_time(ALERTS_FOR_STATE{alertname=\"x\",alertgroup=\"g\"}[3600s])");
     let uri = format!("/api/v1/query?query={query}&time={SECOND}");
     assert_eq!(

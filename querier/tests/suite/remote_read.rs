@@ -114,7 +114,7 @@ fn label<'a>(frame: &'a FramedSeries, name: &str) -> &'a str {
 // --- Both response types ---
 
 #[tokio::test(flavor = "multi_thread")]
-async fn samples_come_in_one_message_with_a_result_for_each_query() {
+async fn samples_response_is_one_message_with_a_result_per_query() {
     let api = Api::new(world());
     let queries = vec![
         query("up", NOW - 60_000, NOW),
@@ -142,7 +142,7 @@ async fn samples_come_in_one_message_with_a_result_for_each_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chunks_come_in_frames_sorted_by_labels() {
+async fn streamed_response_has_chunk_frames_sorted_by_labels() {
     let api = Api::new(world());
     let queries = vec![query("latency", 0, NOW), query("up", NOW - 60_000, NOW)];
     let reply = post(&api, URI, request(&[1, 0], queries)).await;
@@ -184,7 +184,7 @@ async fn long_series_spans_several_frames() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hints_narrow_the_time() {
+async fn read_hints_narrow_the_time_range() {
     let api = Api::new(world());
     let mut narrowed = query("up", 0, NOW);
     narrowed.hints = Some(Hints {

@@ -98,7 +98,7 @@ fn gap_is_filled_from_the_other_replica() {
 }
 
 #[test]
-fn a_single_missed_scrape_is_filled_too() {
+fn single_missed_scrape_is_filled_from_the_other_replica() {
     let first = scraped(1.0, 0, (0..20).chain(21..40));
     let second = scraped(2.0, 7_000, 0..40);
     let joined = read(&[first, second], TimeRange::new(0, 2_000_000));

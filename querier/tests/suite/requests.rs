@@ -62,7 +62,7 @@ async fn invalid_lookup_parameters_give_prometheus_error_texts() {
 }
 
 #[tokio::test]
-async fn form_and_url_are_read_together() {
+async fn parameters_from_form_and_url_are_combined() {
     let reply = api()
         .post("/api/v1/series?match[]=old", "match[]=up&end=9999999999")
         .await;

@@ -73,7 +73,7 @@ async fn response_is_result_lines_followed_by_a_status_line() {
 }
 
 #[tokio::test]
-async fn metrics_labels_and_values_are_searched() {
+async fn search_finds_matching_metric_names_label_names_and_values() {
     let cases: [(&str, &[&str]); 9] = [
         ("metric_names?search[]=total", &["http_requests_total"]),
         ("metric_names?search[]=UP", &[]),

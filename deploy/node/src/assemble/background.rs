@@ -53,8 +53,8 @@ pub(super) fn follow_readiness(is_ready: IsReady, env: &Env, stop: CancellationT
     ready
 }
 
-/// Follows `started`, but is false while a receiver has a reason not to be ready. Then, and whenever it lacks a write
-/// quorum, it closes its senders' connections.
+/// Returns a readiness channel that mirrors `started`, but is false while the receiver reports a reason not to be
+/// ready. In that state, and whenever it lacks a write quorum, the receiver closes its senders' connections.
 pub(super) fn follow_writes(
     mut started: watch::Receiver<bool>,
     writes: Option<(Arc<Membership>, Arc<Receiver>)>,

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use tokio::{net::TcpListener, runtime::Handle};
 use tokio_util::sync::CancellationToken;
 
-/// With Cap'n Proto, Thanos ignores the port of a hashring's address and whether gRPC has TLS. Narthex sends by gRPC, so
-/// it assumes that peers use its own port.
+/// Adapts `security` for dialling Thanos peers that replicate with Cap'n Proto.
+///
+/// In that mode Thanos ignores the port of a hashring address and whether gRPC has TLS. Narthex sends by gRPC, so it
+/// assumes that the peers listen on the same gRPC port as this node.
 pub(super) fn adapt_dialling(security: Security, settings: &CapnprotoSettings, grpc_port: u16) -> Security {
     if !settings.cluster_capnproto_peers {
         return security;
@@ -29,7 +31,8 @@ pub(super) fn adapt_dialling(security: Security, settings: &CapnprotoSettings, g
 }
 
 impl Assembly {
-    /// Accepts copies from Thanos receivers until `stop`. Call it inside the runtime.
+    /// Accepts replicated writes from Thanos receivers until `stop` is cancelled. Must be called inside the Tokio
+    /// runtime.
     pub(crate) fn serve_capnproto(
         &self,
         listener: TcpListener,

@@ -24,7 +24,7 @@ use storage::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// An embedded compactor waits this long at most before its first pass, which leaves the disk to the WAL replay.
+/// The longest delay before an embedded compactor's first pass. The delay keeps the disk free for the WAL replay.
 const START_DELAY: Duration = Duration::from_secs(60);
 
 /// The settings of the embedded compactor; `None` if the process runs none.
@@ -135,7 +135,7 @@ pub fn assemble_compactor(
     Ok((front, web))
 }
 
-/// The first page, the probes and the metrics of a process that is ready as soon as it listens.
+/// Returns the routes for `/`, the health probes and `/metrics` of a process that is ready as soon as it listens.
 pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Router {
     let metrics = async move || {
         let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_target_leaves_the_prefix() {
+    fn target_is_appended_to_the_base_path_unless_it_would_escape_it() {
         let base = Url::parse("http://host/t/acme/").unwrap();
         let joined = |target: &str| below(&base, &target.parse().unwrap()).map(String::from);
         assert_eq!(

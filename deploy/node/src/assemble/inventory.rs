@@ -16,7 +16,8 @@ use rules::ruler::Ruler;
 use std::sync::{Arc, Weak};
 
 impl Build<'_> {
-    /// The processes whose rules and targets the HTTP API shows. A member's ruler reports its own ring.
+    /// Returns the source of the rules and targets that the HTTP API lists: the endpoints and, in the `query` role, the
+    /// ring members. On a ring member, the ruler itself reports the rules of the ring.
     pub(super) fn fleet(&self, reading: &ReadPath) -> Arc<dyn Inventory> {
         let ring = (self.role == Role::Query).then(|| reading.members.clone());
         Arc::new(FleetInventory(
@@ -24,7 +25,8 @@ impl Build<'_> {
         ))
     }
 
-    /// What other queriers get. As with series, only a querier passes on what its endpoints report.
+    /// Returns the rules and targets served to other queriers: those of the local ruler if there is one, otherwise
+    /// those that the endpoints report.
     pub(super) fn served_inventory(
         &self,
         local: &Local,
@@ -46,7 +48,7 @@ impl Build<'_> {
 struct OwnRules {
     ruler: Arc<Ruler>,
     external: Labels,
-    /// Whether they replace a rule's label of the same name, as in Thanos's ruler.
+    /// Whether the `external` labels replace a rule's label of the same name, as in Thanos's ruler.
     overrides: bool,
     head: Weak<Ingester>,
 }

@@ -1,4 +1,4 @@
-//! The external labels of this process, and how they fit those of ring members and Thanos.
+//! The external labels of this process: which ones queries see, and a check that the ring members agree on them.
 
 use crate::settings::{ServerSettings, Settings};
 use anyhow::Context;
@@ -58,13 +58,14 @@ impl SelectTenants for Head {
     }
 }
 
-/// Series as a Thanos querier gets them. Thanos components show the tenant label, and copies merge only if ours do too.
+/// Presents series to a Thanos querier. It can add the tenant label, because Thanos components expose that label and
+/// replicas are merged only if their labels are equal.
 pub(super) struct ThanosView {
     pub(super) inner: Arc<dyn SelectTenants>,
-    /// `None` shows the label while one of `members` is a Thanos receiver.
+    /// Whether to add the tenant label. With `None`, it is added while one of `members` is a Thanos receiver.
     pub(super) show_tenant: Option<bool>,
     pub(super) members: Arc<EndpointSet>,
-    /// Callers that ask as this tenant see all tenants.
+    /// Requests made as this tenant read the series of all tenants.
     pub(super) sees_all: Option<Tenant>,
     /// Lists the tenants if `inner` reads from other processes.
     pub(super) cluster: Option<Arc<Cluster>>,

@@ -110,9 +110,10 @@ impl Build<'_> {
                     let mut own = [tenant, &default]
                         .map(|tenant| head.labels_among_all(tenant))
                         .into_iter();
-                    // A block needs a label, so a ruler without any uploads its blocks with the tenant's.
+                    // A block needs an external label, so a ruler without any uploads its blocks with the tenant label.
                     let unlabelled = Labels::empty().with(model::external::TENANT_LABEL, default.as_str());
-                    // The embedded bucket stands for Thanos's local blocks, which get the current labels.
+                    // Blocks in the embedded bucket are treated like Thanos's local blocks: they get the current
+                    // labels.
                     own.find(|own| is_embedded || own == stored || (own.is_empty() && *stored == unlabelled))
                 });
                 ingester

@@ -34,7 +34,7 @@ pub(super) struct ReadPath {
     pub(super) fanout: Arc<Fanout>,
     /// The labels of `--compat.selector-label`.
     pub(super) selector: Labels,
-    /// The fan-out behind those labels.
+    /// The fan-out with the `selector` labels applied.
     pub(super) selected: Arc<dyn SelectTenants>,
     pub(super) scans: Arc<Scans>,
     /// The memory for reads, over HTTP and gRPC.
@@ -43,7 +43,7 @@ pub(super) struct ReadPath {
     pub(super) endpoints: Arc<EndpointSet>,
     /// The ring members.
     pub(super) members: Arc<EndpointSet>,
-    /// This process and both sets, for cluster-wide views.
+    /// Sends requests to this process, `endpoints` and `members`, for cluster-wide status pages.
     pub(super) cluster: Arc<Cluster>,
     frontend: FrontendSettings,
 }

@@ -27,7 +27,7 @@ use tower::ServiceExt as _;
 pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
     let router = front.router.clone();
     let forward = move |mut request: Request| {
-        // The inner router would append its own match to this one.
+        // Remove the outer router's matched path, or the inner router would append its own to it.
         request.extensions_mut().remove::<MatchedPath>();
         router.oneshot(request)
     };
@@ -47,7 +47,7 @@ pub(super) fn routes(receiver: &Arc<Receiver>, gateway: Option<&Arc<Pushgateway>
 }
 
 impl Build<'_> {
-    /// What the separate listener for writes serves, if there is one.
+    /// Returns the handlers, TLS and credentials of the separate write listener, or `None` if there is none.
     pub(super) fn write_front(
         &self,
         receiver: Option<&Arc<Receiver>>,
@@ -148,7 +148,7 @@ impl Build<'_> {
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 
-    /// Coordinates the totals of OTLP deltas with the ring, and returns the gRPC routes for that.
+    /// Sets up the ring-wide running totals that convert OTLP deltas to cumulative values. Returns their gRPC routes.
     pub(super) fn connect_deltas(&self, local: &Local, membership: &Arc<Membership>, receiver: &Receiver) -> Router {
         let Some(ingester) = local.ingester.clone() else {
             return Router::new();

@@ -29,10 +29,10 @@ use rules::{
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// By default, this many slow tenants delay no other.
+/// Evaluation slots beyond the default `--rule.concurrency`, so that this many slow tenants do not delay the others.
 const SPARE_SLOTS: usize = 64;
 
-/// What the ruler's settings refer to, loaded and validated.
+/// The rule files, endpoints and relabelling that the ruler's settings refer to, loaded and validated.
 struct Loaded {
     files: RuleFiles,
     alertmanagers: Vec<Endpoints>,
@@ -232,7 +232,7 @@ impl Build<'_> {
         };
         let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
         options.groups_dir = Some(settings.data_dir.join("rule-groups"));
-        // An explicit limit is never exceeded.
+        // Add spare slots only to the default concurrency, so that an explicit limit is never exceeded.
         if flags.rule_concurrency == CONCURRENCY_DEFAULT
             && !settings.given.iter().any(|flag| flag == "rule.concurrency")
         {

@@ -31,7 +31,8 @@ use storage::bucket::MeteredBucket;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Builds a sidecar. The future must be polled; it ends only if the set-up of Prometheus is unsafe.
+/// Builds a sidecar. The returned future must be polled; it ends, with an error, only if Prometheus is configured
+/// unsafely.
 pub(crate) fn assemble_sidecar(
     settings: &ServerSettings,
     addresses: Addresses,

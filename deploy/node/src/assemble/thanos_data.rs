@@ -20,7 +20,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// In the data directory: for each tenant, a file with the listing of what was imported.
+/// The subdirectory of the data directory that has one file per tenant, listing the files that were imported.
 const STATE_DIR: &str = "imported-from-thanos";
 
 /// Names that Narthex writes to, or clears, in its data directory.
@@ -38,14 +38,15 @@ const OWN_NAMES: [&str; 11] = [
     STATE_DIR,
 ];
 
-/// Narthex's own WAL has no such names. Copies of a directory may lack the empty `chunks_head`.
+/// Returns whether `dir` has a Prometheus or Thanos WAL: numbered segments, which Narthex's own WAL never has, or a
+/// `chunks_head` directory. The latter is not required because a copy of `dir` may omit it when it is empty.
 fn has_head(fs: &dyn Fs, dir: &Path) -> bool {
     let is_segment = |name: &str| name.trim_start_matches("checkpoint.").parse::<u64>().is_ok();
     let wal = fs.list(&dir.join("wal"));
     wal.is_ok_and(|wal| wal.iter().any(|entry| is_segment(&entry.name)) || fs.list(&dir.join("chunks_head")).is_ok())
 }
 
-/// Whether it has blocks as Prometheus writes them. Those of a bucket have external labels.
+/// Returns whether `dir` has local Prometheus blocks. Unlike the blocks of a bucket, these have no external labels.
 fn has_blocks(fs: &dyn Fs, dir: &Path) -> bool {
     let is_local = |name: &str| {
         let meta = fs.read(&dir.join(name).join(META_FILE)).ok();
@@ -92,7 +93,7 @@ impl Build<'_> {
         let mut found = Vec::from_iter(is_single.then(|| (self.default_tenant.clone(), root.clone())));
         for entry in entries {
             let (dir, tenant) = (root.join(&entry.name), Tenant::new(&entry.name));
-            // Thanos opens the directory that contains Narthex's as a tenant, after a rollback.
+            // Skip Narthex's own data directory: after a rollback, Thanos opens it as if it were a tenant's.
             if entry.name == "lost+found" || (own.starts_with(&dir) && (entry.name == "_narthex" || tenant.is_err())) {
                 continue;
             }
@@ -125,7 +126,7 @@ impl Build<'_> {
         let mut seen = BTreeSet::new();
         for (tenant, dir) in found {
             let _lock = lock_data_dir(fs, &dir, "Thanos")?;
-            // The default tenant can have both the directory itself and one in it.
+            // The default tenant can have two TSDBs, the root and a subdirectory. Each needs its own state file.
             let extension = if seen.insert(tenant.to_string()) {
                 "txt"
             } else {
@@ -155,7 +156,7 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// The blocks of Thanos's ruler have exactly its `--label` values.
+    /// Returns whether to import as a Thanos ruler, whose blocks have exactly the `--label` values and no tenant label.
     fn imports_as_ruler(&self) -> bool {
         self.settings.is_thanos() && self.settings.rules.is_separate_role && !self.settings.labels.is_empty()
     }
@@ -172,7 +173,7 @@ impl Build<'_> {
             fs.remove_dir(&work)?;
         }
         fs.create_dir(&work)?;
-        // What Thanos has uploaded is not in the embedded bucket.
+        // Skip uploaded blocks only with a configured bucket; the embedded bucket does not have what Thanos uploaded.
         let uploaded = match self.settings.objstore_config.is_some() || self.settings.objstore_config_file.is_some() {
             true => sidecar::shipper::uploaded_blocks(&self.env, &dir.join("thanos.shipper.json")),
             false => BTreeSet::new(),
@@ -185,7 +186,7 @@ impl Build<'_> {
         };
         let mut blocks = Vec::new();
         let (head, summary) = convert(&job, |block| {
-            // An upload leaves tombstones behind, so a block with deletions is rewritten.
+            // Tombstones are not uploaded, so a block with deletions is rewritten first.
             let (id, has_deletions) = (block.meta().ulid, !block.tombstones().is_empty());
             match (uploaded.contains(&id), has_deletions) {
                 (true, false) => return Err("Thanos has uploaded it".to_owned()),
@@ -220,7 +221,7 @@ impl Build<'_> {
     }
 }
 
-/// Changes whenever Thanos has written to the directory.
+/// Lists the names and sizes of the blocks and WAL files in `dir`. The text changes whenever Thanos writes there.
 fn listing(fs: &dyn Fs, dir: &Path) -> Result<String> {
     let blocks = fs
         .list(dir)?

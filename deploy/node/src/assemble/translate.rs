@@ -23,7 +23,7 @@ pub(super) fn adds_zeros(settings: &Settings) -> bool {
     enabled(settings, "created-timestamp-zero-ingestion")
 }
 
-/// If `_created` lines give start timestamps, whether they are still stored as series.
+/// Returns whether `_created` lines are also stored as series, or `None` if they are not used as start timestamps.
 pub(super) fn created_series(settings: &Settings) -> Option<bool> {
     let is_replaced = adds_zeros(settings) || enabled(settings, "st-storage");
     (is_replaced || uses_starts(settings)).then_some(!is_replaced)

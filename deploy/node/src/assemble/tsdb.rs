@@ -1,4 +1,4 @@
-//! Reads the data directory of a stopped Prometheus or Thanos, for both kinds of import.
+//! Reads the data directory of a stopped Prometheus or Thanos, for the import command and the import at start-up.
 
 use anyhow::bail;
 use model::{env::Fs, label::Labels, select::Chunk, time::Timestamp};

@@ -17,7 +17,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Tenants times ranges in one request.
+/// The maximum number of data versions in one request, that is, tenants multiplied by time ranges.
 const VERSIONS_MAX: usize = 100_000;
 
 impl Build<'_> {

@@ -62,7 +62,8 @@ pub(crate) async fn copy_block(
     };
     check(&path, checksum, expected(META_FILE))?;
     let mut checksums = Checksums::from([(META_FILE.to_owned(), checksum)]);
-    // A compactor would take a marked block without a `meta.json` for an interrupted deletion, and finish it.
+    // Remove any deletion mark first. A compactor would treat a marked block without a `meta.json` as an interrupted
+    // deletion, and finish it.
     delete(target, &block_object(id, DELETION_MARK_FILE)).await?;
     for (name, size) in block_files(listing).filter(|(name, _)| *name != META_FILE) {
         let path = block_object(id, name);
@@ -147,7 +148,7 @@ pub(crate) async fn get(store: &dyn ObjectStore, path: &Path) -> Result<Bytes> {
     read.await.with_context(|| format!("read {path}"))
 }
 
-/// `None` if the object does not exist.
+/// Reads an object. Returns `None` if it does not exist.
 pub(crate) async fn get_optional(store: &dyn ObjectStore, path: &Path) -> Result<Option<Bytes>> {
     match get(store, path).await {
         Err(error) if is_not_found(&error) => Ok(None),
@@ -160,7 +161,7 @@ pub(crate) async fn put(store: &dyn ObjectStore, path: &Path, content: Bytes) ->
     written.map(drop).with_context(|| format!("write {path}"))
 }
 
-/// An object that does not exist is no error.
+/// Deletes an object. Succeeds if it does not exist.
 pub(crate) async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<()> {
     match store.delete(path).await {
         Err(object_store::Error::NotFound { .. }) => Ok(()),

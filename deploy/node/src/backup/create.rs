@@ -14,10 +14,10 @@ use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc};
 use storage::bucket::{NO_COMPACT_MARK_FILE, block_object, delete_block, list_blocks, removed_blocks};
 use ulid::Ulid;
 
-/// How often a backup starts over because a compactor removed blocks. What was copied is not copied again.
+/// The maximum number of times a backup starts over because a compactor removed blocks. Blocks are not copied twice.
 const ROUNDS_MAX: usize = 20;
 
-/// A partial copy that has not changed for this long belongs to no running backup.
+/// The age after which an unchanged, partly copied block is assumed to belong to no running backup.
 const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 
 /// A backup in progress.
@@ -30,7 +30,7 @@ pub(crate) struct Backup<'a> {
 }
 
 impl<'a> Backup<'a> {
-    /// Fails if the target is in use for something else.
+    /// Starts a backup, and marks an empty target as a backup bucket. Fails if the target holds other Narthex data.
     pub(crate) async fn begin(source: &'a Arc<dyn ObjectStore>, target: &'a dyn ObjectStore, id: Ulid) -> Result<Self> {
         ensure!(
             !manifest::is_backup_bucket(source).await?,
@@ -80,7 +80,8 @@ impl<'a> Backup<'a> {
                 );
             }
             listing.find_orphans(self.source).await?;
-            // After the blocks, so that every deletion request is known that is older than one of them.
+            // Copy these after listing the blocks, so that the backup has every deletion request older than a listed
+            // block.
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {
                 undo::back_up((self.source, self.target), staged, &mut self.manifest).await?;
@@ -100,7 +101,8 @@ impl<'a> Backup<'a> {
                 return anyhow::Ok(None);
             };
             let digest = manifest::digest(&content);
-            // The second path makes the backup bucket readable as it is.
+            // Also write the object under its original path, so that the backup bucket can be queried without a
+            // restore.
             for copy in [&manifest::content_path(&digest), &path] {
                 if get_optional(target, copy).await?.as_ref() != Some(&content) {
                     put(target, copy, content.clone()).await?;
@@ -113,7 +115,7 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// Returns `false` if a block disappeared from the source.
+    /// Copies the live blocks that the target lacks. Returns `false` if a block disappeared from the source.
     async fn copy_blocks(&mut self, listing: &Inventory) -> Result<bool> {
         let (source, target) = (self.source, self.target);
         let (stored, recorded) = (
@@ -132,7 +134,7 @@ impl<'a> Backup<'a> {
                 let path = block_object(id, NO_COMPACT_MARK_FILE);
                 put(target, &path, get(source, &path).await?).await
             };
-            // An earlier copy also stands in for an original that was damaged since.
+            // Reuse the copy from an earlier backup, even if the original has been damaged since.
             let earlier = stored.blocks.get(&id).filter(|_| recorded.contains(&id));
             if let Some(earlier) = earlier
                 && let Ok(entry) = entry(earlier)
@@ -147,7 +149,7 @@ impl<'a> Backup<'a> {
                         }
                         return Ok((entry, false, is_same.then(|| reason.clone())));
                     }
-                    // The original was restored or released.
+                    // The original was restored or released from quarantine, so copy it again.
                     (Some(_), None) if block.whole().is_ok() => {}
                     (damage, _) => return Ok((entry, false, damage.clone())),
                 }
@@ -209,7 +211,8 @@ impl<'a> Backup<'a> {
         delete_all(self.target, readable).await
     }
 
-    /// Deletes the backups before the newest `keep` complete ones, and what only they need. Returns how many backups.
+    /// Deletes the backups older than the newest `keep` complete ones, and the objects that only they need. Returns the
+    /// number of deleted backups.
     pub(crate) async fn prune(&self, keep: NonZeroUsize) -> Result<usize> {
         let target = self.target;
         // Listed first, so that the parts of a backup that ends meanwhile are either unlisted or known to be needed.
@@ -240,8 +243,9 @@ impl<'a> Backup<'a> {
     }
 }
 
-/// Whether a listing lacks no successor. A listing is not atomic: it can show the inputs of a compaction as replaced,
-/// and miss the result. The next one then has it.
+/// Returns whether every live block of `before` is still live in `after`, or compacted into a block of `after`. A
+/// listing is not atomic: it can show the inputs of a compaction as replaced but miss the output, which the next
+/// listing then has.
 fn is_settled(before: &Inventory, after: &Inventory) -> bool {
     let live = BTreeSet::from_iter(after.live().map(|block| block.listing.ulid));
     let is_kept =

@@ -1,7 +1,7 @@
 //! Keeps deletions in force when blocks from another bucket arrive.
 //!
-//! A request names each block by one source. It does not cover copies of the other blocks that one was compacted from,
-//! so these get a further part of the request.
+//! A deletion request identifies each block by one of the uploads it was compacted from. Restored copies of the other
+//! uploads are therefore not covered, so an additional request (a "part" of the same deletion) is written for them.
 
 use super::inventory::Inventory;
 use anyhow::{Result, anyhow};
@@ -31,7 +31,7 @@ pub(crate) fn is_older(meta: &BlockMeta, request: &DeletionRequest) -> bool {
     newest.timestamp_ms() <= request.id().timestamp_ms()
 }
 
-/// Whether the block reaches into the time range of the blocks that a deletion covers.
+/// Returns whether the block overlaps the time range of any of `parts` that applies to blocks.
 pub(crate) fn is_within(meta: &BlockMeta, parts: &[&DeletionRequest]) -> bool {
     let overlaps = |part: &&DeletionRequest| part.has_blocks() && part.range().overlaps(meta.range());
     parts.iter().any(overlaps)
@@ -43,7 +43,8 @@ pub(crate) fn describe(request: &DeletionRequest) -> String {
     format!("deletion request {id} of tenant {} ({selectors})", request.tenant())
 }
 
-/// A warning for a request that is new to a bucket, deletes from its blocks, and may have been cancelled there.
+/// Returns a warning if `request`, which is new to the target bucket, deletes from the `present` blocks and is
+/// cancellable: it may have been cancelled in that bucket earlier.
 pub(crate) fn hides_present(request: &DeletionRequest, present: &Inventory) -> Option<String> {
     request.cancellable_until()?;
     let count = present.metas().filter(|meta| request.is_pending_for(meta)).count();
@@ -66,13 +67,13 @@ pub(crate) struct Target<'a> {
     pub(crate) default_tenant: &'a str,
 }
 
-/// What it takes for a deletion to cover more blocks.
+/// A plan for extending a deletion to more blocks.
 #[derive(Default)]
 pub(crate) struct Extension {
     part: Option<DeletionRequest>,
     /// The number of blocks that it adds.
     pub(crate) covered: usize,
-    /// Whether some blocks may keep deleted samples nevertheless.
+    /// Whether some blocks cannot safely be covered, and so may keep deleted samples.
     pub(crate) is_partial: bool,
 }
 
@@ -90,7 +91,8 @@ impl Target<'_> {
         }
         let known = Vec::from_iter(self.present.metas().chain(blocks.iter().copied()));
         let mut settings = GatewaySettings::new("");
-        // The node that took the request knew whose blocks those without a tenant label are.
+        // Infer the tenant of unlabelled blocks from a request that covers one: the node that accepted it knew the
+        // tenant.
         let is_unlabeled = |meta: &&&BlockMeta| {
             let thanos = meta.thanos.as_ref();
             thanos.is_none_or(|thanos| !thanos.labels.contains_key(&settings.tenant_label))
@@ -105,13 +107,14 @@ impl Target<'_> {
         let Some(all) = plan(blocks)? else {
             return Ok(Extension::default());
         };
-        // A block shares its coverage with those made from it, and they may have samples that were written since.
+        // Covering a block also covers the blocks compacted from it, which may have samples written after the deletion.
         let newer = Vec::from_iter(self.present.metas().filter(|meta| !is_older(meta, &all)));
         let is_shared = |meta: &BlockMeta| {
             let first = meta.compaction.sources.first().unwrap_or(&meta.ulid);
             newer.iter().any(|newer| newer.compaction.sources.contains(first))
         };
-        // A request without terms may stand for a value that a cancellation has replaced, and spares the replacement.
+        // A request without terms may hide an old value that a cancellation replaced; extending it could hide the
+        // replacement.
         let is_safe = |meta: &&BlockMeta| parts.iter().all(|part| part.has_terms()) && !is_shared(meta);
         let wanted = blocks.iter().copied().filter(|meta| all.covers(meta));
         let (safe, others): (Vec<_>, Vec<_>) = wanted.partition(is_safe);

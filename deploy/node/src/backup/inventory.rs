@@ -1,4 +1,4 @@
-//! The blocks of a bucket, and whether they hold the samples of a block from elsewhere.
+//! Lists the blocks of a bucket, and checks whether they contain the samples of a block from another bucket.
 
 use super::copy::delete;
 use anyhow::Result;
@@ -29,7 +29,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// `None` if it was deleted meanwhile.
+    /// Reads a block's `meta.json` and quarantine mark. Returns `None` if the block was deleted after the listing.
     async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
         let meta = match read_meta(store, listing.ulid).await {
             Ok(meta) => Ok(meta),
@@ -73,7 +73,7 @@ pub(crate) struct Inventory {
     pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
     /// The intact blocks that are not marked for deletion, by resolution and source.
     by_source: HashMap<(i64, Ulid), Vec<Arc<Block>>>,
-    /// See [`Self::find_orphans`].
+    /// Blocks marked as replaced whose replacement is lost. Filled by [`Self::find_orphans`].
     orphans: Vec<Ulid>,
 }
 
@@ -100,7 +100,8 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// Counts the blocks as live that are marked as replaced although their successor is lost.
+    /// Finds the blocks that are marked as replaced by compaction but whose replacement is lost, and treats them as
+    /// live.
     pub(crate) async fn find_orphans(&mut self, store: &dyn ObjectStore) -> Result<()> {
         let mut intact = self.blocks.values().filter_map(|block| block.intact());
         if intact.any(|meta| !self.holds(meta)) {
@@ -120,7 +121,8 @@ impl Inventory {
         self.live().filter_map(|block| block.meta.as_ref().ok())
     }
 
-    /// Whether the block, or a successor at its resolution, is intact and not marked for deletion.
+    /// Returns whether the block, or one compacted from it at the same resolution, is intact and not marked for
+    /// deletion.
     pub(crate) fn holds(&self, meta: &BlockMeta) -> bool {
         let wanted = sources(meta);
         let replaces = |other: &BlockMeta| {

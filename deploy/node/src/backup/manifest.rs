@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use storage::{block::BlockMeta, bucket::UndoBlocks};
 use ulid::Ulid;
 
-/// Tells a backup bucket from one that is in use.
+/// The object whose presence identifies a backup bucket.
 pub(super) const MARKER: &str = "narthex-backup/backup-bucket.marker";
 
 const MANIFESTS_DIR: &str = "narthex-backup/manifests";
@@ -39,11 +39,11 @@ pub(crate) struct Limits {
 /// A block of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
-    /// `None` for the default tenant of whichever process reads it.
+    /// `None` if the block has no tenant label; it then belongs to the default tenant of the process that reads it.
     pub(crate) tenant: Option<String>,
     pub(crate) resolution: i64,
     pub(crate) min_time: Timestamp,
-    /// Exclusive.
+    /// The exclusive end of the block's time range.
     pub(crate) max_time: Timestamp,
     pub(crate) samples: u64,
     pub(crate) bytes: u64,
@@ -71,11 +71,11 @@ pub(crate) struct Manifest {
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
     /// The SHA-256 of each of the [`objects`], by its path.
     pub(crate) objects: BTreeMap<String, String>,
-    /// Which of the blocks are undo blocks, by deletion.
+    /// The undo blocks among `blocks`, by deletion ID. They keep deleted samples so that the deletion can be cancelled.
     #[serde(default)]
     pub(crate) undo: BTreeMap<Ulid, UndoBlocks>,
     pub(crate) limits: Limits,
-    /// What the backup lacks.
+    /// Messages about data that the backup lacks. Empty for a complete backup.
     pub(crate) problems: Vec<String>,
 }
 

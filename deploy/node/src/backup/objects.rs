@@ -10,7 +10,7 @@ use ulid::{ULID_LEN, Ulid};
 
 pub(crate) const RULES_DIR: &str = "narthex-rules";
 
-/// Objects that are read or written at the same time.
+/// The number of objects that are read or written concurrently.
 pub(crate) const OBJECTS_IN_FLIGHT: usize = 16;
 
 const MARKS: [&str; 3] = [NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE];
@@ -31,7 +31,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// `None` for an object that is not part of a backup.
+    /// Classifies the object at `path`. Returns `None` if it is not part of a backup.
     pub(crate) fn of(path: &str) -> Option<Self> {
         match path.split_once('/')? {
             (RULES_DIR, rest) => {
@@ -62,7 +62,7 @@ pub(crate) async fn deletions(store: &dyn ObjectStore) -> Result<Vec<Path>> {
     Ok(paths)
 }
 
-/// The paths of a block's marks. A quarantine concerns only the copy in that bucket.
+/// Returns the paths of a block's marks, except a quarantine mark, which applies only to the copy in this bucket.
 pub(crate) fn marks(block: &Block) -> impl Iterator<Item = Path> {
     let is_set = |name: &&str| {
         block.listing.files.contains_key(*name) && (*name != NO_COMPACT_MARK_FILE || block.quarantine.is_none())

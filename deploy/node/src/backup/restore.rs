@@ -1,4 +1,4 @@
-//! Puts back what a bucket lacks of a backup. It never deletes.
+//! Restores the parts of a backup that the target bucket lacks. It never deletes data.
 
 use super::{
     copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, get_optional, put},
@@ -21,7 +21,7 @@ use ulid::Ulid;
 
 /// The part of a backup to restore.
 pub(crate) struct Selection {
-    /// Empty for all.
+    /// The tenants to restore; empty means all.
     pub(crate) tenants: Vec<String>,
     /// The tenant of blocks without a tenant label.
     pub(crate) default_tenant: String,
@@ -50,7 +50,7 @@ pub(crate) struct Report {
     pub(crate) blocks: Vec<Entry>,
     pub(crate) rule_groups: usize,
     pub(crate) deletions: usize,
-    /// Selected items that the target has already.
+    /// The number of selected items that the target already had.
     pub(crate) present: usize,
     /// The tenants of the selected blocks and rule groups.
     pub(crate) tenants: BTreeSet<String>,
@@ -99,7 +99,7 @@ impl Restore<'_> {
             .values()
             .filter(|undo| copies.iter().any(|meta| undo.blocks.contains(&meta.ulid)));
         tenants.extend(owners.map(|undo| &*undo.tenant));
-        // First, so that the target never serves deleted samples.
+        // Restore deletions before blocks, so that the target never serves deleted samples.
         self.restore_deletions(&tenants, &metas, &present, &mut report).await?;
         if !self.dry_run {
             let exposed = undo::cover(&self.destination(&present), &copies, &mut report.warnings).await?;
@@ -142,7 +142,7 @@ impl Restore<'_> {
         let is_selected = |request: &DeletionRequest| {
             is_everything || tenants.contains(request.tenant()) || blocks.iter().any(|meta| request.covers(meta))
         };
-        // The backup bucket shows the requests of its newest backup.
+        // The top level of the backup bucket holds the deletion requests of its newest backup.
         let (newest, current) = (
             list_deletion_states(self.backup).await?,
             list_deletion_states(self.target).await?,
@@ -171,13 +171,14 @@ impl Restore<'_> {
                     }
                 }
                 Err(error) if is_request => bail!("parse {path} of the backup: {error}"),
-                // A decision names no tenant, and may have no request.
+                // Records such as the decision to cancel or finalize name no tenant and may have no request. Keep all
+                // in a full restore.
                 Err(_) if is_everything => requests.extend([id]),
                 _ => {}
             }
             objects.push((is_request, id, path, digest));
         }
-        // A request must not be seen without its decision.
+        // Sort requests last, so that a reader never sees a request without its decision record.
         objects.sort();
         let mut added = BTreeSet::new();
         for (is_request, id, path, digest) in objects {
@@ -212,7 +213,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Extends the `added` requests to the target's blocks from older backups that have no successor in this one.
+    /// Extends the `added` requests to target blocks that were restored from older backups and that no block of this
+    /// backup replaces.
     async fn cover_leftovers(
         &self,
         added: &BTreeSet<Ulid>,
@@ -231,7 +233,7 @@ impl Restore<'_> {
         }
         let mut earlier = BTreeSet::new();
         for id in Manifest::ids(self.backup).await? {
-            // Without it, its blocks get a warning.
+            // An unreadable manifest is skipped; its blocks then get a warning instead of being covered.
             if id < self.manifest.id
                 && let Ok(manifest) = Manifest::read(self.backup, id).await
             {
@@ -287,7 +289,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Returns those whose samples the target has now.
+    /// Restores `blocks`, and returns the IDs of those whose samples the target now has.
     async fn restore_blocks(
         &self,
         mut blocks: Vec<(&Ulid, &Entry)>,
@@ -295,7 +297,7 @@ impl Restore<'_> {
         present: &Inventory,
         report: &mut Report,
     ) -> BTreeSet<Ulid> {
-        // A compactor on the target would otherwise downsample again what is about to arrive.
+        // Restore downsampled blocks first, or a compactor on the target would create them again from the raw blocks.
         blocks.sort_by_key(|(_, block)| -block.resolution);
         let restores = blocks.into_iter().map(async |(id, block)| {
             let restored = self.restore_block(*id, stored, present).await;
@@ -319,7 +321,7 @@ impl Restore<'_> {
         arrived
     }
 
-    /// Returns `false` if the target has its samples already.
+    /// Restores one block. Returns `false` if the target already has its samples.
     async fn restore_block(&self, id: Ulid, stored: &Inventory, present: &Inventory) -> Result<bool> {
         let block = stored.blocks.get(&id).context("it is missing from the backup bucket")?;
         let meta = block

@@ -23,7 +23,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// By the id of the deletion.
+/// Undo blocks by deletion ID.
 pub(crate) type Undo = BTreeMap<Ulid, UndoBlocks>;
 
 /// Adds the `staged` blocks of the deletions in `manifest` to the backup.
@@ -72,8 +72,8 @@ async fn copy_staged(stores: (&dyn ObjectStore, &dyn ObjectStore), listed: &Inve
     Ok(Entry::new(meta, bytes))
 }
 
-/// The undo blocks of the selected tenants that the target needs. One that has the deletion from elsewhere than a
-/// restore needs none: it belongs to the receivers that hold them.
+/// Returns the undo blocks of the selected tenants that the target needs. A target that already has the deletion, other
+/// than from an earlier restore, needs none: its own receivers still hold them.
 pub(super) async fn needed(
     target: &dyn ObjectStore,
     manifest: &Manifest,
@@ -132,7 +132,7 @@ pub(super) async fn cover(
     let mut blocks = Vec::from_iter(copies.iter().copied().chain(target.present.metas()));
     blocks.retain(|meta| owner(meta).is_some());
     let mut stored = list_deletion_states(target.store).await?;
-    // The others stand for values that a cancellation has replaced in other blocks.
+    // Requests without terms only hide values that a cancellation has replaced in other blocks.
     stored.retain(|stored| stored.request.has_terms());
     for (id, parts) in in_force(&stored) {
         let is_earlier = |meta: &&BlockMeta| owner(meta).is_some_and(|own| own.timestamp_ms() <= id.timestamp_ms());

@@ -16,7 +16,7 @@ use std::{ffi::OsString, path::PathBuf};
 /// A parsed command line, merged with the environment and the settings file.
 pub(super) struct Arguments {
     pub(super) matches: ArgMatches,
-    /// Flags of the subcommand that are set in any of the three ways.
+    /// The subcommand's flags that are set on the command line, in the environment or in the settings file.
     pub(super) given: Vec<String>,
     /// To be logged once logging has started.
     pub(super) warnings: Vec<String>,
@@ -26,7 +26,7 @@ pub(super) struct Arguments {
     pub(super) fits_both: bool,
 }
 
-/// Usage errors and requests for help are returned as [`clap::Error`].
+/// Parses the command line. Usage errors and requests for help are returned as [`clap::Error`].
 pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Result<Arguments> {
     let mut command = prepared(command);
     let thanos::Translated {
@@ -43,7 +43,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
     {
         (leaf, values) = (subcommand, inner);
     }
-    // Errors quote paths, so a document must not get as far as being opened as one.
+    // Reject file content passed as a path before it is opened: the error would quote it, including any secrets.
     for arg in leaf.get_arguments() {
         let mut paths = values
             .try_get_many::<PathBuf>(arg.get_id().as_str())
@@ -73,7 +73,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
     })
 }
 
-/// The command as users see it.
+/// Completes `command` with the bucket maintenance tools and the help adjustments of `prepare`.
 pub(super) fn prepared(command: Command) -> Command {
     prepare(
         Maintenance::attach(command),

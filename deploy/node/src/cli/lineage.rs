@@ -1,15 +1,16 @@
-//! Decides about a command line that is valid for both Narthex and Thanos. Reading a Thanos component's line as native
-//! would change answers.
+//! Decides whether a command line that is valid for both Narthex and Thanos is meant for Thanos. Reading a Thanos
+//! command line as a native one would change query results.
 
 use crate::settings::{ServerSettings, bucket};
 use anyhow::Context as _;
 use model::env::Env;
 
-/// For a command that has no bucket to judge by.
+/// The warning for an ambiguous command line when there is no bucket to inspect.
 pub(super) const WARNING: &str = "this command line is also valid for Thanos, and is read as native: labels and tenants \
     differ from Thanos's. Add --compat.thanos if the process replaces a Thanos component, or --compat.thanos=false if not";
 
-/// Takes the line for Thanos's if Thanos has written to its bucket. The listeners keep their native defaults.
+/// Switches `settings` to Thanos's behaviour if the bucket has blocks written by Thanos. The listeners keep their
+/// native defaults.
 pub(super) async fn follow_bucket(settings: &mut ServerSettings, env: &Env) -> anyhow::Result<()> {
     if settings.objstore_config.is_none() && settings.objstore_config_file.is_none() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Lets the components that are stateless in Thanos run where they cannot write: charts give them no volume.
+//! Lets the components that are stateless in Thanos run without a writable directory, as Helm charts give them no
+//! volume.
 
 mod scratch;
 
@@ -9,7 +10,7 @@ use model::env::Env;
 use rustix::fs::{Access, access};
 use std::{path::Path, sync::Arc};
 
-/// For index headers, out of [`scratch::CAPACITY`].
+/// The part of [`scratch::CAPACITY`] that index headers may use.
 const HEADER_BYTES: u64 = 64 << 20;
 
 /// Whether files can be created in `dir`, or else `dir` itself can be.

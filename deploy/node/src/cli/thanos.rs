@@ -43,7 +43,7 @@ const SHORT_FLAGS: [(&str, &str); 5] = [
     ("-l", "--selector"),
 ];
 
-/// Native flags with a row, which applies only on a Thanos command line.
+/// Native flags that also have a row in the table. The row applies only on a Thanos command line.
 const SHARED_FLAGS: [&str; 2] = ["label", "query.lookback-delta"];
 
 /// A native command line.
@@ -66,7 +66,7 @@ pub(super) struct Service {
     pub(super) address: SocketAddr,
 }
 
-/// A line that is not one of Thanos's commands comes back unchanged.
+/// Translates `arguments` into a native command line. Returns them unchanged if they name no Thanos command.
 pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Translated> {
     let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|word| word.to_str()).collect();
     let Some((path, words)) = words.and_then(split_command) else {
@@ -139,7 +139,7 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     })
 }
 
-/// The words of the command, and all others.
+/// Splits `words` into the subcommand path and the remaining words. Returns `None` if it is not a Thanos command.
 fn split_command(words: Vec<&str>) -> Option<(Vec<&str>, Vec<&str>)> {
     let (mut path, mut rest, mut words) = (Vec::new(), Vec::new(), words.into_iter());
     while matches!(path[..], [] | ["tools"] | ["tools", "bucket"]) {
@@ -236,7 +236,8 @@ fn apply(line: &mut Line, sections: &mut tls::Sections, flag: &Flag, action: Opt
     Ok(())
 }
 
-/// In Thanos, `replicate` and `downsample` keep running. Takes the flags of that from the line.
+/// Returns how to repeat `replicate` or `downsample`, which keep running in Thanos, and removes the interval and
+/// address flags from the line. Returns `None` if the tool runs once.
 fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
     let default_interval = match name {
         "replicate" => "1m",
@@ -268,7 +269,7 @@ fn keep_meaning(name: &str, line: &mut Line) {
             }
         }
     }
-    // The successor of a marked block may belong to a Thanos store gateway, which looks for it only every 15 minutes.
+    // A marked block's replacement may be served by a Thanos store gateway, which syncs only every 15 minutes.
     if name == "store" && !line.is_set("config.file") && !line.is_set("store.ignore-deletion-marks-delay") {
         line.set("store.ignore-deletion-marks-delay", "24h");
     }

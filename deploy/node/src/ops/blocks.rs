@@ -15,7 +15,8 @@ use std::sync::Arc;
 use storage::compact::{BlockOverview, CompactorSettings};
 use tower_http::compression::CompressionLayer;
 
-/// The routes; they show the plan of `compactor`. Without a bucket they respond with 404.
+/// Returns the block viewer routes, which include the compaction plan for `compactor`. Without a bucket they return
+/// 404.
 pub(crate) fn routes(bucket: Option<Arc<dyn ObjectStore>>, compactor: CompactorSettings, env: &Env) -> Router {
     let overview = bucket.map(|store| Arc::new(BlockOverview::new(store, Arc::clone(&env.clock))));
     let compactor = Arc::new(compactor);

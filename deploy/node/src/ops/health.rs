@@ -1,5 +1,6 @@
-//! The health of a process. One list of [`conditions`] gives the shipped alerts, the runbook and the problems on the
-//! Overview page, for which the process evaluates the alerts' expressions on a short [`history`] of its own metrics.
+//! The health of a process. The shipped alerts, the runbook and the problems on the Overview page all come from one
+//! list of [`conditions`]. For the Overview page, the process evaluates the alerts' expressions on a short [`history`]
+//! of its own metrics.
 
 mod condition;
 pub(super) mod conditions;
@@ -32,15 +33,15 @@ pub(super) struct Status {
     pub(super) problems: Vec<Problem>,
     /// Series in its head, if it has one.
     pub(super) series: Option<u64>,
-    /// The samples that [`cluster_problems`] needs, as an exposition; `None` while the process is new.
+    /// The samples that [`cluster_problems`] needs, in the text exposition format; `None` during `WARM_UP`.
     pub(super) shared: Option<String>,
 }
 
-/// Follows the metrics of this process.
+/// Samples the metrics of this process periodically, and evaluates the health conditions on them.
 pub(super) struct Monitor {
     metrics: MetricsHandle,
     env: Env,
-    /// By the monotonic clock.
+    /// When the monitor started, by the monotonic clock.
     started: Duration,
     history: Mutex<History>,
     last: Mutex<Option<(Duration, Arc<Status>)>>,
@@ -116,7 +117,7 @@ async fn problems(mut history: History, now: Timestamp, text: &str) -> Result<Ve
     Ok(problems)
 }
 
-/// The problems that only the [shared samples](Status::shared) of all processes show.
+/// Evaluates the cluster-wide conditions on the [shared samples](Status::shared) of all processes.
 pub(super) async fn cluster_problems(shared: &[String], now: Timestamp) -> Result<Vec<Problem>, String> {
     let (mut history, mut problems) = (History::new(now), Vec::new());
     let of_process = |(number, text): (usize, &String)| {

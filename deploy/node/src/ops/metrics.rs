@@ -45,7 +45,7 @@ impl MetricsHandle {
         shown
     }
 
-    /// Also exports the metrics of Thanos's `component`, on a Thanos command line.
+    /// Enables the export of `component`'s metrics under Thanos's names, if the process has a Thanos command line.
     pub(crate) fn add_thanos_names(&self, settings: &ServerSettings, component: Component) {
         if settings.is_thanos() {
             let _ = self.thanos.set(component);
@@ -114,7 +114,7 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
     registry.register("narthex_build_info", "Constant 1, labelled by version", build);
 }
 
-/// Tells the alerts whether the compactor and the blocks of this process are those of a shared bucket.
+/// Registers `narthex_bucket_embedded`, which lets alerts distinguish an embedded bucket from a shared one.
 pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &ServerSettings) {
     let is_embedded = role.ingests() && settings.objstore_config.is_none() && settings.objstore_config_file.is_none();
     let help = "1 if this process keeps its bucket in its data directory";

@@ -256,7 +256,7 @@ const GROUPS: OtherCall = OtherCall {
     ..PUSH
 };
 
-/// The routes of groups as OpenAPI writes them.
+/// The Pushgateway's push routes, in OpenAPI path syntax.
 const PUSH_PATHS: [&str; 4] = [
     "/metrics/job/{key}",
     "/metrics/job@base64/{key}",

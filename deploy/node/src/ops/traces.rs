@@ -161,7 +161,7 @@ struct Exporter {
     is_failing: AtomicBool,
 }
 
-/// The URL may hold a password.
+/// Prints no fields, because the URL may contain a password.
 impl fmt::Debug for Exporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Exporter")

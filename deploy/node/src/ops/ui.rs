@@ -13,7 +13,7 @@ use model::tenant::Tenant;
 use serde_json::json;
 use tower_http::compression::CompressionLayer;
 
-/// Names and contents; none in a build without the UI.
+/// The names and contents of the embedded UI files; empty in a build without the UI.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui.rs"));
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -24,7 +24,7 @@ const WITHOUT_UI: &str = "<!doctype html><html lang=en><title>Narthex</title><h1
      <code>NARTHEX_UI=required cargo build --release</code>. The packages and the container image include it.</p>\
      <p>The <a href=api/v1/openapi.yaml>HTTP API</a> works without it.</p>";
 
-/// What a process has for the UI to show.
+/// The features of this process that decide which pages the UI offers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Serves {
     /// The Prometheus query API.
@@ -35,7 +35,8 @@ pub(crate) struct Serves {
     pub(crate) bucket: bool,
 }
 
-/// Adds the UI to a router that has the route `/`, which other clients than browsers keep getting.
+/// Adds the UI to a router that already has the route `/`. Clients other than browsers keep getting that route's
+/// response.
 pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> Router {
     let session = async move |caller: Option<Extension<Caller>>| {
         let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
@@ -101,7 +102,7 @@ async fn asset(Path(name): Path<String>) -> Response {
         _ => None,
     };
     match file(&name).zip(media_type) {
-        // The name has a hash of the content.
+        // The file name includes a hash of the content, so the file can be cached forever.
         Some((bytes, media_type)) => respond(bytes, media_type, "max-age=31536000, immutable"),
         None => (StatusCode::NOT_FOUND, "The web UI has no such file.\n").into_response(),
     }

@@ -49,7 +49,8 @@ pub(crate) struct Views {
 }
 
 impl Views {
-    /// Starts replying to other nodes, and returns the routes. A store gateway has only that of its health.
+    /// Starts answering other nodes' requests, and returns the HTTP routes. A store gateway gets only the node health
+    /// route.
     pub(crate) fn serve(self, stop: &CancellationToken) -> Router {
         senders::serve(&self);
         tenants::serve(&self, stop);

@@ -1,7 +1,7 @@
 //! Limits the open connections by the file limit and the memory budget.
 //!
 //! A listener always accepts. At the limit it closes the connections that have waited longest for their client. If all
-//! are busy with requests, the new one is over the limit: it may only ask for a probe.
+//! are busy with requests, the new one is marked as over the limit, and may only request health probes and metrics.
 
 use model::{
     env::{Clock, Env},
@@ -25,7 +25,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The buffers and the task of an ordinary connection.
+/// The memory charged for an ordinary connection: its buffers and its task.
 const CONNECTION_BYTES: usize = 32 << 10;
 
 /// Reads up to this size are part of [`CONNECTION_BYTES`].
@@ -37,10 +37,10 @@ const HEADER_BYTES: usize = 16 << 10;
 /// A connection that has waited for less time is not closed: its request is probably on the way.
 const WAIT_MIN: Duration = Duration::from_millis(500);
 
-/// Connections over the limit, of which the oldest are closed in turn.
+/// The maximum number of connections over the limit. Beyond it, the oldest of them is closed.
 const OVER_LIMIT_MAX: usize = 64;
 
-/// With more connections than this, they are closed under memory pressure.
+/// The number of open connections above which responses close their connection while memory is short.
 const MANY: usize = 256;
 
 /// The kernel's default ceiling, for a hard limit that is higher or unlimited.
@@ -49,8 +49,8 @@ const FILES_MAX: u64 = 1 << 20;
 /// Below this file limit, a warning is logged.
 const FILES_ADVISED: u64 = 4096;
 
-/// Descriptors belong to the process, so all its HTTP listeners share one table. The rest of them is for files and
-/// outgoing connections.
+/// The connection table shared by all HTTP listeners, since the descriptor limit applies to the whole process. HTTP
+/// gets 60 % of the limit and gRPC 15 %; the rest is for files and outgoing connections.
 pub(super) static HTTP: LazyLock<Arc<Connections>> = LazyLock::new(|| Connections::new(file_limit() / 100 * 60));
 pub(super) static GRPC: LazyLock<Arc<Connections>> = LazyLock::new(|| Connections::new(file_limit() / 100 * 15));
 
@@ -209,7 +209,7 @@ impl Connection {
         &self.state.close
     }
 
-    /// Why it may not run a request other than a probe; counts the refusal.
+    /// Returns the error text if the connection is over the limit and may only serve probes, and counts the refusal.
     pub(super) fn refusal(&self) -> Option<String> {
         self.state.is_over_limit.then(|| {
             self.all.refused.fetch_add(1, Relaxed);
@@ -238,8 +238,8 @@ impl Connection {
         wanted
     }
 
-    /// Whether it should end with its response. A client that is told so loses no request, as one may whose idle
-    /// connection is closed.
+    /// Returns whether to close the connection after the current response. Announcing that in the response loses no
+    /// request, whereas closing an idle connection can.
     pub(super) fn should_end(&self) -> bool {
         let (open, budget) = (self.all.open.load(Relaxed), self.charge.budget());
         let max = self.all.max(budget);

@@ -50,7 +50,8 @@ pub(crate) fn open(role: Role, settings: &Settings, files: &SettingsFiles) -> an
         return follow(path.clone(), files);
     }
     let security = Security::default();
-    // With other endpoints the flags are meant for those, and the ring may be in plain text.
+    // Apply the `--endpoint.tls` flags to the ring only if there are no other endpoints; otherwise they are meant for
+    // those.
     if role == Role::Query
         && settings.endpoint_tls
         && settings.endpoints.is_empty()

@@ -48,7 +48,7 @@ impl Front {
     }
 }
 
-/// Keeps the authority, by which HTTP/2 names the host.
+/// Returns `uri` with another path. The authority is kept, because HTTP/2 names the host by it.
 fn with_path(uri: &http::Uri, path: http::uri::PathAndQuery) -> http::Uri {
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(path);

@@ -90,8 +90,8 @@ pub struct ClientTls {
     ignore_server_name: bool,
 }
 
-/// `text` after a comment line with a digest of the files that it names, so that a change of any is seen. The text
-/// comes last, because the reloader detects truncation at the end.
+/// Returns `text` preceded by a comment line with a digest of the `named` files, so that the reloader notices a change
+/// in any of them. The text comes last, because the reloader detects truncation at the end.
 pub fn read_all(env: &Env, text: String, path: &Path, named: Vec<&Path>) -> anyhow::Result<String> {
     let mut digest = DefaultHasher::new();
     for named in named {
@@ -248,7 +248,7 @@ fn given(files: [&Path; 3]) -> Vec<&Path> {
 
 /// Reads a file that the configuration file at `path` names.
 fn read_named(env: &Env, path: &Path, named: &Path) -> anyhow::Result<String> {
-    // The error for a missing file would print it.
+    // Reject PEM text given as a file name, because the "file not found" error would print it.
     ensure!(
         !named.to_string_lossy().contains("-----"),
         "a file name contains PEM text; use the key without _file"

@@ -20,7 +20,7 @@ pub(super) struct TrackedStream<S> {
 }
 
 impl<S: Unpin> TrackedStream<S> {
-    /// For a server that reports its requests to `connection`.
+    /// Wraps a stream of the HTTP server, which reports each request to `connection`.
     pub(super) fn http(stream: S, connection: Arc<Connection>) -> Self {
         Self {
             stream,
@@ -30,7 +30,8 @@ impl<S: Unpin> TrackedStream<S> {
         }
     }
 
-    /// For a server that does not: every read counts as activity. Ring members send a ping every few seconds.
+    /// Wraps a stream of the gRPC server, which does not report requests, so every read counts as activity. Ring
+    /// members send a ping every few seconds.
     pub(super) fn grpc(stream: S, connection: Arc<Connection>) -> Self {
         Self {
             is_http: false,
@@ -38,7 +39,7 @@ impl<S: Unpin> TrackedStream<S> {
         }
     }
 
-    /// Only a stream that waits for its client is closed.
+    /// Polls the stream. If the connection must close, it fails only where it would otherwise wait for the client.
     fn poll<T>(
         &mut self,
         context: &mut Context<'_>,

@@ -113,7 +113,8 @@ pub(crate) fn is_compactor_flag(flag: &str) -> bool {
         || ["wait-interval", "consistency-delay", "delete-delay"].contains(&flag)
 }
 
-/// A retention period. A bare number would be seconds, and `--retention 90` would delete nearly everything.
+/// Parses a retention period and requires a unit: a bare number would mean seconds, so `--retention 90` would delete
+/// nearly everything.
 fn period(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(number) if number != 0.0 => Err(format!("a retention period needs a unit, such as {text}d")),
@@ -121,7 +122,8 @@ fn period(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The shortest period of each part of the policy, if it is at most ten years' worth of months.
+/// Returns the parts of the policy whose shortest period is so short that minutes were probably meant as months, with
+/// that period.
 fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
     let shortest = |periods: &Periods| {
         let all = [periods.raw, periods.five_minutes, periods.one_hour].into_iter();
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn periods_of_minutes_are_noticed() {
+    fn retention_periods_of_minutes_are_detected() {
         let retention = parse("tenants: {a: {1h: 6m}, b: {raw: 0, 5m: 3h}}\nseries: [{selector: up, retention: 18m}]");
         let minutes = |subject: &str, minutes: u64| (subject.to_owned(), Duration::from_secs(minutes * 60));
         assert_eq!(

@@ -156,7 +156,8 @@ impl FrontendFlags {
         settings
     }
 
-    /// Adds the TLS configuration and the namespace for Redis. `source` tells the data of this deployment from others.
+    /// Adds the TLS configuration and the namespace for Redis. `source` identifies this deployment's data in the
+    /// default namespace.
     fn with_redis(&self, mut settings: FrontendSettings, source: &str, env: &Env) -> anyhow::Result<FrontendSettings> {
         let uses_tls = self.redis_url.as_ref().is_some_and(RedisUrl::uses_tls);
         ensure!(
@@ -175,7 +176,8 @@ impl FrontendFlags {
             settings.redis_tls = Some(Arc::new(tls));
         }
         settings.redis_namespace = self.redis_namespace.clone().unwrap_or_else(|| {
-            // A short host name means another server in each Kubernetes namespace.
+            // Include the DNS search domains, because a short host name means a different server in each Kubernetes
+            // namespace.
             let resolver = system_file("/etc/resolv.conf", env);
             let domains = resolver
                 .lines()
@@ -256,7 +258,7 @@ fn tls_identity(file: &Path, env: &Env) -> anyhow::Result<Option<String>> {
     })
 }
 
-/// Empty if the system has no such file.
+/// Reads a system file. Returns an empty string if it cannot be read.
 fn system_file(path: &str, env: &Env) -> String {
     String::from_utf8_lossy(&env.fs.read(Path::new(path)).unwrap_or_default()).into_owned()
 }
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_is_the_certificate_and_not_its_path() {
+    fn tls_identity_depends_on_certificate_content_and_server_name() {
         let env = Env {
             clock: TestClock::new(0),
             rng: Arc::new(Fixed),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 const MIB: u64 = 1 << 20;
 
-/// An idle process with a few requests in progress needs this much.
+/// The smallest allowed limit: what an idle process with a few requests in progress needs.
 const LIMIT_MIN: u64 = 64 * MIB;
 
 /// The address space of the executable and the thread stacks.
@@ -104,7 +104,7 @@ mod tests {
     const MACHINE: (&str, &str) = ("/proc/meminfo", "MemTotal:        2000 kB\nMemFree:         1 kB\n");
 
     #[test]
-    fn the_smallest_limit_counts() {
+    fn system_limit_is_the_smallest_of_machine_and_cgroup_limits() {
         assert_eq!(limit(&[]), None);
         assert_eq!(limit(&[MACHINE]), Some((2_048_000, "machine")));
         let service = ("/proc/self/cgroup", "0::/system.slice/narthex.service\n");

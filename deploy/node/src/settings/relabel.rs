@@ -32,7 +32,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_take_the_same_rules() {
+    fn block_selector_keeps_only_blocks_that_match_the_relabel_rules() {
         let rules = "- {action: Keep, source_labels: [zone, __block_id], regex: 01;0+, replacement: $1}";
         let selector = block_selector(rules).unwrap();
         let selected = ["01", "1", ""].map(|zone| {

@@ -22,7 +22,7 @@ pub struct CapnprotoSettings {
     pub cluster_capnproto_peers: bool,
 }
 
-/// Thanos's default.
+/// Thanos's default port for Cap'n Proto replication.
 pub(crate) const CAPNPROTO_PORT: u16 = 19391;
 
 impl ToRingSettings for Settings {

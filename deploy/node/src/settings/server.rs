@@ -1,5 +1,5 @@
-//! All settings of a server process. New flags go here: [`Settings`] and its parts are released with a fixed set of
-//! public fields.
+//! All settings of a server process. New flags go here, because the public fields of [`Settings`] and its parts must
+//! not change.
 
 use super::{CompactSettings, Settings};
 use clap::{Args, Command, FromArgMatches as _};
@@ -135,7 +135,8 @@ impl ServerSettings {
         self.is_thanos() && self.rules.is_separate_role
     }
 
-    /// Whether `--write.out-of-order-window` is set. Settings that were built in code have no list of given flags.
+    /// Returns whether `--write.out-of-order-window` is set. It also compares the value with the default, because
+    /// settings built in code have no list of given flags.
     pub(crate) fn limits_lateness(&self) -> bool {
         self.given.iter().any(|flag| flag == "write.out-of-order-window")
             || self.write_out_of_order_window != WINDOW_DEFAULT
@@ -151,7 +152,8 @@ impl ServerSettings {
         shown.into_iter().collect()
     }
 
-    /// Records the values of the flags outside `base`. One whose value name is YAML or URL may hold a secret.
+    /// Records the values of the flags outside `base` for the status routes. Flags that take YAML or a URL are skipped,
+    /// since they may hold secrets.
     pub(crate) fn record_values(&mut self, matches: &clap::ArgMatches) {
         let base = Settings::augment_args(Command::new("narthex"));
         for arg in Self::augment_args(Command::new("narthex")).get_arguments() {
@@ -191,7 +193,7 @@ impl Deref for ServerSettings {
     }
 }
 
-/// Every flag outside `base` has its default.
+/// Gives every flag outside `base` its default.
 impl From<Settings> for ServerSettings {
     fn from(base: Settings) -> Self {
         let command = Self::augment_args(Command::new("narthex")).mut_args(|arg| arg.env(None));

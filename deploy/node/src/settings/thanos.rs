@@ -9,7 +9,7 @@ pub(crate) fn is_compat_flag(flag: &str) -> bool {
     flag == "compat.thanos"
 }
 
-/// Whether `flag` is for `command`, if it is one of the other flags here.
+/// Returns whether a `--compat.*` flag applies to `command`, or `None` for `--compat.thanos` and all other flags.
 pub(crate) fn is_for(command: &str, flag: &str) -> Option<bool> {
     Some(match flag.strip_prefix("compat.")? {
         "thanos" => return None,

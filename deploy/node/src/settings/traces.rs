@@ -162,7 +162,7 @@ const USED_KEYS: [&str; 11] = [
     "sampler_param",
 ];
 
-/// A URL without a path gets the standard one.
+/// Parses `--tracing.endpoint`. A URL without a path gets `/v1/traces`.
 fn endpoint(text: &str) -> Result<Url, &'static str> {
     let url = Url::parse(text)
         .ok()

@@ -18,7 +18,7 @@ use std::{num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::Arc, time::
 use storage::bucket::{DeletionState, UndoBlocks, clear_undo_staging, list_deletion_states};
 use ulid::Ulid;
 
-/// Longer than the server waits for its members.
+/// The timeout of the flush request. It is longer than the time that the server waits for its members.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// The bucket that holds the backups.
@@ -66,7 +66,7 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// The exit code is 1 if the backup lacks something.
+    /// Runs the backup. The exit code is 1 if it is incomplete.
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (source, target) = (self.bucket.open(env)?, self.backup.open(env)?);
         let id = Ulid::from_parts(env.clock.now().unsigned_abs(), env.rng.next_u64().into());

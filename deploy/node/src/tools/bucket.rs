@@ -469,7 +469,8 @@ impl Verify {
         Ok(code)
     }
 
-    /// Adds to the `result` of a replaced block that its successor is lost, and restores the block on request.
+    /// Extends the `result` of a replaced block with the fact that its replacement is lost, and restores the block with
+    /// `--repair`.
     async fn restore(
         &self,
         ulid: Ulid,
@@ -494,7 +495,7 @@ impl Verify {
         }
     }
 
-    /// The inner error is a problem that remains.
+    /// Verifies one block, and repairs it with `--repair`. The inner error describes a problem that remains.
     async fn check(&self, block: &ListedBlock, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
         let ulid = block.listing.ulid;
         let mut problems = match &block.meta {

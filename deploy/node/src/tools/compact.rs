@@ -78,7 +78,7 @@ impl Pass {
             true => bucket::open_to_read(settings, env)?,
             false => bucket::open_own(&settings.data_dir, env)?,
         };
-        // Opened again as a writer, a directory bucket links new blocks instead of copying them.
+        // Reopen a directory bucket for writing, so that new blocks are linked into it instead of copied.
         match existing.shown.contains("://") {
             true => Ok(existing),
             false => bucket::open(settings, env),

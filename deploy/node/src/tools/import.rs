@@ -105,7 +105,8 @@ impl Import {
             true => Present::default(),
         };
         let (default_tenant, mut conflicts) = (self.settings.tenancy.default_tenant()?, Vec::new());
-        // The new blocks continue a sidecar's stream. With other labels, each series would be cut in two.
+        // If a sidecar has uploaded this Prometheus's blocks, reuse its labels; other labels would split each series in
+        // two.
         let copies = local.iter().rev().filter_map(|meta| present.copy_of(meta));
         let sidecar = { copies }.find(|copy| copy.is_of_sidecar && copy.fits(&labels, default_tenant.as_str()));
         let (source, own_labels) = match sidecar {
@@ -199,7 +200,8 @@ impl Present {
                 let stored = Arc::new(Stored {
                     id: ulid,
                     samples: stats.num_samples,
-                    // Compaction replaces the source, but only receivers and imports add a tenant by themselves.
+                    // Compaction overwrites `source`, so also treat a block without a tenant label as a sidecar's:
+                    // receivers and imports always add one.
                     is_of_sidecar: thanos.source == "sidecar" || !thanos.labels.contains_key(TENANT_LABEL),
                     labels: thanos.labels,
                 });
@@ -217,8 +219,8 @@ impl Present {
         found.map(|stored| &**stored)
     }
 
-    /// Skips a block that a sidecar has uploaded. Adds to `conflicts` if the bucket's copy is not what the import would
-    /// write.
+    /// Decides whether to import a local block; one that a sidecar has uploaded is skipped. Adds to `conflicts` if the
+    /// bucket's copy differs from what the import would write.
     fn select(
         &self,
         block: &Block,

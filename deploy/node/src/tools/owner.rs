@@ -10,7 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Call it before threads start: they inherit the file system user. It returns a warning if that cannot be set.
+/// Makes this process create files as the owner of the data directory, if it runs as root. Returns a warning if that
+/// fails. Call it before threads start, since they inherit the file system user.
 pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return None;
@@ -18,7 +19,7 @@ pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<Str
     let (dir, user, group) = directories(command, matches).into_iter().find_map(|dir| {
         let dir = std::path::absolute(dir).ok()?;
         let found = dir.ancestors().find_map(|dir| dir.metadata().ok())?;
-        // Kubernetes leaves a volume to root, and lets the service write through the group.
+        // Kubernetes volumes are owned by root, and the service writes to them through the group.
         let is_shared = found.mode() & 0o022 == 0o020;
         (found.uid() != 0 || is_shared).then(|| (dir, found.uid(), found.gid()))
     })?;

@@ -129,7 +129,7 @@ impl Restore {
         })
     }
 
-    /// Creates a missing directory, except in a dry run.
+    /// Opens the bucket to restore into. Creates a missing directory, except in a dry run.
     fn open_target(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let Location {
             config,
@@ -147,7 +147,7 @@ impl Restore {
         Ok(bucket?.store)
     }
 
-    /// Returns the number of files written.
+    /// Writes the backup's limits file to `--limits.file`. Returns the number of files written.
     fn restore_limits_file(&self, limits: &Limits, env: &Env, report: &mut Report) -> usize {
         match (&limits.file, &self.limits_file) {
             (None, Some(_)) => report.failures.push("the backup has no limits file".to_owned()),
@@ -173,7 +173,7 @@ impl Restore {
         0
     }
 
-    /// Returns the number of entries set.
+    /// Sets the backup's limits in the ring through `--server`. Returns the number of entries set.
     async fn restore_ring_limits(
         &self,
         limits: &Limits,

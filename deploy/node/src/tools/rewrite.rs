@@ -58,12 +58,12 @@ enum Reading {
 }
 
 impl Rewrite {
-    /// The exit code is 1 if a downsampled block keeps samples that were to be changed.
+    /// Runs the rewrite. The exit code is 1 if a downsampled block keeps samples that were to be changed.
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let rewrite = self.parse(env)?;
         let (store, dir) = (self.bucket.open(env)?, TempDir::new(env));
         let editor = BlockEditor::open(env.clone(), Arc::clone(&store), &dir.path).await?;
-        // For all blocks first, so that a refusal changes none.
+        // Check all blocks before changing any, so that a refusal leaves the bucket untouched.
         let mut copies = BTreeSet::new();
         for id in &self.id {
             copies.extend(editor.copies(*id)?.into_iter().filter(|copy| !self.id.contains(copy)));

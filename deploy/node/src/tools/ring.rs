@@ -158,7 +158,7 @@ async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duratio
     }
 }
 
-/// Polls the ring, which was `shown` last, until `member` has left it. A failed request is repeated.
+/// Polls the ring until `member` has left it; `shown` is the last response. A failed request is repeated.
 async fn wait_until_gone(
     client: &reqwest::Client,
     url: &str,

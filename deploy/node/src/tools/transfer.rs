@@ -61,7 +61,7 @@ pub(crate) struct Replicate {
 }
 
 impl Replicate {
-    /// The exit code is 1 if a block could not be copied.
+    /// Copies the selected blocks. The exit code is 1 if a block could not be copied.
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let selector = self.matcher.as_deref().map(promql::parse::parse_selector).transpose();
         let selector = selector.context("--matcher")?.unwrap_or_default();
@@ -90,7 +90,7 @@ impl Replicate {
             present: &present,
             default_tenant: DEFAULT_TENANT,
         };
-        // First, so that the target never serves deleted samples.
+        // Copy deletions before blocks, so that the target never serves deleted samples.
         let in_source = self.copy_deletions(&*source, &destination, &selected).await?;
         extend_deletions(&*source, &destination, &selected, &in_source).await?;
         let (mut copied, mut failed) = (0, 0);
@@ -118,8 +118,9 @@ impl Replicate {
         })
     }
 
-    /// Copies the requests that the target lacks. With `--matcher` or `--id` it leaves out those of other tenants, whose
-    /// selectors are none of the target's business. Returns the ids of the source's deletions.
+    /// Copies the deletion requests that the target lacks, and returns the IDs of the source's deletions. With
+    /// `--matcher` or `--id` it omits the requests of other tenants, so that their selectors are not disclosed to the
+    /// target.
     async fn copy_deletions(
         &self,
         source: &dyn ObjectStore,
@@ -146,7 +147,7 @@ impl Replicate {
         let mut wanted = BTreeSet::from_iter(wanted.flat_map(|request| [request.id(), request.deletion_id()]));
         wanted.extend(known.iter().filter_map(id_of));
         paths.retain(|path| !known.contains(path) && id_of(path).is_some_and(|id| wanted.contains(&id)));
-        // A request must not be seen without its cancellation.
+        // Copy requests last, so that a reader never sees a request without its cancellation record.
         let is_request = |path: &object_store::path::Path| matches!(Kind::of(path.as_ref()), Some(Kind::Deletion(_)));
         paths.sort_by_key(is_request);
         let known = BTreeSet::from_iter(known.iter().filter_map(id_of));
@@ -193,7 +194,8 @@ async fn extend_deletions(
     let is_removed = |meta: &&BlockMeta| removed.contains(meta.compaction.sources.first().unwrap_or(&meta.ulid));
     let missing = Vec::from_iter(selected.iter().copied().filter(|meta| !target.present.holds(meta)));
     let copies = Vec::from_iter(missing.iter().copied().chain(target.present.metas()).filter(is_removed));
-    // Nothing is emptied earlier, and a cancellation in the source would not reach a part that only the target has.
+    // Extend only final deletions: no block is emptied before that, and a cancellation in the source would not reach a
+    // request that only the target has.
     let finals = stored.iter().filter(|stored| stored.state == DeletionState::Final);
     let finals = BTreeSet::from_iter(finals.map(|stored| stored.request.deletion_id()));
     for (id, parts) in in_force(&stored) {
@@ -229,7 +231,7 @@ async fn replicate_block(
 ) -> anyhow::Result<()> {
     let id = block.listing.ulid;
     if let Some(reason) = &block.quarantine {
-        // It must not replace a copy that may be intact.
+        // A quarantined block must not replace a copy in the target that may be intact.
         ensure!(!present.blocks.contains_key(&id), "it is quarantined: {reason}");
     }
     if present.unmark(target, id).await? {
@@ -257,7 +259,7 @@ pub(crate) struct UploadBlocks {
 }
 
 impl UploadBlocks {
-    /// The exit code is 1 if a block could not be uploaded.
+    /// Uploads the blocks. The exit code is 1 if a block could not be uploaded.
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let store = self.bucket.open(env)?;
         let labels: BTreeMap<String, String> = self.labels.into_iter().collect();

@@ -143,7 +143,7 @@ fn eventually(mut check: impl FnMut() -> Result<()>) -> Result<()> {
 }
 
 #[test]
-fn the_pods_form_a_cluster_that_outlives_a_receiver() -> Result<()> {
+fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()> {
     let base = concat!(env!("CARGO_MANIFEST_DIR"), "/../kubernetes");
     let Ok(rendered) = Command::new("kubectl").args(["kustomize", base]).output() else {
         println!("SKIPPED: no kubectl in PATH");

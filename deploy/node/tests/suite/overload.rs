@@ -434,7 +434,7 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
 }
 
 #[test]
-fn under_an_address_space_limit_an_explosion_is_refused() {
+fn under_an_address_space_limit_a_flood_of_new_series_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut launch = Launch::narthex(dir.path()).unwrap().with("--web.enable-admin-api");
     // The stacks of one thread per core would not fit on a large machine.

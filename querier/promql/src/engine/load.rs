@@ -46,7 +46,7 @@ pub(super) struct Loader<'a> {
     pub(super) runner: &'a Runner,
 }
 
-/// A reduction in progress.
+/// The state of an aggregation that is computed while its series load.
 struct Running {
     task: Option<Vec<u8>>,
     joins_buckets: bool,
@@ -159,7 +159,7 @@ impl Loader<'_> {
             let Some((running, reduction)) = early.zip(self.reduction.as_ref()) else {
                 continue;
             };
-            // Whole batches only, so that the result does not depend on when series were aggregated.
+            // Aggregate only whole batches, so that the result does not depend on when the buffer filled up.
             let whole = series.len() - series.len() % operator::batch_series(reduction.grid);
             if whole > 0 && (series.len() >= BUFFERED_SERIES_MAX || buffered_bytes >= BUFFERED_BYTES_MAX) {
                 let mut rest = Vec::with_capacity(series.len());

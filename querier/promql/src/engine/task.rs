@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
 
-/// Longer queries are not sent, because every process would parse them for every selector.
+/// The longest query text that is sent for push-down, since every process parses it again for every selector.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// Serialises the task for a reduction of `prepared`. Returns `None` if the query is too long to send.

@@ -144,7 +144,7 @@ pub(crate) fn quantile(phi: f64, values: &[f64]) -> f64 {
     below * (1.0 - weight) + above * weight
 }
 
-/// Converts between the bits of a float and an integer of the same order.
+/// Converts between the bits of a float and an integer that sorts in the same order. It is its own inverse.
 #[inline(always)]
 fn flipped(bits: i64) -> i64 {
     bits ^ ((bits >> 63) as u64 >> 1) as i64

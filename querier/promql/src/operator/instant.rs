@@ -240,9 +240,9 @@ fn plain_cells(buffer: &SampleBuffer, instant: &Instant, grid: Grid, lookback_ms
 
 /// A mix of samples that cannot be interpolated.
 enum Mix {
-    /// Floats and histograms.
+    /// The samples mix floats and histograms.
     Kinds,
-    /// Histograms with exponential and with custom buckets.
+    /// The histograms mix exponential and custom buckets.
     Schemas,
 }
 

@@ -79,7 +79,7 @@ impl Evaluator<'_> {
         self.matrix(columns)
     }
 
-    /// Adds the series that were the best of their batch while the selection loaded.
+    /// Adds to `matrix` the `topk` or `bottomk` candidates that were kept from each batch while the selection loaded.
     #[inline(never)]
     fn add_candidates(&mut self, aggregate: &Aggregate, grid: Grid, matrix: &mut Matrix) -> Result<(), QueryError> {
         if let Some((State::Candidates(mut candidates), is_unordered)) = self.resume(aggregate, grid)? {

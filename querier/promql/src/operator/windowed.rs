@@ -18,7 +18,7 @@ const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
 
 /// The time range of samples that a step reads, relative to the step.
 pub(super) struct Reach<'a> {
-    /// Applied to the step's time, in order.
+    /// The `offset` and `@` modifiers, applied to the step's time in this order.
     pub(super) shifts: &'a [Shift],
     /// Milliseconds before that time, exclusive.
     pub(super) before: i64,

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn operands_that_are_computed_series_by_series_are_reduced() {
+    fn only_aggregations_over_per_series_operands_are_planned_as_reductions() {
         for (query, expected) in [
             ("sum(a)", 1),
             ("count({job=\"x\"} == 1)", 1),

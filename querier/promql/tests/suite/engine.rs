@@ -545,7 +545,8 @@ fn result_stays_charged_until_it_is_dropped() {
     }
 }
 
-/// Scripts cannot cover these: they delay name removal, enable start timestamps and ignore the sign of zero.
+/// Covers cases that test scripts cannot: scripts always delay name removal, enable start timestamps and ignore the
+/// sign of zero.
 #[test]
 fn edge_cases_under_default_options_match_prometheus() {
     let mut source = Memory::new();

@@ -1,4 +1,7 @@
-//! The evaluations that a recording rule has missed. It does no I/O.
+//! Tracks the evaluations that a recording rule has missed, so that they can be repeated. It does no I/O.
+//!
+//! A *gap* is a run of missed times, identified by the last successful evaluation before it. A *round* is one pass over
+//! all missed times.
 
 use super::{Inputs, milliseconds};
 use model::{backoff::Backoff, quota::Lease, time::Timestamp};
@@ -14,21 +17,23 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 pub(super) struct Backlog {
     /// Each missed time, with the last successful evaluation before it.
     missed: BTreeMap<Timestamp, Timestamp>,
-    /// The last evaluation on schedule, and the last that succeeded.
+    /// The times of the last scheduled evaluation and of the last one that succeeded.
     present: Option<(Timestamp, Timestamp)>,
-    /// Catching up waits while the rule fails on schedule.
+    /// Whether the last scheduled evaluation failed. Missed evaluations are not retried while it is set.
     pub(super) is_failing: bool,
-    /// Where the current round continues.
+    /// The missed time at which an interrupted round continues.
     cursor: Option<Timestamp>,
     failed_rounds: u32,
     retry_at: Option<Timestamp>,
-    /// For each gap that waits for samples: the number of series that are behind, and since when.
+    /// For each gap whose input is still arriving: the number of series that are behind, and when that number last
+    /// fell.
     waiting: BTreeMap<Timestamp, (u64, Timestamp)>,
     lease: Option<Arc<Lease>>,
 }
 
 impl Backlog {
-    /// Notes the evaluation on schedule at `at` and those skipped before it. Returns how many were given up.
+    /// Records the scheduled evaluation at `at`, and adds it (if it failed) and any skipped ones to the backlog.
+    /// Returns how many missed evaluations were given up.
     pub(super) fn note(&mut self, at: Timestamp, has_failed: bool, inputs: &Inputs) -> u64 {
         let before = at - inputs.interval_ms();
         let (last, success) = self.present.unwrap_or((before, before));
@@ -38,7 +43,8 @@ impl Backlog {
         self.expire(at, inputs) + self.add((last, newest), success, at, inputs)
     }
 
-    /// Adds the times above `after` and up to `newest`. Returns how many are too old or find no memory.
+    /// Adds the scheduled times after `after` and up to `newest`. Returns how many were dropped for age or lack of
+    /// memory.
     pub(super) fn add(
         &mut self,
         (after, newest): (Timestamp, Timestamp),
@@ -68,7 +74,7 @@ impl Backlog {
         count as u64 - added
     }
 
-    /// Gives up what is too old at `now`, and returns how many.
+    /// Removes the missed evaluations that are too old at `now`, and returns their number.
     pub(super) fn expire(&mut self, now: Timestamp, inputs: &Inputs) -> u64 {
         let expired: Vec<_> = self
             .missed
@@ -123,7 +129,7 @@ impl Backlog {
         }
     }
 
-    /// For how long the gap after `success` has been waiting for the same number of series.
+    /// Returns for how long the number of `series` that the gap after `success` waits for has not decreased.
     pub(super) fn stalled_ms(&mut self, success: Timestamp, series: u64, now: Timestamp) -> i64 {
         let waiting = self.waiting.entry(success).or_insert((series, now));
         if series < waiting.0 {

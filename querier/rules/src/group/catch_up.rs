@@ -20,22 +20,23 @@ use model::{admission::Permit, label::Labels, time::Timestamp, verdict::Reason};
 use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-/// Series that stay behind for this long, while others continue, have ended.
+/// A series that receives no late samples for this long, while others continue, is assumed to have ended.
 const STALL_TIMEOUT_MS: i64 = 5 * 60_000;
 
 /// An attempt ends for a rule after this many failures, or gaps that still wait for samples.
 const SETBACKS_MAX: u32 = 3;
 
-/// Output that is this much older than what is caught up still shows that a group is not new.
+/// How far beyond the catch-up limit to look for earlier output, to tell a long outage from a new group.
 const OUTAGE_MAX_MS: i64 = 24 * 3_600_000;
 
 const DELIVERY_TIME: Duration = Duration::from_secs(2);
 
-/// The missed evaluations of a group. It shares them with the group, and runs without it.
+/// Repeats a group's missed evaluations. It shares the backlogs with the group, and can run independently of it.
 pub(crate) struct CatchUp {
     inputs: Inputs,
     rules: Vec<Recording>,
-    /// The first evaluation of a resumed group, until the gap before it is known.
+    /// The time of the group's first evaluation after a restart or handover; `None` once the gap before it is in the
+    /// backlogs.
     resumed: Arc<Mutex<Option<Timestamp>>>,
 }
 
@@ -43,22 +44,22 @@ struct Recording {
     spec: Arc<RuleSpec>,
     reads: Arc<Reads>,
     backlog: Arc<Mutex<Backlog>>,
-    /// Its current series, while the gap before them is unknown.
+    /// The series that the rule currently produces; filled only while the gap before a restart is still to be found.
     series: Vec<Labels>,
 }
 
-/// Why stored samples are taken for a rule's earlier output, from the weakest reason to the strongest.
+/// The evidence that stored samples are a rule's earlier output, from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
-    /// Other groups and servers may record the metric too.
+    /// Only the metric name matches; other groups and servers may record the metric too.
     Name,
-    /// They are on the group's schedule, which changes when the group is renamed.
+    /// The timestamps also fit the group's schedule, which changes when the group is renamed.
     Schedule,
-    /// The rule produces their series now.
+    /// The rule currently produces the same series.
     Series,
 }
 
-/// Catching up one rule.
+/// The state of one attempt to catch up one rule.
 struct Attempt<'a> {
     rule: &'a Recording,
     /// Selectors of series that rules record, each with the interval of those rules.
@@ -71,7 +72,7 @@ struct Attempt<'a> {
 }
 
 impl Group {
-    /// `None` if nothing was missed.
+    /// Returns the work of repeating missed evaluations, or `None` if nothing was missed.
     pub(crate) fn catch_up(&self) -> Option<CatchUp> {
         let recordings = self.rules.iter().filter(|rule| rule.spec.alerting.is_none());
         let is_resumed = self.resumed.lock().is_some();
@@ -89,7 +90,8 @@ impl Group {
         })
     }
 
-    /// Lets catching up go on although the group is no longer evaluated here.
+    /// Consumes a group that moves to another node, and returns the missed evaluations that this node should still
+    /// repeat.
     pub(crate) fn hand_over(self) -> Option<CatchUp> {
         (self.rules.iter()).for_each(|rule| rule.backlog.lock().is_failing = false);
         self.catch_up()
@@ -123,7 +125,7 @@ impl CatchUp {
         counts
     }
 
-    /// Catching up has slots of its own, and takes one for each step.
+    /// Waits for one of the concurrency slots reserved for catching up. A slot is taken for each step.
     async fn slot(&self) -> Option<Permit> {
         let slots = self.inputs.services.catch_up_slots.as_ref()?;
         slots.enter(&self.inputs.tenant).await.ok()
@@ -134,7 +136,8 @@ impl CatchUp {
         self.inputs.number(expr, at).await
     }
 
-    /// The last evaluation before `resumed` that stored output of `rule` stands for. `expr` gives the time of each series.
+    /// Finds the last evaluation of `rule` before `resumed` in its stored output, with the evidence for it. `expr` must
+    /// return the newest timestamp of each series.
     async fn last_output(
         &self,
         rule: &Recording,
@@ -181,7 +184,7 @@ impl CatchUp {
         }
         let with_series = (self.rules.iter().zip(&mut found)).find(|(rule, _)| !rule.series.is_empty());
         if let (None, Some((rule, found))) = (best, with_series) {
-            // This needs the bucket, without which the group counts as new.
+            // Looking this far back needs the bucket. If the query fails, the group counts as new.
             let expr = older(rule, range.saturating_add(OUTAGE_MAX_MS));
             best = self.last_output(rule, &expr, resumed).await.unwrap_or_default();
             *found = best;
@@ -202,12 +205,14 @@ impl CatchUp {
         if due.is_empty() {
             return;
         }
-        // The present has continued from the value before the gap, and values within it would contradict that.
+        // Give up on a rule that reads its own output: later evaluations continued from the value before the gap, and
+        // values inside the gap would contradict them.
         if rule.reads.names(&rule.spec) {
             due.iter().for_each(|(time, _)| rule.backlog.lock().remove(*time));
             return counts.missed += due.len() as u64;
         }
-        // Of a later rule, this one reads the previous evaluation.
+        // Find the rules of the group that this one reads. For a rule later in the group, it reads the previous
+        // evaluation.
         let others = (self.rules.iter().enumerate()).filter(|(other, _)| *other != index);
         let sources: Vec<_> = others
             .filter(|(_, other)| rule.reads.includes(&other.spec))
@@ -326,8 +331,8 @@ impl CatchUp {
         Ok(true)
     }
 
-    /// Whether the rules that produce the input have caught up to `time`, on whichever node they run: each series that
-    /// was current at `success` has. Those rules may wait for their own input first, so the timeout is twice as long.
+    /// Returns whether the rules that record this rule's input, on any node, have caught up to `time` for every series
+    /// that was current at `success`. Those rules may wait for their own input first, so the timeout is twice as long.
     async fn is_recorded(&self, attempt: &Attempt<'_>, success: Timestamp, time: Timestamp, now: Timestamp) -> bool {
         let (before, at, mut behind) = (self.inputs.data_time(success), self.inputs.data_time(time), 0);
         for (selector, interval) in &attempt.recorded {
@@ -345,12 +350,13 @@ impl CatchUp {
             }
             behind += (times.filter(|newest| (before - 2 * interval..=at - interval).contains(newest))).count();
         }
-        // The wait for senders has the key `success`.
+        // Use the key `success + 1`, because the wait for senders already uses `success`.
         behind == 0 || attempt.rule.backlog.lock().stalled_ms(success + 1, behind as u64, now) >= 2 * STALL_TIMEOUT_MS
     }
 
-    /// Records `time`, with the stale markers at it and, at the end of a gap, after it. Returns whether the output has
-    /// arrived. More must not be queued before that, since current output would wait behind it.
+    /// Evaluates and writes the rule for `time`, with stale markers at that time and, at the end of a gap, after it.
+    /// Returns whether the output was delivered. Nothing more may be queued until then, or current output would wait
+    /// behind it.
     async fn step(&self, attempt: &mut Attempt<'_>, time: Timestamp) -> Result<bool, Failure> {
         let (inputs, interval, spec) = (&self.inputs, self.inputs.interval_ms(), &attempt.rule.spec);
         let (_slot, previous, memory) = (self.slot().await, attempt.previous.take(), &mut attempt.memory);

@@ -18,7 +18,7 @@ pub(super) fn alert_bytes(labels: &Labels, annotations: &Labels) -> usize {
     ALERT_BYTES + labels.text_len() + annotations.text_len()
 }
 
-/// What a rule is charged. Without a lease, nothing is refused.
+/// The memory charged to one rule. Without a lease, nothing is refused.
 #[derive(Default)]
 pub(super) struct RuleMemory {
     pub(super) lease: Option<Arc<Lease>>,

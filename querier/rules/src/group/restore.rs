@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// A gap of two intervals plus this is a handover, and does not delay pending alerts.
+/// A gap of up to two intervals plus this counts as a handover between nodes, and does not delay pending alerts.
 const HANDOVER_MS: i64 = 30_000;
 
 /// Senders reconnect within this time. An alert that returns within it, or within one interval, keeps its state.
@@ -36,10 +36,11 @@ const RECONNECT_MS: i64 = 10_000;
 /// An alert that returns within this time keeps its state if late samples show that it was never gone.
 const LATE_MS: i64 = 5 * 60_000;
 
-/// State is looked for this far back first, which needs only the head.
+/// The first search for stored state goes back only this far, so that it needs only the head.
 const RECENT_MS: i64 = 5 * 60_000;
 
-/// Reading may take half an interval within these bounds, and twice as long after each timeout.
+/// The lower and upper bound of the timeout for reading state, which is half an interval. It doubles after each
+/// timeout.
 const READ_TIME_MS: (i64, i64) = (2_000, 10_000);
 
 /// The alerts of an evaluation, each with the labels of its sample.
@@ -62,15 +63,15 @@ pub(super) struct Restoration {
     resumed: Option<Timestamp>,
     /// The first evaluation after an earlier gap, whose alerts may still return.
     first_resumed: Option<Timestamp>,
-    /// The process stood still, so its samples are late.
+    /// Whether the gap was a pause of this process, in which case the samples that it ingests arrive late.
     is_pause: bool,
-    /// `None` until it is read.
+    /// The stored state; `None` until it has been read.
     state: Option<State>,
     timeouts: u32,
     retry_at: Timestamp,
-    /// Alerts that have got their state.
+    /// The alerts whose state has been restored.
     restored: HashSet<Labels>,
-    /// The `ALERTS` series that those had before the gap, which need stale markers when they end.
+    /// The `ALERTS` series that restored alerts had before the gap. They need stale markers when they end.
     pub(super) inherited: Vec<Labels>,
 }
 
@@ -83,7 +84,8 @@ struct State {
 }
 
 impl Restoration {
-    /// Notes a gap after the evaluation at `known`. State that could not be read yet stays the one to read.
+    /// Starts a restoration for a gap after the evaluation at `known`. An earlier one whose state is still unread is
+    /// kept instead.
     pub(super) fn begin(current: &mut Option<Self>, known: Option<Timestamp>, is_pause: bool) {
         match current {
             Some(unread) if unread.state.is_none() && (unread.resumed.is_none() || unread.retry_at > 0) => {
@@ -107,7 +109,8 @@ impl Restoration {
         stored.map(|labels| 3 * series_bytes(labels)).sum()
     }
 
-    /// Gives the alerts in `found` and `alerts` their stored start. `timeouts` counts those of the group's evaluation.
+    /// Restores the start times of the alerts in `found` and `alerts` from storage. `timeouts` counts the state reads
+    /// that timed out in this evaluation of the group.
     pub(super) async fn apply(
         &mut self,
         evaluation: Evaluation<'_>,
@@ -161,8 +164,8 @@ impl Restoration {
         else {
             return;
         };
-        // Unless another member has evaluated the rule meanwhile, this process knows that the alerts that it lacks had
-        // ended. Only those from before an earlier gap may still be late.
+        // If no other member has evaluated the rule since this process did, the stored state is outdated: alerts that
+        // this process lacks had ended. Only alerts from before an earlier gap may still return.
         let is_outdated = self.known.is_some_and(|known| *last <= known);
         let resumed = match self.first_resumed {
             _ if !is_outdated => resumed,
@@ -239,7 +242,7 @@ impl Restoration {
             let (tenant, group, retrying) = (&inputs.tenant, &inputs.spec.name, self.state.is_none());
             tracing::warn!(%tenant, ?group, rule = ?rule.name, ?error, retrying, "cannot read the stored state of alerts");
         }
-        // Waiting for state takes at most a tenth of the time.
+        // Back off after a timeout, so that waiting for state takes at most a tenth of the time.
         self.retry_at = at + if *timeouts > earlier_timeouts { 10 * limit_ms } else { 1 };
     }
 }
@@ -248,7 +251,8 @@ fn window_ms(inputs: &Inputs) -> i64 {
     RECONNECT_MS.max(inputs.interval_ms())
 }
 
-/// The start of an alert that had been active `since` at the `last` evaluation before the gap.
+/// Returns the restored start time of an alert that had been active from `since` until the `last` evaluation before the
+/// gap. A pending alert is delayed by a long outage.
 fn start(
     Evaluation { inputs, spec, .. }: Evaluation<'_>,
     since: Timestamp,

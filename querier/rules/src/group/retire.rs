@@ -27,7 +27,7 @@ impl Remnant {
         REMNANT_BYTES + self.rule.len() + self.selector.len() + self.series.iter().map(series_bytes).sum::<usize>()
     }
 
-    /// The interval of a loaded rule that may continue the series.
+    /// Returns the interval of a loaded rule with the same name, which may continue the series.
     fn successor(&self, inputs: &Inputs) -> Option<i64> {
         inputs.interval_of(&self.rule, self.is_alert)
     }
@@ -40,9 +40,9 @@ impl Group {
         self.mark_orphans(at).await;
     }
 
-    /// Like [`Self::retire`], but first gives a renamed group two intervals to continue the series, on whichever node.
-    /// Only the series stay in memory meanwhile. One without a marker ends after the lookback, whereas a marker in the
-    /// wrong place leaves a gap, so a series gets none in case of doubt.
+    /// Like [`Self::retire`], but first gives a renamed group two intervals to continue the series, on any node. Only
+    /// the series stay in memory meanwhile. In case of doubt no stale marker is written: a series without one still
+    /// ends after the lookback, whereas a wrong marker leaves a gap.
     pub(crate) async fn retire_unless_continued(mut self, at: Timestamp) {
         self.mark_orphans(at).await;
         let last = seconds(self.inputs.data_time(self.scheduled.unwrap_or(at)));

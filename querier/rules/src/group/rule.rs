@@ -143,8 +143,8 @@ impl Rule {
         }
     }
 
-    /// Finds the series of the last stored evaluation. Without their stale markers, the next rules would read those that
-    /// have ended until the gap is caught up.
+    /// Adds the series of the last stored evaluation to `previous`, so that those that have ended get stale markers.
+    /// Later rules would otherwise read them until the gap is caught up.
     async fn recall_previous(&mut self, inputs: &Inputs, at: Timestamp, timeouts: &mut u32) {
         let (spec, memory, now) = (&self.spec, &mut self.memory, inputs.data_time(at));
         let recall = async {
@@ -158,8 +158,8 @@ impl Rule {
         }
     }
 
-    /// Returns what was written, unless it is delivered already. `timeouts` counts the reads of state that timed out
-    /// in the group.
+    /// Evaluates the rule and writes its output. Returns what was written, or `None` if it is already delivered.
+    /// `timeouts` counts the group's state reads that timed out.
     pub(super) async fn evaluate(
         &mut self,
         inputs: &Inputs,
@@ -261,7 +261,7 @@ impl Rule {
         for sample in samples {
             let (labels, annotations) = expansion.next(query).await?;
             let labels = labels.with("alertname", &self.spec.name);
-            // With its series `ALERTS` and `ALERTS_FOR_STATE`.
+            // Charge the alert and its two series, `ALERTS` and `ALERTS_FOR_STATE`.
             (self.memory).grow(alert_bytes(&labels, &annotations) + 2 * series_bytes(&labels))?;
             let alert = Alert {
                 active_at: at,

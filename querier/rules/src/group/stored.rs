@@ -21,7 +21,7 @@ const DELIVERY_TIME_MIN: Duration = Duration::from_secs(10);
 /// What a Thanos receiver adds to every series.
 const RECEIVER_LABELS: [&str; 2] = [TENANT_LABEL, "receive_replica"];
 
-/// A timestamp as PromQL's `timestamp()` and `@` have it.
+/// Formats a timestamp in seconds, as PromQL's `timestamp()` and `@` use it.
 pub(super) fn seconds(at: Timestamp) -> String {
     format!("{:.3}", at as f64 / 1000.0)
 }
@@ -30,7 +30,7 @@ pub(super) fn seconds(at: Timestamp) -> String {
 pub(super) struct Written {
     pub(super) rule: Arc<RuleSpec>,
     pub(super) series: Vec<Labels>,
-    /// Those that got a stale marker.
+    /// The series that got a stale marker.
     pub(super) ended: Vec<Labels>,
 }
 
@@ -118,7 +118,8 @@ impl Inputs {
             return false;
         };
         let is_selected = |labels: &&Labels| labels.metric_name() == metric;
-        // This holds whatever storage does to the labels, but not if other rules write the metric at other times.
+        // Shortcut that works however storage changes the labels. It does not apply if other rules write the metric at
+        // other times.
         if times.len() >= series.iter().filter(is_selected).count() && times.iter().all(|(_, time)| *time >= at) {
             return true;
         }
@@ -146,7 +147,8 @@ impl Stored {
         self.0.values().flatten().map(|(labels, _)| labels)
     }
 
-    /// Of several series, this prefers the one with the same labels, then this process's own, then the lowest value.
+    /// Returns the value of the stored series that fits `labels`. Among several, it prefers equal labels, then this
+    /// process's external labels, then the lowest value.
     pub(super) fn get(&self, labels: &Labels, inputs: &Inputs) -> Option<Timestamp> {
         let external = &inputs.context.options.external_labels;
         let own = || labels.iter().filter(|(name, _)| *name != METRIC_NAME);

@@ -122,7 +122,7 @@ async fn run(group: &mut Group, minutes: std::ops::Range<i64>) -> Option<i64> {
 
 #[tokio::test]
 async fn a_restart_keeps_the_for_state() {
-    // Stopped at, restarted at, and expected to fire at.
+    // Each case has the samples, the minutes of the stop and the restart, and the minute at which the alert must fire.
     for (up, stop, restart, fires) in [
         ("0x200", 3, 3, 5),
         ("0x200", 3, 4, 5),
@@ -239,7 +239,7 @@ async fn a_reload_keeps_the_state_of_unchanged_alerts() {
 }
 
 #[tokio::test]
-async fn a_failing_rule_holds_up_only_those_that_read_it() {
+async fn failing_rule_does_not_block_rules_that_do_not_read_it() {
     let world = World::new("0x30").await;
     let mut group = world.start(&format!(
         "{RECORD}, {{record: copy2, expr: up + 2}}, {{alert: A, expr: copy2, for: 5m}}"
@@ -288,7 +288,7 @@ fn an_invalid_file_names_line_and_cause() {
 }
 
 #[tokio::test]
-async fn a_rule_without_memory_reports_it_and_keeps_its_alerts() {
+async fn rule_that_runs_out_of_memory_reports_an_error_and_keeps_its_alerts() {
     use model::memory::{Budget, Consumer};
     let (world, budget) = (World::new("0x20").await, Budget::new(100 << 20));
     let big = format!(

@@ -29,7 +29,7 @@ pub(super) struct Layout {
 pub(super) enum Certainty {
     /// The server has reported it, or the sample is a float.
     Reported,
-    /// The buckets allow no other.
+    /// The buckets fit only one layout.
     Evident,
     /// The buckets fit an exponential schema, but may also be these custom ones.
     OrCustom(Box<Histogram>),
@@ -106,7 +106,8 @@ pub(super) fn rebuild(json: &Buckets, layout: Option<&Layout>) -> Option<(Histog
     })
 }
 
-/// An empty zero bucket is left out, but its threshold may cut the innermost buckets. The others must show the schema.
+/// Rebuilds a histogram whose empty zero bucket was omitted, but whose zero threshold truncates the innermost buckets.
+/// The schema must be evident from the other buckets.
 fn cut_by_zero_bucket(buckets: &[Bucket], histogram: &Histogram) -> Option<Histogram> {
     let inner = |[lower, upper, _]: &Bucket| lower.abs().min(upper.abs());
     let zero_threshold = buckets.iter().map(inner).min_by(f64::total_cmp)?;
@@ -119,7 +120,7 @@ fn cut_by_zero_bucket(buckets: &[Bucket], histogram: &Histogram) -> Option<Histo
     found.filter(|_| has_whole_bucket && histogram.zero_count == 0.0)
 }
 
-/// `None` unless all buckets fit `schema`.
+/// Builds an exponential histogram. Returns `None` unless all buckets fit `schema`.
 fn exponential(buckets: &[Bucket], schema: i32, totals: &Histogram) -> Option<Histogram> {
     // The last bucket holds only infinite observations.
     let position = |bound: f64| bound.log2().min(1024.0) * 2f64.powi(schema) + f64::from(bound.is_infinite());

@@ -21,7 +21,8 @@ const FINEST_SCHEMA: i32 = 8;
 /// Functions that turn counters into gauges, and idle histograms into empty ones.
 const DIFFERENCES: [&str; 5] = ["rate", "irate", "increase", "delta", "idelta"];
 
-/// `expr` on the histograms themselves instead of their differences; `None` if it takes none.
+/// Rewrites `expr` with `last_over_time` in place of `rate` and similar functions, so that it returns the original
+/// histograms. Returns `None` if it calls none of them.
 fn without_differences(expr: &str) -> Option<String> {
     let mut calls = Vec::new();
     promql::parse::parse(expr, ParserOptions::ALL).ok()?.walk(&mut |node| {
@@ -70,8 +71,8 @@ pub(super) async fn complete<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     Ok(result.into_iter().map(|decoded| decoded.sample).collect())
 }
 
-/// Bounds that are powers of two may be custom ones. The variance tells, since it takes the arithmetic middle of custom
-/// buckets and the geometric middle of exponential ones.
+/// Decides whether bounds that are powers of two are exponential or custom, by querying the variance: it uses the
+/// arithmetic middle of custom buckets and the geometric middle of exponential ones.
 async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     expr: &str,
     result: &mut [Decoded],
@@ -98,7 +99,7 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
         };
         let is_custom = matches!(variances.get(&key(&decoded.sample.labels)), Some(Point::Float(variance))
             if (custom.variance() - variance).abs() < (exponential.variance() - variance).abs());
-        // All custom buckets together reach infinity, which no ambiguous histogram does.
+        // Complete custom buckets would reach infinity, which an ambiguous histogram does not, so bounds are missing.
         decoded.certainty = if is_custom {
             Certainty::MissingBounds
         } else {

@@ -1,4 +1,4 @@
-//! Finds the stores that a Thanos querier has lost. Within seconds it leaves them out of queries without any warning.
+//! Counts the stores that a Thanos querier cannot reach. Within seconds, it omits them from queries without a warning.
 
 use super::PATH;
 use crate::client::{self, Client};

@@ -95,7 +95,7 @@ async fn a_lost_store_causes_failover() {
 }
 
 #[tokio::test]
-async fn an_idle_histogram_gets_the_schema_of_its_original() {
+async fn empty_rate_histogram_gets_the_schema_of_its_source_series() {
     const FINE: &str = r#"[0,"1","1.0905077326652577","1"]"#;
     let respond = |_, expr: &str| match expr {
         "sum by (pod) (last_over_time (h[5m]))" => result(&[series("idle", r#"[0,"1","1.414213562373095","1"]"#)]),
@@ -138,7 +138,7 @@ async fn custom_buckets_are_recorded_only_with_all_bounds() {
 }
 
 #[test]
-fn exponential_histograms_survive_json() {
+fn exponential_histograms_round_trip_through_api_json() {
     for seed in (1..2000u64).map(|seed| seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8) {
         let span = |bits: u64| {
             let offset = (bits % 60) as i32 - 30;
@@ -171,7 +171,7 @@ fn exponential_histograms_survive_json() {
 }
 
 #[tokio::test]
-async fn a_query_names_a_default_tenant_that_the_server_may_not_share() {
+async fn query_sends_a_custom_default_tenant_in_all_tenant_headers() {
     let handle = async |headers: axum::http::HeaderMap| {
         let named = ["x-scope-orgid", "x-team"]
             .iter()

@@ -236,7 +236,7 @@ impl Destination {
         })
     }
 
-    /// The samples as this destination gets them.
+    /// Returns the samples with this destination's labels and relabelling applied, without those it does not accept.
     pub(super) fn shape(&self, samples: &[VectorSample]) -> Vec<VectorSample> {
         let shape = |sample: &VectorSample| {
             let labels = self.relabel.apply(self.labels.overridden_by(&sample.labels))?;
@@ -255,7 +255,8 @@ impl Destination {
             .map(|samples| proto::compression::snappy(&backend::request(samples, self.is_v2)))
     }
 
-    /// The configuration may name another tenant only for the `default` one.
+    /// Sends one request for `tenant`. The configuration may redirect it to another tenant only if it is the `default`
+    /// one.
     pub(super) async fn send(
         &self,
         body: Vec<u8>,

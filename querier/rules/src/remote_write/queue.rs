@@ -22,7 +22,7 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Each file counts as at least [`FILE_BYTES_MIN`].
+/// The size limit of a queue. Each file counts as at least [`FILE_BYTES_MIN`].
 const QUEUE_BYTES_MAX: u64 = 1 << 30;
 const FILE_BYTES_MIN: u64 = 4096;
 

@@ -76,7 +76,7 @@ async fn a_stuck_tenant_or_destination_delays_only_itself() {
 }
 
 #[tokio::test]
-async fn output_stays_in_its_tenant() {
+async fn output_cannot_be_redirected_to_another_tenant_by_label_or_header() {
     let (url, received) = receiver().await;
     let (sink, _running) = start(
         &MemoryFs::new(),
@@ -122,7 +122,7 @@ async fn a_full_disk_fails_the_write() {
 }
 
 #[tokio::test]
-async fn a_rule_does_not_run_without_the_output_that_it_reads() {
+async fn rule_fails_if_the_output_it_reads_was_not_delivered() {
     let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{}/down'}}", receiver().await.0));
     let rules = "[{record: a, expr: time()}, {record: b, expr: '{__name__=~\"a|z\"}'}, {record: c, expr: time()}]";
     let spec = crate::spec::parse_file(
@@ -144,7 +144,7 @@ async fn a_rule_does_not_run_without_the_output_that_it_reads() {
 }
 
 #[tokio::test]
-async fn the_keys_of_prometheus_take_effect() {
+async fn prometheus_remote_write_options_set_headers_and_batch_size() {
     let (url, received) = receiver().await;
     let keys = "authorization: {type: Token, credentials: t}, http_headers: {A: {values: [b]}}, enable_http2: false,
         follow_redirects: true, metadata_config: {send: false}, queue_config: {max_samples_per_send: 1, capacity: 9}";
@@ -158,7 +158,7 @@ async fn the_keys_of_prometheus_take_effect() {
 }
 
 #[tokio::test]
-async fn an_unconfirmed_request_of_version_2_is_kept() {
+async fn v2_request_without_confirmation_headers_counts_as_undelivered() {
     let entry = format!(
         "{{url: '{}', protobuf_message: io.prometheus.write.v2.Request}}",
         receiver().await.0
@@ -170,7 +170,7 @@ async fn an_unconfirmed_request_of_version_2_is_kept() {
 }
 
 #[tokio::test]
-async fn what_cannot_take_effect_is_refused() {
+async fn unsupported_or_invalid_options_are_rejected() {
     for (keys, cause) in [
         ("sigv4: {}", "sigv4 is not supported"),
         ("queue_config: {max_shard: 1}", "max_shards"),
@@ -188,7 +188,7 @@ async fn what_cannot_take_effect_is_refused() {
 }
 
 #[tokio::test]
-async fn the_configuration_names_a_tenant_only_for_the_default_one() {
+async fn configured_tenant_overrides_apply_only_to_the_default_tenant() {
     let (url, received) = receiver().await;
     for (path, keys, of_default) in [
         ("", "", vec!["acme"]),

@@ -18,7 +18,8 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(10);
 /// Groups that are read within this time are applied together, since that takes a pass over all groups.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One unreadable object must not hide the later ones, but a bucket that is down is not asked for each.
+/// The number of failed reads after which a tenant's reader gives up. One unreadable object must not hide later ones,
+/// but a bucket that is down should not be asked for every object.
 const READ_FAILURES_MAX: u32 = 2;
 
 impl Ruler {
@@ -52,7 +53,8 @@ impl Ruler {
         self.load(|state| state.bucket = cache.known());
     }
 
-    /// Starts with the local copy, since the bucket may hang. After an error the previous groups keep running.
+    /// Keeps the stored groups in sync with the bucket. It loads the local copy first, since the bucket may hang. After
+    /// an error the previous groups keep running.
     pub(super) async fn follow_bucket(self: &Arc<Self>) {
         let Some(store) = &self.store else { return };
         let idle = self.cache.lock().await.open().await;

@@ -39,7 +39,8 @@ impl Pauses {
 pub(super) struct Task {
     pub(super) id: u64,
     pub(super) tenant: Tenant,
-    /// `None` retires the group. Dropping the sender hands it over.
+    /// New definitions of the group. `None` means that it was removed; a closed channel that it moved to another
+    /// member.
     pub(super) changes: watch::Receiver<Option<Arc<GroupSpec>>>,
     pub(super) status: Arc<Mutex<GroupStatus>>,
 }
@@ -69,7 +70,7 @@ impl Ruler {
         loop {
             let interval = group.interval_ms();
             let (due, now) = (next_time(task.id, interval, last), clock.now());
-            // Short sleeps follow a clock that is set forward.
+            // Sleep in short steps, to notice a clock that is set forward.
             let wait = Duration::from_millis((due - now).clamp(0, 10_000) as u64);
             tokio::select! {
                 biased;
@@ -109,7 +110,8 @@ impl Ruler {
         group.retire_unless_continued(clock.now().max(last + 1)).await
     }
 
-    /// The token is cancelled when the attempt ends, and the guard ends it.
+    /// Spawns a catch-up attempt if evaluations were missed. Returns a token that is cancelled when the attempt ends,
+    /// and a guard that aborts it when dropped.
     fn start_catching_up(self: &Arc<Self>, group: &Group) -> Option<(CancellationToken, DropGuard)> {
         let (catch_up, this, token) = (group.catch_up()?, self.clone(), self.stop.child_token());
         let ended = token.clone().drop_guard();
@@ -120,7 +122,8 @@ impl Ruler {
         Some((token.clone(), token.drop_guard()))
     }
 
-    /// The next owner finds only the gap after the newest sample, so earlier ones are still this member's.
+    /// Keeps repeating the missed evaluations of a group that moved to another member. The new owner finds only the gap
+    /// after the newest sample, so earlier gaps must be filled here.
     async fn finish_catching_up(&self, id: u64, group: Group) {
         let interval = Duration::from_millis(group.interval_ms() as u64);
         let Some(catch_up) = group.hand_over() else { return };

@@ -98,7 +98,7 @@ fn hanging() -> Option<Arc<dyn ObjectStore>> {
 }
 
 #[test]
-fn a_group_keeps_its_place_in_the_interval() {
+fn next_evaluation_time_keeps_a_fixed_offset_within_the_interval() {
     for id in (0..500u64).map(|seed| seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
         let (interval, after) = ([500, 1000, 15_000, 3_600_000][id as usize % 4], (id >> 24) as i64);
         let first = next_time(id, interval, after);
@@ -142,7 +142,7 @@ async fn a_single_tenant_gets_all_slots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_catch_up_does_not_delay_the_present() {
+async fn hanging_catch_up_does_not_delay_scheduled_evaluations() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     write(
         &fs,
@@ -176,7 +176,7 @@ async fn firing_alerts_outlast_a_hanging_evaluation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renamed_group_leaves_no_gap_and_a_removed_rule_ends() {
+async fn renamed_group_continues_its_series_and_removed_rule_goes_stale() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     let kept = "{record: kept, expr: time()}, {alert: A, expr: vector(1), for: 10s}";
     write(
@@ -222,7 +222,7 @@ async fn an_alert_outlasts_a_pause_and_the_late_samples_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_groups_survive_a_power_loss_without_the_bucket() {
+async fn stored_groups_load_from_the_local_copy_after_a_power_loss_while_the_bucket_hangs() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     put(&*bucket, "kept", "{record: tick, expr: time()}").await;
     put(&*bucket, "deleted", "").await;
@@ -241,7 +241,7 @@ async fn stored_groups_survive_a_power_loss_without_the_bucket() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_list_has_a_warning() {
+async fn listing_warns_until_the_bucket_has_been_read() {
     let (ruler, _running) = start(&Site::new(), &MemoryFs::new(), hanging()).await;
     pass(60).await;
     assert_eq!((listed(&ruler).await, ruler.metrics.synced.get()), ((vec![], 1), 0));
@@ -267,7 +267,7 @@ async fn the_local_copy_is_written_once_the_disk_has_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_and_damaged_groups_cost_only_themselves() {
+async fn invalid_or_damaged_group_does_not_prevent_loading_others() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     put(&*bucket, "bad", "{record: a, expr: 'sum('}").await;
     put(&*bucket, "good", "").await;
@@ -360,7 +360,7 @@ async fn stored_groups_load_only_within_their_share_of_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_group_keeps_only_its_series_and_only_for_a_while() {
+async fn removed_group_frees_its_rules_at_once_and_its_series_later() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     write(
         &fs,

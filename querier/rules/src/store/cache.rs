@@ -40,19 +40,20 @@ pub(crate) struct Cache {
 #[derive(Default)]
 struct Entry {
     tenant: Tenant,
-    /// The object as it was read. Without it, the next listing has it read again.
+    /// The object's metadata when it was read. If `None`, the next listing queues it to be read again.
     meta: Option<ObjectMeta>,
     /// The last valid version.
     group: Option<Arc<GroupSpec>>,
-    /// Of its path and text.
+    /// A hash of the group's path and text.
     digest: u64,
     problem: Option<String>,
     revision: u64,
-    /// It existed when the process started, and has not been read yet.
+    /// Whether the group existed when the process started and has not been read yet.
     is_awaited: bool,
-    /// The local copy lacks `group`.
+    /// Whether the local copy lacks `group`.
     is_unsaved: bool,
-    /// The bucket has lost it.
+    /// Whether the group is missing from a bucket that also lacks the marker object, and so was lost rather than
+    /// deleted.
     is_lost: bool,
     /// The memory that the object needs, if it did not fit.
     wanted_bytes: Option<usize>,
@@ -85,9 +86,9 @@ pub(crate) struct Known {
     /// The tenants with groups that have not been read since the process started.
     pub(crate) awaited: HashSet<Tenant>,
     pub(crate) version: Version,
-    /// This process has listed the bucket.
+    /// Whether this process has listed the bucket.
     pub(crate) is_listed: bool,
-    /// It or an earlier one has read all groups.
+    /// Whether this process or an earlier one on the same disk has read all groups.
     pub(crate) is_complete: bool,
 }
 
@@ -96,7 +97,8 @@ fn tenant_of(path: &Path) -> Option<Tenant> {
 }
 
 impl Known {
-    /// The version, if this process could stand in for a member with an older one.
+    /// Returns the version if the copy is complete and valid, so that this process can replace a member with an older
+    /// one.
     pub(crate) fn whole_version(&self) -> Option<Version> {
         let is_whole = self.is_complete && self.problems.is_empty() && self.awaited.is_empty() && self.lost.is_empty();
         is_whole.then_some(self.version)
@@ -171,7 +173,8 @@ impl Cache {
         idle
     }
 
-    /// Follows a listing of the bucket that began at a revision and a time, and returns the tenants that need a reader.
+    /// Updates the cache from a bucket listing that began at the given revision and time. Returns the tenants that need
+    /// a reader task.
     pub(crate) fn follow(
         &mut self,
         objects: Vec<ObjectMeta>,
@@ -235,7 +238,7 @@ impl Cache {
         })
     }
 
-    /// What the reader of `tenant` does next. It ends at `None`.
+    /// Returns the next group for the reader of `tenant`. After `None`, the queue is removed and the reader must end.
     pub(crate) fn next_job(&mut self, tenant: &Tenant, skips_bucket: bool) -> Option<Job> {
         while let Some(job) = self.queues.get_mut(tenant)?.pop_front() {
             if !(skips_bucket && job.object.is_some()) && self.is_needed(&job.path, job.object.as_ref()) {

@@ -82,8 +82,7 @@ impl LocalCopy {
         self.blocking(move |this| this.replace(&name, content.as_bytes())).await
     }
 
-    /// Removes all groups but `kept`, and notes whether those are all that the bucket has: they are if they have a
-    /// `version`.
+    /// Removes all groups except `kept`. With a `version` the copy is marked as complete, and otherwise as incomplete.
     pub(super) async fn retain(&self, kept: impl Iterator<Item = &Path>, version: Option<Version>) -> io::Result<()> {
         let (is_complete, (changed, listed)) = (version.is_some(), self.times().await);
         // The file is not written for each listing, only for the first after a change.

@@ -40,8 +40,8 @@ impl Usage {
         self.check(tenant, old, new, |others| self.share.saturating_sub(others) / 4 * 3)
     }
 
-    /// The same for a group in the bucket. This allows more, since groups load in another order than they were accepted
-    /// in, and several processes accept them at once.
+    /// Like `check_new`, for a group that is already in the bucket. It allows more, since groups load in a different
+    /// order than they were accepted in, and several processes accept them at once.
     pub(super) fn check_stored(&self, tenant: &Tenant, old: usize, new: usize) -> Result<(), String> {
         self.check(tenant, old, new, |others| {
             (2 * self.share).saturating_sub(others).min(self.share)

@@ -1,15 +1,15 @@
-//! Tells whose copy of the stored groups is newer, while the bucket cannot.
+//! Decides which member's copy of the stored groups is newer while the bucket is unreachable.
 
 use model::time::Timestamp;
 
 /// The state of one process's copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Version {
-    /// Of the paths and texts of its groups.
+    /// A hash of the paths and texts of the groups.
     pub(crate) digest: u64,
     /// When it last changed.
     pub(crate) changed: Timestamp,
-    /// It has every change that the bucket had by then.
+    /// The time up to which the copy has every change in the bucket.
     pub(crate) listed: Timestamp,
 }
 

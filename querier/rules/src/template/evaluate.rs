@@ -178,7 +178,7 @@ impl<'t> Evaluator<'t, '_, '_> {
         self.list(otherwise, dot)
     }
 
-    /// Returns whether there was an element.
+    /// Runs `body` for each element of a `range`. Returns whether there was any.
     fn range(&mut self, over: &'t Pipeline, body: &'t [Node], dot: &Value) -> Outcome<bool> {
         let items = self.pipeline(over, dot)?.dereferenced();
         self.check_iterable(&items, over.variables.len())?;
@@ -291,7 +291,7 @@ impl<'t> Evaluator<'t, '_, '_> {
         }
     }
 
-    /// `given` goes to the last field, which must then be a method.
+    /// Evaluates an operand. The `given` arguments go to its last field, which must then be a method.
     fn operand(&mut self, operand: &'t Operand, given: Given<'t, '_>, dot: &Value) -> Outcome<Value> {
         let position: Position = (operand.at, operand);
         self.position = position;
@@ -371,7 +371,7 @@ impl<'t> Evaluator<'t, '_, '_> {
         }
     }
 
-    /// `position` is blamed if the function itself fails.
+    /// Calls a function. An error of the function itself is reported at `position`.
     fn call_function(
         &mut self,
         name: &str,

@@ -83,7 +83,7 @@ pub(crate) struct Expansion<'a> {
     worker: Option<Box<Worker>>,
     lease: Option<Arc<Lease>>,
     results_hold: Hold,
-    /// That of the annotations, and that of the labels.
+    /// The time spent so far on queries in annotations, and on queries in labels.
     query_times: [Duration; 2],
 }
 
@@ -150,7 +150,7 @@ impl<'a> Expansion<'a> {
                 Pause::Unavailable(error) => {
                     return Err(Failure::Temporary(format!("the query of a label failed: {error}")));
                 }
-                // The template starts again, and finds the result.
+                // Run the query and store its result. The template then starts again and finds it there.
                 Pause::Query(expr) => {
                     self.results_hold.grow(SAMPLE_BYTES + expr.len()).map_err(refused)?;
                     let result = self.query(query(expr.clone()), worker.environment.is_label).await;

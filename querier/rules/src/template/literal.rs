@@ -26,7 +26,8 @@ fn split_sign(text: &str) -> (bool, &str) {
     (text.starts_with('-'), text.strip_prefix(['+', '-']).unwrap_or(text))
 }
 
-/// In lower case and without underscores, which may only stand between digits or after a base prefix.
+/// Returns a number literal in lower case and without underscores, or `None` if an underscore is neither between digits
+/// nor after a base prefix.
 fn normalized(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let radix = if text.starts_with("0x") { 16 } else { 10 };

@@ -20,7 +20,8 @@ const VALUE_OVERHEAD_BYTES: usize = 64;
 
 const BYTES_PER_STEP: usize = 16;
 
-/// Steps between two looks at the clock. Ordinary templates take fewer, so a paused process does not fail them.
+/// The number of steps between two checks of the clock. Ordinary templates take fewer, so a paused process does not
+/// make them time out.
 const STEPS_PER_CLOCK_CHECK: u64 = 4096;
 
 /// Why an expansion stopped.
@@ -31,7 +32,7 @@ pub(super) enum Stop {
     Refused(Refusal),
     /// The result of this query is needed.
     Query(String),
-    /// A label needs a query that fails for now.
+    /// A label's template needs a query that is failing temporarily.
     Unavailable(String),
 }
 
@@ -57,7 +58,7 @@ pub(super) struct Meter<'a> {
 }
 
 impl<'a> Meter<'a> {
-    /// Without a clock, time is not limited.
+    /// Creates a meter. Without a clock, time is not limited.
     pub(super) fn new(clock: Option<&'a dyn Clock>) -> Self {
         Self {
             steps: 0,

@@ -246,7 +246,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// A definition that has only white space may be repeated and replaced.
+    /// Parses the body of a `define`. A definition that has only white space may be repeated and replaced.
     fn define(&mut self, name: Name) -> Parsed<()> {
         let outer = std::mem::take(&mut self.definition);
         let body = self.last_list()?;
@@ -323,7 +323,7 @@ impl<'t> Parser<'t> {
         Ok(Command { at, head, arguments })
     }
 
-    /// `first` is its first token if that has been read.
+    /// Parses an operand. `first` is its first token, if that was already read.
     fn operand(&mut self, first: Option<Token<'t>>, context: &str) -> Parsed<Operand> {
         let token = first.unwrap_or(self.token);
         let (mut at, mut fields) = (token.at, Vec::new());

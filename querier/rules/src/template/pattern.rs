@@ -10,14 +10,15 @@ use std::collections::HashMap;
 
 const PATTERN_BYTES_MAX: usize = 16 << 10;
 
-/// Compiled sizes that are tried, each twice the one before, so that the cost of a search is roughly known.
+/// The smallest size limit for compiling a pattern. It is doubled up to `SIZE_MAX` until the pattern fits, which gives
+/// an estimate of the cost of a search.
 const SIZE_MIN: usize = 4 << 10;
 const SIZE_MAX: usize = 4 << 20;
 
 /// Compiled bytes that are kept for the later alerts of an evaluation.
 const CACHED_BYTES_MAX: usize = 8 << 20;
 
-/// At worst, a search takes time in proportion to compiled bytes times bytes of text. So many count as one step.
+/// The search cost that counts as one step. The worst-case cost is the compiled size times the length of the text.
 const COST_PER_STEP: usize = 8 << 10;
 
 pub(super) struct Pattern {
@@ -45,7 +46,8 @@ impl Patterns {
     }
 }
 
-/// `text` in the syntax of the `regex` crate. Queries have the translation, and put anchors around it.
+/// Translates a Go pattern to the syntax of the `regex` crate, by using the translation for PromQL matchers and
+/// removing its anchors.
 fn translate(text: &str) -> Result<String, RegexError> {
     // `\Q` quotes up to the end of the pattern, but must not take in the anchors.
     let anchored = Capturing::new(text).or_else(|error| match text.contains("\\Q") {
@@ -110,7 +112,8 @@ impl Pattern {
         meter.step(self.search_steps(text.len()))?;
         let (mut out, mut end) = (Buffer::default(), 0);
         for found in self.regex.captures_iter(text) {
-            // Each search may read all the rest, though few do. The time limit covers those.
+            // Charge only a fraction of the worst case, in which each search reads all remaining text; the time limit
+            // covers that.
             meter.step(4 + replacement.len() + self.search_steps(text.len() - end) / 256)?;
             let whole = found.get_match();
             out.push(&text[end..whole.start()])?;

@@ -137,7 +137,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         };
         self.meter.scan(format.len())?;
         while let Some((text, rest)) = cursor.rest.split_once('%') {
-            // An index is searched for in the whole rest.
+            // Charge by the remaining length, because parsing an index such as `[2]` may scan all of it.
             self.meter.step(1 + rest.len() / 256)?;
             self.out.push(text)?;
             cursor.rest = rest;

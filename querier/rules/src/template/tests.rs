@@ -91,7 +91,7 @@ impl Rng for Seeded {
     }
 }
 
-/// Each look at it takes `step`, and sleeps end at once.
+/// A clock that advances by a fixed step on every reading, and whose sleeps end at once.
 struct HurriedClock(AtomicU64, Duration);
 
 impl model::env::Clock for HurriedClock {
@@ -438,7 +438,7 @@ async fn values_and_query_results_are_charged_to_the_budget() {
 }
 
 #[test]
-fn any_text_is_refused_or_expands_within_the_limits() {
+fn random_templates_are_rejected_or_expand_within_the_limits() {
     let words = "{{ }} {{- -}} ( ) | := = , . $ $v $labels $value .Labels .job .Value .arg0 .Format .Add .AddDate .Round \
                  if else end range with break define template block nil true 0 1 -1 3 1e308 0x1p-3 9223372036854775807 \
                  'x' \"\" \"up\" \"é(.*)\" \"$1\" \"%v\" \"%#8.3x\" \"%[2]*.*[1]q%\" \".000_2\" `a` /* */ \" é";

@@ -248,7 +248,7 @@ fn time_method(at: i64, name: &str, arguments: &[i64]) -> Outcome<Value> {
     })
 }
 
-/// Days beyond the end of a month carry into the next.
+/// Implements Go's `Time.AddDate`. Days beyond the end of a month carry into the next.
 fn add_date(time: DateTime, years: i64, months: i64, days: i64) -> Option<Timestamp> {
     let month = i128::from(months) + 12 * (i128::from(years) + i128::from(time.year())) + i128::from(time.month() - 1);
     let first = Date::new(month.div_euclid(12).try_into().ok()?, month.rem_euclid(12) as i8 + 1, 1).ok()?;

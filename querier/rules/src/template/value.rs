@@ -33,7 +33,7 @@ pub(super) enum Value {
     /// An element of a query result.
     Sample(Arc<[VectorSample]>, usize),
     Samples(Rc<Charged<Samples>>),
-    /// The initial dot.
+    /// The alert data that `.` refers to at the start of a template.
     Alert(Rc<Alert>),
 }
 
@@ -250,14 +250,14 @@ impl Value {
     }
 }
 
-/// A missing label is empty.
+/// Returns the value of a label, or an empty string if it is missing.
 pub(super) fn label(labels: &Labels, name: &str, meter: &mut Meter) -> Outcome<Value> {
     meter.step(labels.len() / 8)?;
     Value::string(labels.get(name).unwrap_or_default(), meter)
 }
 
 impl Samples {
-    /// `range` must be within the length.
+    /// Returns a slice of the result. `range` must be within its length.
     pub(super) fn slice(&self, range: Range<usize>, meter: &mut Meter) -> Outcome<Value> {
         let slice = || Self {
             all: self.all.clone(),

@@ -38,13 +38,13 @@ const ERROR_BYTES_MAX: usize = 1024;
 
 /// Why a time slice ended.
 pub(super) enum Pause {
-    /// Its work is done.
+    /// The time slice is used up, or no sample is pending.
     Yield,
     /// The result of this query is needed.
     Query(String),
-    /// A label needs memory that is taken for now.
+    /// A label's template was temporarily refused memory, or there is none for the expanded text.
     Refused(Refusal),
-    /// A label needs a query that fails for now.
+    /// A label's template needs a query that is failing temporarily.
     Unavailable(String),
 }
 
@@ -124,7 +124,8 @@ impl Worker {
             let text = match expanded {
                 Ok(text) => text,
                 Err(Stop::Query(expr)) => return Pause::Query(expr),
-                // In these two cases, the error text would change the alert's identity for a while.
+                // Fail the evaluation in these two cases: an error text in a label would temporarily change the alert's
+                // identity.
                 Err(Stop::Unavailable(error)) => return Pause::Unavailable(error),
                 Err(Stop::Refused(refusal)) if refusal.is_temporary() && self.environment.is_label => {
                     return Pause::Refused(refusal);
@@ -155,7 +156,7 @@ impl Worker {
                 "the template exceeds the limit of {TEMPLATE_STEPS_MAX} steps for all alerts"
             ));
         }
-        // Labels go on while they are cheap, so that a slow annotation does not change the identity of alerts.
+        // Labels get twice the time limit, so that a slow annotation does not change the identity of alerts.
         let is_exempt = index < self.templates.label_count && self.time <= 2 * RULE_TIME_MAX;
         if self.time > RULE_TIME_MAX && !is_exempt {
             return fail(format!(
@@ -173,7 +174,7 @@ impl Worker {
         evaluate(tree, &self.templates.name, sample, &mut self.environment, meter)
     }
 
-    /// Records a failure, and returns the text that stands for it.
+    /// Records a failure, and returns the error text that replaces the template's output.
     fn failed(&mut self, index: usize, error: String) -> String {
         let (name, error) = (&self.templates.name, abbreviated(error, ERROR_BYTES_MAX));
         let text = format!("<error expanding template: error executing template {name}: {error}>");

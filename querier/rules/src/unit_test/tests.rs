@@ -58,7 +58,7 @@ async fn a_rule_file_is_read_as_prometheus_reads_it() {
 }
 
 #[test]
-fn a_small_group_cannot_expand_to_fill_the_memory() {
+fn group_whose_labels_expand_beyond_the_size_limit_is_rejected() {
     let rules = "{record: a, expr: b}, ".repeat(10_000);
     let group = format!("{{name: g, labels: {{a: {}}}, rules: [{rules}]}}", "x".repeat(100_000));
     let error = spec::parse_group("", &Node::parse(&group).unwrap(), ParserOptions::ALL).unwrap_err();

@@ -161,8 +161,8 @@ impl Gap<'_> {
         fill
     }
 
-    /// Continues the primary by the increases of a rejected float fill at the edge of the window. Inside the window
-    /// nothing is needed: the primary's next sample includes the increase.
+    /// Shifts a rejected float fill at the edge of the window so that it continues the primary's values with its own
+    /// increases. Inside the window nothing is needed: the primary's next sample includes the increase.
     fn rebase(&self, fill: &[Point]) -> Vec<Point> {
         let (anchor, mut points) = match (self.before.last(), self.after.first()) {
             (Some(last), None) => (last, fill.to_vec()),

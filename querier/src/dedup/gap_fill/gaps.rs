@@ -6,8 +6,8 @@ use model::time::TimeRange;
 /// The scrape interval when there are too few samples to measure it: Prometheus's default.
 pub(super) const DEFAULT_INTERVAL_MS: i64 = 60_000;
 
-/// Replicas that keep alternating for this many intervals were reconfigured to a longer one; they did not both miss
-/// scrapes in step.
+/// If replicas alternate for this many intervals, their scrape interval was lengthened; it is not treated as missed
+/// scrapes.
 const SLOWDOWN_INTERVALS: i64 = 8;
 
 /// The longest wait for the next sample that counts as jitter.
@@ -113,7 +113,8 @@ fn without_duplicate_scrape<'a>(primary: &[Point], mut fill: Fill<'a>, interval:
     Some(fill).filter(|fill| !fill.points.is_empty())
 }
 
-/// Inserts fills into `primary`. `append` adds one to the samples so far; it also gets the primary's later samples.
+/// Inserts `fills` into `primary`. For each fill, `append` gets the merged samples so far, the fill and the primary's
+/// later samples, and appends what should be kept.
 pub(super) fn splice(
     primary: &[Point],
     fills: &[Fill<'_>],

@@ -18,8 +18,8 @@ const LOOKBACK_MS: i64 = 300_000;
 pub(super) struct Replicas {
     decoded: Decoded,
     replicas: Vec<Replica>,
-    /// A distance between samples that is a gap in no window. `None` if the replicas are incomplete copies, where any
-    /// missing sample is filled.
+    /// The largest distance between samples that never counts as a gap. `None` if the replicas are incomplete copies of
+    /// one scrape, where any missing sample is filled.
     steady_distance: Option<i64>,
 }
 

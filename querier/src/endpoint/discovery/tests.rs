@@ -215,7 +215,7 @@ async fn name_server_resolves_a_aaaa_and_srv_records() {
 }
 
 #[test]
-fn thanos_endpoint_configuration_is_read_but_its_tls_is_never_ignored() {
+fn thanos_endpoint_file_is_parsed_and_invalid_tls_settings_are_rejected() {
     let read = |text: &str| {
         let (fs, path, mut listed) = (MemoryFs::new(), Path::new("/endpoints.yml"), Listed::default());
         fs.create(path).unwrap().append(text.as_bytes()).unwrap();
@@ -245,7 +245,7 @@ fn thanos_endpoint_configuration_is_read_but_its_tls_is_never_ignored() {
 }
 
 #[tokio::test]
-async fn the_tls_of_an_endpoint_is_completed_as_in_thanos() {
+async fn endpoint_tls_inherits_file_defaults_and_flags_as_in_thanos() {
     let endpoints = "endpoints:
 - {address: 'inherits:1'}
 - {address: 'plain:1', client_config: {tls_config: {enabled: false}}}

@@ -61,7 +61,8 @@ impl EndpointTls {
         Ok(Some(parsed).filter(|parsed| *parsed != Self::default()))
     }
 
-    /// Without `enabled`, a file or `insecure_skip_verify` turns TLS on, and the rest comes from `fallback`.
+    /// Fills unset fields from `fallback`, unless `enabled` is set explicitly. A certificate file or
+    /// `insecure_skip_verify` then turns TLS on.
     pub(super) fn or(self, fallback: &Self) -> Self {
         if self.enabled.is_some() {
             return self;

@@ -38,7 +38,8 @@ impl ByBlockLabel {
             lists.into_iter().for_each(|list| found.add_list(list));
             return Ok(found.finish());
         }
-        // Listing series is slow, and needed only if a series label would be taken for the tenant.
+        // Probe first: listing series is slow, and needed only if a series label could be mistaken for the tenant
+        // label.
         let label = match self.is_default {
             true => Matcher::not_equal(TENANT_LABEL, ""),
             false => Matcher::equal(TENANT_LABEL, self.tenant.as_str()),

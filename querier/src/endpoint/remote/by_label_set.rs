@@ -1,8 +1,9 @@
 //! One tenant's series behind a Thanos querier.
 //!
 //! That querier drops block matchers, and does not say whether `tenant_id` is an external or a series label. But it
-//! announces the external labels of its sources, and a series has all those of its source. So these decide whose a
-//! series is. Where they fit both kinds of source, or neither, the response has a warning.
+//! announces the external labels of its sources, and each series carries all external labels of its source, so the
+//! announced sets determine a series' tenant. If a series fits both kinds of source, or neither, the response has a
+//! warning.
 
 use super::lookup::Lookup;
 use crate::{
@@ -141,7 +142,8 @@ fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
 struct Part {
     all: Arc<dyn Select>,
     sets: Arc<LabelSets>,
-    /// Whether it has the series of [`Origin::Unlabelled`], and not those whose tenant label, if any, names their tenant.
+    /// If true, this part has the series of [`Origin::Unlabelled`]. Otherwise it has those whose tenant label, if any,
+    /// names their tenant.
     is_unlabelled: bool,
 }
 
@@ -288,7 +290,7 @@ impl ByLabelSet {
             }
             found.warnings.extend(set.warnings());
         }
-        // All that a lookup of the default tenant matches is its own.
+        // For the default tenant, everything that the lookup matches is its own, so no restriction is needed.
         let sources = match has_foreign && !self.is_default {
             true => selectors(sets.of(self.tenant.as_str()))?,
             false => vec![Vec::new()],

@@ -19,8 +19,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Shared {
-    /// Awaits a call. If it `is_watched`, or goes to a ring member or another Narthex process, it fails early when the
-    /// endpoint hangs, but not when only the call is slow. Later calls then fail at once until the endpoint is back.
+    /// Awaits a call, failing early if the endpoint stops answering pings; a call that is merely slow is not affected.
+    /// Later calls then fail at once until the endpoint is back. Applies if `is_watched` is set, or the endpoint is a
+    /// ring member or another Narthex process.
     pub(super) async fn watch_if<T>(
         &self,
         is_watched: bool,
@@ -62,7 +63,8 @@ impl Shared {
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
-        // A gateway that has restarted and cannot list its bucket still stands for that bucket.
+        // Keep the previous view of a gateway that has restarted and cannot list its bucket; it is still responsible
+        // for it.
         let is_unlisted = |catalog: &Catalog| catalog.bucket.as_ref().is_some_and(|bucket| !bucket.is_current);
         if view.is_some() || !catalog.as_ref().is_some_and(is_unlisted) {
             *self.view.write() = view;

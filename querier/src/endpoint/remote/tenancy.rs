@@ -25,7 +25,7 @@ impl Endpoint {
         Arc::new(Adapted(self.clone(), all.clone()))
     }
 
-    /// The tenant that gets what has no tenant label, such as rules and metadata, in a read of `tenant`.
+    /// Returns the tenant to request unlabelled data, such as rules and metadata, for in a read of `tenant`.
     pub(crate) fn unlabelled_for<'a>(&'a self, tenant: &'a Tenant) -> &'a Tenant {
         match tenant.is_all() && self.is_thanos() {
             true => &self.shared.settings.default_tenant,
@@ -63,7 +63,8 @@ impl Endpoint {
         })
     }
 
-    /// Whether it is no ring member and announces receivers' streams with their copy labels, as Thanos does.
+    /// Returns whether the endpoint is not a ring member and announces label sets with both a tenant label and a
+    /// receiver replica label (`COPY_LABELS`), as Thanos does.
     fn announces_copies(&self) -> bool {
         let is_copy =
             |set: &Labels| set.get(TENANT_LABEL).is_some() && COPY_LABELS.iter().any(|name| set.get(name).is_some());
@@ -84,12 +85,12 @@ impl RemoteSelect {
     }
 }
 
-/// An endpoint, and all of its fan-out.
+/// An endpoint, together with all endpoints of the same fan-out.
 struct Adapted(Endpoint, Arc<[Endpoint]>);
 
 impl Adapted {
-    /// Whether it has a Thanos command line, and another endpoint is Thanos. That one cannot hide copy labels, so the
-    /// same series would otherwise come with and without them.
+    /// Returns whether this Narthex endpoint must return receiver replica labels because a Thanos endpoint in the
+    /// fan-out does. Thanos cannot hide them, so the same series would otherwise arrive with and without them.
     fn must_show_copies(&self) -> bool {
         let is_thanos_with_copies = |other: &Endpoint| other.is_thanos() && other.announces_copies();
         !self.0.is_thanos() && self.0.announces_copies() && self.1.iter().any(is_thanos_with_copies)

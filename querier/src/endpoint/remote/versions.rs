@@ -1,4 +1,5 @@
-//! The part of a data version that lies in the querier: a read skips an endpoint by its last description.
+//! The querier's own contribution to data versions, which validate cached results. A read skips endpoints based on
+//! their last `Info` response, so a result depends on that response too.
 
 use super::Endpoint;
 use futures::future::{Either, select};
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-/// How long a query waits for a new description.
+/// How long a query waits for a new `Info` response.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Endpoint {
@@ -30,8 +31,8 @@ impl Endpoint {
         ranges.iter().map(version).collect()
     }
 
-    /// Renews the description of a Narthex process that seems to lack a part of `range`. The parts of a query would
-    /// otherwise skip it where the whole query does not.
+    /// Refreshes the `Info` of a Narthex endpoint whose announced time range lacks part of `range`. The parts of a
+    /// split query could otherwise skip an endpoint that the whole query reads.
     pub(crate) async fn refresh_scope(&self, range: TimeRange) {
         let shared = &self.shared;
         let info = {

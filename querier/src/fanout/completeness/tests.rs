@@ -71,7 +71,7 @@ fn tolerance(now: usize) -> FailureTolerance {
 }
 
 #[test]
-fn failures_are_made_up_for_by_copies_zones_gateways_and_heads() {
+fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure() {
     let table = [
         // Copies.
         ("m+ m+ m+", 1, true),

@@ -1,9 +1,9 @@
 //! The querier's side of a push-down.
 //!
-//! Every source scans its part of the assignment and lists a digest of each series, in the order of
-//! their identities. Copies with equal digests are the same, so one is enough. Of copies that differ, one of each kind is
-//! fetched and they are merged. Nothing depends on the ring's layout, so outages and ring changes cannot make a result
-//! wrong. The lists are merged a window at a time, so the querier's memory does not grow with the number of series.
+//! Every source scans its part of the assignment and lists a digest of each series, in the order of their identities.
+//! Copies with equal digests are the same, so one is enough. Of copies that differ, one of each kind is fetched and
+//! they are merged. Nothing depends on the ring's layout, so outages and ring changes cannot make a result wrong. The
+//! lists are merged in batches, called *windows*, so the querier's memory does not grow with the number of series.
 
 use super::{
     holder::{Holder, Scan},
@@ -28,7 +28,7 @@ use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
-/// A window ends when its series are this large. Those that a source declines to aggregate come in one message.
+/// The size limit of a window's series. It also bounds the message with the series that a source declines to aggregate.
 const WINDOW_BYTES: usize = 16 << 20;
 
 /// The most series in a window, which bounds its plan.
@@ -43,7 +43,7 @@ const LOOKUP_SERIES_BYTES: usize = 256;
 /// Series in a batch of a lookup.
 const LOOKUP_BATCH_SERIES: usize = 1024;
 
-/// An open scan and why it may be incomplete; `None` if its series are too large to hold.
+/// An open scan and its warnings; `None` if its series are too large to hold.
 type Opened = Option<(Holder, Vec<String>)>;
 
 /// How a push-down began.
@@ -55,7 +55,7 @@ pub(in crate::fanout) enum Outcome {
 }
 
 impl TenantFanout {
-    /// Without `work` this is a series lookup, whose result is sorted.
+    /// Starts a push-down. Without `work` it is a series lookup, whose result is sorted.
     pub(in crate::fanout) async fn push_down(
         &self,
         request: &SelectRequest,
@@ -141,7 +141,7 @@ impl TenantFanout {
         }))
     }
 
-    /// A source without a catalog is read by this process, which then holds its series.
+    /// Opens the scan for one input. A source without a catalog is read by this process, which then holds its series.
     async fn open_scan(
         &self,
         input: &Input,
@@ -180,10 +180,11 @@ impl TenantFanout {
         let (scan, mut page) = match opened {
             Ok(opened) => opened,
             Err(error) if is_too_large(&error) => return Ok(None),
-            // The sorted merge meets the limit again if it is the source's, and not that of scans.
+            // Fall back to the sorted merge, which hits the limit again if it is the source's own and not that of
+            // scans.
             Err(SelectError::Limit(_)) if input.is_whole() => return Ok(None),
             Err(error) if input.is_whole() => return Err(error),
-            // A limit of scans is no fault of the query.
+            // Report it as retryable, because a limit on scans is not the query's fault.
             Err(error) => return Err(SelectError::Unavailable(error.to_string())),
         };
         input.verify(&page.blocks)?;

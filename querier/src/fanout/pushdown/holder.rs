@@ -1,4 +1,4 @@
-//! One scan of a push-down, in this process or another, as the querier sees it.
+//! The querier's handle to one scan of a push-down, which runs in this process or in another.
 
 use super::worker::{
     HeldScan,
@@ -10,23 +10,23 @@ use model::select::{SelectError, Series, Session};
 use proto::thanos::session::{Command, Fetch, Fetched, Page, decode, malformed};
 use std::{collections::VecDeque, sync::Arc};
 
-/// The next page is requested when fewer entries than this are left, so that no window is small.
+/// The next page is requested when fewer entries than this remain, so that the coordinator always has a large batch.
 const REFILL_ENTRIES: usize = 1 << 12;
 
 /// Where a scan runs.
 pub(super) enum Scan {
     Local(Box<HeldScan>),
-    /// With the name of the process, for errors.
+    /// A session with another process, and that process's name for error messages.
     Remote(Box<dyn Session>, Arc<str>),
 }
 
-/// A scan and what it has listed.
+/// A scan, and the entries (one per series) that it has listed so far.
 pub(super) struct Holder {
     scan: Scan,
     probe: Probe,
     /// Whether it reads the bucket, not a receiver's local data.
     pub(super) is_bucket: bool,
-    /// Listed entries that were not yet decided on. None of the pieces is empty.
+    /// Listed entries that the coordinator has not consumed yet, packed. No element is empty.
     listed: VecDeque<Bytes>,
     is_listed: bool,
     /// The position of the first of `listed` in the scan.
@@ -79,7 +79,7 @@ impl Holder {
         self.add(page)
     }
 
-    /// Whether entries remain that were not yet listed, and none that were.
+    /// Returns whether all listed entries are consumed and the scan has more to list.
     pub(super) fn needs_page(&self) -> bool {
         self.listed.is_empty() && !self.is_listed
     }

@@ -23,7 +23,7 @@ const HISTOGRAM_BYTES: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Affected {
     pub(super) series: u64,
-    /// Those of downsampled windows included.
+    /// The number of samples, including those aggregated in downsampled windows.
     pub(super) samples: u64,
     /// Downsampled windows of times that have no raw data any more.
     pub(super) windows: u64,

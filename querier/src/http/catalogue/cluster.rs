@@ -1,4 +1,4 @@
-//! The rows of the cluster-wide views and of cache validation.
+//! The catalogue entries of the cluster-wide views and of the frontend's cache validation.
 
 use super::{
     BodyKind, Call, Kind, ResponseKind,

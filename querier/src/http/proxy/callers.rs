@@ -1,4 +1,5 @@
-//! What the downstream server recently told each caller. A caller is a digest of forwarded headers and parameters.
+//! Remembers recent facts about callers, such as that the downstream accepted them. A caller is identified by a digest
+//! of its forwarded headers and parameters.
 
 use crate::frontend::{Key, Lru};
 use parking_lot::Mutex;
@@ -7,7 +8,7 @@ use std::time::Duration;
 /// Memory of one [`Recent`]. A caller that is forgotten early only causes another request.
 const BYTES_MAX: usize = 1 << 20;
 
-/// A fact about callers that expires. Times are monotonic.
+/// A set of callers whose entries expire after `period`. Times are monotonic.
 pub(super) struct Recent {
     period: Duration,
     until: Mutex<Lru>,
@@ -23,7 +24,7 @@ impl Recent {
         Self { period, until }
     }
 
-    /// Records that it held at `at`.
+    /// Adds `caller` to the set until `period` after `at`.
     pub(super) fn record(&self, caller: Key, at: Duration) {
         self.until
             .lock()

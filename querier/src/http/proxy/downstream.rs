@@ -98,7 +98,7 @@ impl Incoming {
         }
     }
 
-    /// A query that timed out would only time out again.
+    /// Returns whether the response is a server error worth retrying. A query timeout is not: it would time out again.
     fn is_transient_failure(&self) -> bool {
         let Self::Buffered(parts, body) = self else {
             return false;
@@ -110,8 +110,8 @@ impl Incoming {
 }
 
 impl Proxy {
-    /// The headers that are passed on. A request whose result may be shared has none that is unique to it, unless the
-    /// operator named it.
+    /// Returns the headers to forward. If the result may be shared, tracing headers are left out unless configured
+    /// explicitly.
     pub(super) fn forwarded(&self, headers: &HeaderMap, is_shared: bool) -> HeaderMap {
         let mut forwarded = only(headers, |name| {
             let is_configured = self
@@ -168,7 +168,7 @@ impl Proxy {
             bytes: Vec::new(),
             hold: Hold::current(),
         };
-        // Without memory, the response is passed on as it arrives. The factor covers the vector's growth.
+        // If memory runs out, stop buffering and stream the response. The factor 2 covers the vector's growth.
         while buffer.bytes.len() < limit && buffer.hold.set(2 * buffer.bytes.len()).is_ok() {
             match chunks.next().await {
                 Some(chunk) => buffer

@@ -47,7 +47,7 @@ const ADDRESS_BYTES_MAX: usize = 8000;
 
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
 
-/// The versions of the most cells fit into this many bytes at the end of a response.
+/// How many bytes at the end of a response are searched for the data versions. Enough for `CELLS_MAX` cells.
 const MEMBER_BYTES_MAX: usize = 8 << 10;
 
 /// Parameters that are not part of a cache key.
@@ -141,7 +141,8 @@ impl Remote<'_> {
             .finish()
     }
 
-    /// All that the downstream gets besides the expression and the times. It may authorize by any of it.
+    /// Returns a digest of all that the downstream receives except the expression and times. It may authorize by any of
+    /// it.
     fn caller(&self) -> Key {
         let mut headers = Vec::from_iter(&self.headers);
         headers.sort_by_key(|(name, _)| name.as_str());
@@ -157,7 +158,7 @@ impl Remote<'_> {
 
     fn splittable(&self, (start, end): (Timestamp, Timestamp), step_ms: i64) -> Option<RangeQuery> {
         let (request, text) = (self.request, self.request.first("query"));
-        // These describe one evaluation, or cut its result.
+        // These parameters describe a single evaluation or truncate its result, so they prevent splitting.
         let is_whole_only = |(name, value): &(String, String)| {
             ["stats", "limit", "analyze", "explain", "trace", CELLS_PARAMETER].contains(&&**name)
                 && !["", "0", "false"].contains(&&**value)
@@ -211,7 +212,8 @@ impl Remote<'_> {
         digest(&[self.proxy.downstream.url.as_bytes()])
     }
 
-    /// After a failure the query is not split, since the downstream has not said that it may be.
+    /// Requests the data versions from the downstream. If the request fails or gets a server error, the query is not
+    /// split, since the downstream has not confirmed that it may be.
     async fn request_versions(&self, steps: &[TimeRange]) -> Versions {
         let (proxy, mut form) = (self.proxy, self.form(&["start", "end", "steps[]"]));
         form.extend(
@@ -354,7 +356,8 @@ impl Backend for Remote<'_> {
         }
     }
 
-    /// Behind a load balancer, only the querier that evaluates can tell which versions it has read.
+    /// Evaluates, and takes the versions from the response itself: behind a load balancer, only the querier that
+    /// evaluated knows which versions it read.
     async fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,
@@ -381,8 +384,8 @@ impl Backend for Remote<'_> {
             Some(read) if !is_foreign => read,
             _ if before.iter().any(|version| version.starts_with(CONFIRMING)) => Read::new(),
             Some(read) if read.is_empty() => read,
-            // Another server, or an earlier release. A route that is still unknown after a query has succeeded was not
-            // just missing for a moment.
+            // The response has no versions (another server, or an earlier release), so request them again. If the route
+            // is still unknown right after a successful query, remember that the downstream lacks it.
             _ => {
                 let read = self.request_versions(cells).await.unchanged(before);
                 if is_foreign && read.iter().all(Option::is_some) {
@@ -422,7 +425,8 @@ impl Backend for Remote<'_> {
         if is_accepted() || proxy.accepted.holds(&self.caller(), proxy.env.clock.monotonic()) {
             return true;
         }
-        // A query that reads nothing. After a failure the client's own query is sent, and gets the error.
+        // Check the caller's credentials with a query that reads nothing. On failure the client's own query gets the
+        // error.
         let kept = self.form(&["query", "start", "end"]);
         let at = seconds(range_of(self.request).map_or(0, |(_, end, _)| end));
         let probe = format!("query=vector%281%29&start={at}&end={at}&{kept}");

@@ -15,8 +15,8 @@ pub(super) fn path(route: &str, requested: &str) -> Result<String, ApiError> {
     Ok(route.split('/').map(segment).collect::<Result<Vec<_>, _>>()?.join("/"))
 }
 
-/// Servers on the way may decode a segment and resolve it again. So a name that could then leave its segment travels
-/// in Prometheus's value encoding, which has only letters, digits and underscores.
+/// Encodes a label name as one path segment. Intermediate servers may decode and normalise the path, so a name that
+/// could escape its segment is sent in Prometheus's `U__` encoding, which has only letters, digits and underscores.
 fn label_name(encoded: &str) -> Result<String, ApiError> {
     let name = percent_decode_str(encoded)
         .decode_utf8()
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_name_stays_in_its_segment() {
+    fn label_names_are_encoded_so_they_cannot_escape_their_path_segment() {
         let sent = |name: &str| path("/api/v1/label/{name}/values", &format!("/api/v1/label/{name}/values")).ok();
         for (name, expected) in [
             ("job", "job"),

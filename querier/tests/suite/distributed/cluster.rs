@@ -47,7 +47,7 @@ pub(super) type Block = (String, i64, Data);
 pub(super) enum Fault {
     /// Every read fails.
     Down,
-    /// It offers blocks in its catalog, but a divided read does not find them.
+    /// The node lists blocks in its catalog, but does not find them when they are assigned to it.
     MissesBlocks,
     /// Every read fails after its first series.
     FailsMidway,
@@ -122,7 +122,7 @@ fn broken() -> SelectError {
     SelectError::Unavailable("broken".to_owned())
 }
 
-/// The data of one origin.
+/// A source for either the local data or the bucket of a node.
 #[derive(Clone)]
 struct Part(Arc<Node>, Origin);
 

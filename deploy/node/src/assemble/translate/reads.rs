@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use storage::gateway::GatewaySettings;
 
-/// The most that `--store.query-memory-bytes` becomes unless it is set.
+/// The upper bound of the computed default of `--store.query-memory-bytes`.
 const QUERY_MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyhow::Result<GatewaySettings> {
@@ -43,7 +43,7 @@ pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyh
     })
 }
 
-/// The samples that the flags ask to have room for.
+/// Returns the number of samples that the flags explicitly require all queries together to be able to hold, or 0.
 fn samples_wanted(settings: &Settings) -> usize {
     match settings.query_max_samples_together {
         // An explicit limit for one query raises the limit for all.
@@ -80,7 +80,7 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         partial_response: settings.query_partial_response,
         replica_labels: settings.query_replica_labels.clone(),
         samples_together_max: match settings.query_max_samples_together {
-            // The quota bounds queries, and keeps room for small ones.
+            // No sample limit is needed: the memory quota bounds queries and keeps room for small ones.
             0 => usize::MAX,
             bound => bound,
         },
@@ -98,7 +98,7 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
     }
 }
 
-/// [`querier`] with the flags outside [`Settings`].
+/// Like [`querier`], but also applies the flags that are not part of [`Settings`].
 pub(in crate::assemble) fn server_querier(settings: &ServerSettings, env: &Env) -> QuerierSettings {
     QuerierSettings {
         slow_query: settings.frontend.slow_query,

@@ -12,13 +12,13 @@ use std::{
     sync::Arc,
 };
 
-/// Beyond it, writes fail as on a full disk.
+/// The maximum total size of the in-memory files. Beyond it, writes fail as on a full disk.
 pub(super) const CAPACITY: usize = 256 << 20;
 
 pub(super) struct Scratch {
     root: PathBuf,
     disk: Arc<dyn Fs>,
-    /// `None` is a directory.
+    /// The in-memory files by path. A `None` value is a directory.
     entries: Mutex<BTreeMap<PathBuf, Option<Arc<Content>>>>,
     used: Arc<Charge>,
 }
@@ -72,12 +72,13 @@ impl Scratch {
             root: root.to_owned(),
             disk: env.fs.clone(),
             entries: Mutex::new([(root.to_owned(), None)].into()),
-            // Not as a cache, which others could count on to shrink.
+            // Not charged as a cache, because the budget expects caches to shrink on demand.
             used: Arc::new(env.memory().charge(Consumer::Series)),
         }
     }
 
-    /// Files on disk below the root, such as mounted settings, stay visible. All others there do not exist.
+    /// Runs `read` on the disk, so that real files below the root, such as mounted settings, stay visible. Any error
+    /// below the root is reported as `NotFound`.
     fn on_disk<T>(&self, path: &Path, read: impl FnOnce(&dyn Fs, &Path) -> io::Result<T>) -> io::Result<T> {
         read(&*self.disk, path).map_err(|error| {
             if self.holds(path) {
@@ -218,7 +219,7 @@ impl Fs for Scratch {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
         match self.holds(path) {
-            // No other process sees it.
+            // No lock is needed, because other processes cannot see in-memory files.
             true => Ok(Box::new(())),
             false => self.disk.lock(path),
         }

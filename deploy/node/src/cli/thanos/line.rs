@@ -1,4 +1,4 @@
-//! A command line of Thanos while it is translated.
+//! The state of a Thanos command line during translation.
 
 use anyhow::Context as _;
 use clap::{Arg, Command};
@@ -22,7 +22,7 @@ pub(super) struct Line<'a> {
     /// Whether it has a flag or value that only Thanos knows, and so expects Thanos's defaults.
     pub(super) is_thanos: bool,
     pub(super) native: Vec<String>,
-    /// To be logged.
+    /// Messages to log once logging has started.
     pub(super) notes: Vec<String>,
 }
 

@@ -11,16 +11,17 @@ pub(super) enum Action {
     Rename(&'static str),
     /// The value is the content of the file that this native flag names.
     Inline(&'static str),
-    /// The value is a key of a TLS section, given as native flag, section and key.
+    /// The value sets a key in a TLS configuration file. The fields are the file's native flag, the section and the
+    /// key.
     Tls(&'static str, &'static str, &'static str),
-    /// The function translates it, as the text explains.
+    /// The function translates the flag. The text describes the translation in the docs.
     Custom(
         #[cfg_attr(not(test), expect(dead_code, reason = "only the docs show it"))] &'static str,
         values::Translate,
     ),
     /// It affects neither data nor security, and is logged with this reason.
     Unnecessary(&'static str),
-    /// It stops the start with this alternative, unless it has one of these harmless values.
+    /// Start-up fails with the text, which names an alternative, unless the flag has one of the listed harmless values.
     Refuse(&'static [&'static str], &'static str),
 }
 

@@ -31,7 +31,7 @@ fn translated(line: &str) -> Result<Translated> {
     translate(&arguments::prepared(CommandLine::command()), words(line))
 }
 
-/// The native line, which must parse.
+/// Returns the native translation of `line`, and asserts that it parses and that no flag is ignored.
 fn native(line: &str) -> String {
     let parsed =
         arguments::parse(CommandLine::command(), words(line)).unwrap_or_else(|error| panic!("{line}: {error:#}"));
@@ -54,7 +54,7 @@ fn file(line: &str, flag: &str) -> Value {
 }
 
 #[test]
-fn flags_are_translated() {
+fn thanos_command_lines_translate_to_the_expected_native_flags() {
     const ANY: &str = "--http.address=0.0.0.0:10902 --grpc.address=0.0.0.0:10901";
     for (thanos, expected) in [
         ("--log.level debug query --store a:1 --no-query.partial-response", format!("query --log.level=debug --endpoint=a:1 --query.partial-response=false {ANY}")),
@@ -89,7 +89,7 @@ fn flags_are_translated() {
 }
 
 #[test]
-fn native_lines_keep_their_meaning_and_defaults() {
+fn native_command_lines_are_returned_unchanged() {
     for line in [
         "--data.dir receive",
         "receive --cluster.join a:1 --web.enable-admin-api --typo x",
@@ -143,7 +143,7 @@ fn quoted_labels_are_read_as_go_strings() {
 }
 
 #[test]
-fn client_certificates_cannot_be_bypassed() {
+fn client_ca_flag_requires_client_certificates_and_disables_the_http_data_api() {
     let line = native(
         "receive --remote-write.server-tls-cert=/c --remote-write.server-tls-key=/k --remote-write.server-tls-client-ca=/a",
     );
@@ -157,7 +157,7 @@ fn client_certificates_cannot_be_bypassed() {
 }
 
 #[test]
-fn a_receiver_with_a_tls_listener_dials_as_securely_as_thanos() {
+fn receiver_tls_flags_decide_client_tls_and_whether_the_capnproto_port_opens() {
     let receive = |flags: &[&str]| {
         let common = "receive --grpc-server-tls-cert=/c --receive.hashrings-file=h --receive.capnproto-address=[::1]:1";
         let line = native(&[&[common], flags].concat().join(" "));
@@ -187,7 +187,7 @@ fn a_receiver_with_a_tls_listener_dials_as_securely_as_thanos() {
 }
 
 #[test]
-fn what_would_change_data_or_security_is_refused_with_an_alternative() {
+fn unsupported_data_or_security_flags_fail_with_a_suggested_alternative() {
     for (line, alternative) in [
         ("query --grpc-client-tls-min-version=2", "1.2 or 1.3"),
         (

@@ -23,7 +23,7 @@ impl Sections {
         Ok(())
     }
 
-    /// A listener's section, with Thanos's defaults; `None` without any file.
+    /// Removes and returns a listener's TLS section, with Thanos's defaults. Returns `None` if no TLS file was given.
     fn server(&mut self, flag: &'static str) -> Option<Value> {
         let mut section = self.0.remove(&(flag, SERVER))?;
         if section["client_ca_file"].is_string() {
@@ -33,7 +33,7 @@ impl Sections {
         (section.as_object()?.len() > 1).then_some(section)
     }
 
-    /// Adds the files to the line.
+    /// Turns the collected sections into in-memory configuration files, and sets the native flags that name them.
     pub(super) fn finish(mut self, line: &mut Line) -> Result<()> {
         let (grpc, write) = (self.server(GRPC_TLS), self.server(WRITE_TLS));
         let mut client = self.0.remove(&(GRPC_TLS, CLIENT)).map(with_min_version);
@@ -49,8 +49,9 @@ impl Sections {
                 client.is_none(),
                 "the --remote-write.client-* flags need --remote-write.client-tls-secure"
             );
-            // gRPC takes the place of Cap'n Proto, which needs no client settings. Charts give all receivers one
-            // certificate from the clients' authority, without the names of their pods.
+            // Narthex uses gRPC where Thanos used Cap'n Proto, so no client settings were given. Reuse the server
+            // certificate: Helm charts give all receivers one certificate, signed by the client CA and without the pod
+            // names.
             client = authenticating.filter(|_| is_capnproto).map(|server| {
                 json!({
                     "cert_file": server["cert_file"], "key_file": server["key_file"],
@@ -74,7 +75,8 @@ impl Sections {
             );
             line.set_content(WRITE_TLS, &json!({SERVER: write}).to_string())?;
         }
-        // Thanos's HTTP listener has no access to samples in these roles, so it must not bypass the certificates.
+        // In these roles Thanos's HTTP listener serves no samples. Disable ours too, or it would bypass the client
+        // certificates.
         let needs_certificates = [grpc, write]
             .iter()
             .flatten()
@@ -118,7 +120,8 @@ fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
     Ok(is_chosen)
 }
 
-/// What the `--endpoint.tls` flags cannot say goes into an endpoint file, whose defaults apply to all endpoints.
+/// Writes the client TLS options that the `--endpoint.tls` flags cannot express to an endpoint file, as defaults for
+/// all endpoints.
 fn endpoint_defaults(line: &mut Line) -> Result<()> {
     let flag = |name: &str| line.value(&format!("grpc-client-{name}"));
     let (skips, version) = (flag("tls-skip-verify") == Some("true"), flag("tls-min-version"));

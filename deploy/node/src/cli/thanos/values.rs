@@ -67,7 +67,7 @@ pub(super) fn sample_limit(line: &mut Line, flag: &Flag) -> Result<()> {
     )
 }
 
-/// Thanos writes "no bound" as the year 0 or 9999.
+/// Sets the `native` time bound, unless the value is in the year 0 or 9999, which means "no bound" in Thanos.
 pub(super) fn time_bound(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
     if !flag.value.starts_with("0000-") && !flag.value.starts_with("9999-") {
         line.set(native, &flag.value);
@@ -105,7 +105,7 @@ pub(super) fn features(line: &mut Line, flag: &Flag) -> Result<()> {
 pub(super) fn tsdb_dir(line: &mut Line, flag: &Flag) -> Result<()> {
     ensure!(!flag.value.is_empty(), "expected a directory");
     line.set("import.thanos-dir", &flag.value);
-    // It wins over the variable, which the container image sets to a directory that may not be persistent.
+    // Override the environment variable, which the container image sets to a directory that may not be persistent.
     if line.value("data.dir").is_none() {
         line.set("data.dir", &Path::new(&flag.value).join(OWN_DIR).to_string_lossy());
     }
@@ -145,7 +145,7 @@ pub(super) fn future_window(line: &mut Line, flag: &Flag) -> Result<()> {
 }
 
 pub(super) fn local_retention(line: &mut Line, flag: &Flag) -> Result<()> {
-    // A settings file may name a bucket, whose retention this must not become.
+    // A settings file may configure a bucket, and the local retention must not be applied to that bucket.
     ensure!(
         !line.is_set("config.file"),
         "set `retention` in --config.file instead, or give it to the compactor"
@@ -166,7 +166,7 @@ pub(super) fn query_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
         "chain" => "gaps",
         _ => bail!("expected penalty or chain"),
     };
-    // Only the compactor uses the native flag of this name.
+    // The native flag of this name is only for the compactor, so on a querier it indicates a Thanos command line.
     line.is_thanos = true;
     line.set("query.dedup", algorithm);
     Ok(())
@@ -226,7 +226,8 @@ pub(super) fn marker(line: &mut Line, flag: &Flag) -> Result<()> {
     Ok(())
 }
 
-/// Thanos's two values mark the line as Thanos's, whose replica labels are external labels.
+/// Translates the compactor's `--deduplication.func`. Thanos's values (empty and `penalty`) mark the line as a Thanos
+/// command line, where replica labels are external labels.
 pub(super) fn compactor_dedup(line: &mut Line, flag: &Flag) -> Result<()> {
     line.is_thanos |= matches!(&*flag.value, "" | "penalty");
     if !flag.value.is_empty() {
@@ -255,7 +256,8 @@ pub(super) fn compaction_levels(line: &mut Line, _: &Flag) -> Result<()> {
     Ok(())
 }
 
-/// Thanos reads the value as a Go string, as PromQL does. Anything else is left to the native parser.
+/// Translates a label flag. On a Thanos command line, a quoted value is unquoted as a Go string, using the PromQL
+/// parser. Other values go to the native parser unchanged.
 pub(super) fn label(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
     let quoted =
         |(name, value): (&str, &str)| match &promql::parse::parse_selector(&format!("{{a={value},b='b'}}")).ok()?[..] {
@@ -318,7 +320,7 @@ pub(super) fn lookback(line: &mut Line, flag: &Flag) -> Result<()> {
     Ok(())
 }
 
-/// It keeps the list of blocks, and so of tenants, from those who can reach the port.
+/// Translates the flag that disables the web UI to `--http.data-api=false`, which hides the list of blocks and tenants.
 pub(super) fn disable_web(line: &mut Line, flag: &Flag) -> Result<()> {
     if flag.value == "true" && !line.is_set("http.data-api") {
         line.set("http.data-api", "false");

@@ -73,7 +73,7 @@ impl Condition {
         let query = Query {
             text: self.expr.to_owned(),
             times: Times::Instant(at),
-            // A series that was not in that sample has ended.
+            // Use a minimal lookback, so that a series missing from the scrape at `at` counts as ended.
             lookback_ms: Some(1),
             samples_max: None,
             stats_by_step: false,

@@ -6,7 +6,7 @@ use model::{label::Labels, sample::SampleBuffer, time::Timestamp};
 use promql::script::{LoadedSeries, Memory};
 use std::{collections::BTreeMap, sync::LazyLock};
 
-/// Enough for the look back of [`Overview::Lasting`].
+/// Extra retention beyond a condition's range, so that [`Overview::Lasting`] can also evaluate it at an earlier time.
 const MARGIN_MS: i64 = 3 * INTERVAL.as_millis() as i64;
 
 /// For how many milliseconds each metric is kept.
@@ -26,7 +26,7 @@ static RETENTION: LazyLock<BTreeMap<&str, i64>> = LazyLock::new(|| {
 
 #[derive(Clone)]
 pub(super) struct History {
-    /// The last times of sampling, ascending. The first of all is the start of the process, which has no samples.
+    /// The recent sampling times, ascending. The initial entry is the process's start time, which has no samples.
     times: Vec<Timestamp>,
     series: BTreeMap<Labels, Vec<(Timestamp, f64)>>,
 }
@@ -44,7 +44,8 @@ impl History {
         self.add(at, exposition::parse(text, |name| RETENTION.contains_key(name)));
     }
 
-    /// Adds samples. It forgets those that are too old, and later ones from before the clock was set back.
+    /// Adds samples taken at `at`. Drops samples that are too old, and any after `at`, left by a clock that was set
+    /// back.
     pub(super) fn add(&mut self, at: Timestamp, samples: impl IntoIterator<Item = Sample>) {
         let previous = self.times.iter().copied().rfind(|time| *time < at);
         for (labels, value) in samples {

@@ -21,7 +21,7 @@ fn alerts_after(expositions: &[&str]) -> Vec<&'static str> {
 }
 
 #[test]
-fn problems_come_from_exactly_named_metrics_and_critical_ones_lead() {
+fn problems_match_exact_metric_names_and_list_critical_ones_first() {
     let text = "narthex_ingest_wal_healthy_x 0\nnarthex_ingest_wal_healthy 1\nnarthex_sidecar_prometheus_up 0\n\
                 narthex_config_last_reload_successful{file=\"a b\"} 1\nnarthex_config_last_reload_successful{file=\"c\"} 0\n";
     let problems = problems_after(&[text]);
@@ -59,7 +59,7 @@ fn a_series_that_has_ended_is_no_problem() {
 }
 
 #[test]
-fn what_is_normal_for_a_moment_must_last() {
+fn lasting_condition_is_reported_only_if_it_held_in_two_samples() {
     let (busy, idle) = ("narthex_rule_groups_waiting 2\n", "narthex_rule_groups_waiting 0\n");
     assert_eq!(alerts_after(&[idle, busy]), [""; 0]);
     assert_eq!(alerts_after(&[busy, idle]), [""; 0]);
@@ -67,7 +67,7 @@ fn what_is_normal_for_a_moment_must_last() {
 }
 
 #[test]
-fn the_history_survives_a_clock_that_is_set_back() {
+fn problems_are_still_found_after_the_clock_is_set_back() {
     let mut history = History::new(START);
     history.record(
         START + MINUTE,
@@ -78,7 +78,7 @@ fn the_history_survives_a_clock_that_is_set_back() {
 }
 
 #[test]
-fn one_firing_watchdog_is_enough_for_a_cluster() {
+fn cluster_has_no_watchdog_problem_if_one_ruler_fired_recently() {
     let ruler = |at: i64| {
         format!("narthex_rule_watchdogs_loaded 1\nnarthex_rule_watchdog_last_firing_timestamp_seconds {at}\n")
     };

@@ -8,7 +8,7 @@ use prometheus_client::{
 use querier::endpoint::discovery::Resolve;
 use std::sync::{Arc, LazyLock};
 
-/// Of the process: resolvers are made while the settings are loaded, before there is a registry.
+/// The lookup counters. They are global because resolvers are created while settings load, before there is a registry.
 static LOOKUPS: LazyLock<Family<[(&str, &str); 2], Counter>> = LazyLock::new(Family::default);
 
 pub(super) fn register(registry: &mut Registry) {

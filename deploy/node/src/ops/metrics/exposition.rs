@@ -34,7 +34,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_label_value_survives(text in "(?s)(.|[\"\\\\\n {}#,]){1,12}", value in -1e18..1e18f64) {
+        fn label_values_round_trip_through_the_exposition_format(text in "(?s)(.|[\"\\\\\n {}#,]){1,12}", value in -1e18..1e18f64) {
             let labels = Labels::new([("__name__", "m"), ("a", &*text)]).unwrap();
             let written = format!("# TYPE m gauge\nm_other 1\n{}", line("m", &labels, value));
             assert_eq!(parse(&written, |name| name == "m"), [(labels, value)]);

@@ -24,8 +24,8 @@ use std::{
 /// A service, a method and its type.
 pub(super) type Method = (&'static str, &'static str, &'static str);
 
-/// The methods that are measured. Replication and consensus have metrics of their own, and other paths are text of
-/// the client.
+/// The methods that are measured. Replication and consensus have their own metrics. Unknown paths are left out because
+/// clients could choose arbitrary label values.
 pub(super) const METHODS: [Method; 11] = [
     ("thanos.Store", "Series", "server_stream"),
     ("thanos.Store", "LabelNames", "unary"),
@@ -132,9 +132,9 @@ impl GrpcMetrics {
 struct Call {
     metrics: Arc<GrpcMetrics>,
     method: &'static Method,
-    /// Runs until the first message.
+    /// Measures the time until the first response message.
     first_message: Option<Stopwatch>,
-    /// By the monotonic clock.
+    /// The client's deadline, by the monotonic clock.
     deadline: Option<Duration>,
     code: Option<&'static str>,
 }

@@ -19,13 +19,13 @@ use std::{
     sync::{Arc, Weak},
 };
 
-/// What the native metrics do not tell about the Thanos component that a process stands for.
+/// The facts about the replaced Thanos component that cannot be derived from the native metrics.
 #[derive(Default)]
 pub(crate) struct Component {
     is_receiver: bool,
-    /// Of a querier.
+    /// The query concurrency limit, if the process is a querier.
     query_concurrency: Option<usize>,
-    /// Of a ruler.
+    /// The ruler, if the process evaluates rules.
     ruler: Option<Weak<Ruler>>,
 }
 
@@ -78,7 +78,7 @@ const HANDLERS: [(&str, &str); 4] = [
     ("/api/v1/labels", "label_names"),
 ];
 
-/// Thanos's names of the bucket operations that it calls otherwise.
+/// Native and Thanos names of the bucket operations whose names differ.
 const OPERATIONS: [(&str, &str); 4] = [
     ("put", "upload"),
     ("head", "attributes"),
@@ -158,7 +158,7 @@ impl Translation {
         self.family(name, "gauge", samples);
     }
 
-    /// Writes native histograms as one. They keep their order, in which the lines of a series are together.
+    /// Writes the histograms in `sources` as one family. Lines keep their order, so those of one series stay together.
     fn histogram(&mut self, name: &str, sources: &[(&str, Relabel<'_>)]) {
         let mut lines = String::new();
         for (source, relabel) in sources {
@@ -201,7 +201,8 @@ impl Translation {
         );
     }
 
-    /// A call counts as started when it ends, so that the ratio of the two is that of the calls that have ended.
+    /// Writes the gRPC metrics. A call counts as started only when it ends, so the handled-to-started ratios ignore
+    /// running calls.
     fn grpc(&mut self) {
         let method = |native: &Labels| {
             let called = (label(native, "service"), label(native, "method"));
@@ -237,7 +238,7 @@ impl Translation {
         self.counter("grpc_client_handled_total", self.select(called, &with_code));
     }
 
-    /// In Thanos, a name without records is no failure.
+    /// Writes the DNS metrics. As in Thanos, a name without records is not a failure.
     fn dns(&mut self) {
         for (target, prefix) in [
             ("endpoints", "thanos_query_store_apis"),
@@ -274,7 +275,8 @@ impl Translation {
         self.gauge("thanos_objstore_bucket_last_successful_upload_time", single(last));
     }
 
-    /// Thanos halts on the blocks that this compactor leaves to the operator.
+    /// Writes the compactor metrics. It counts as halted while blocks are blocked or quarantined, where Thanos would
+    /// halt.
     fn compactor(&mut self) {
         let Some(blocked) = self.sum("narthex_compact_blocks_blocked", &[]) else {
             return;
@@ -306,7 +308,8 @@ impl Translation {
         }
     }
 
-    /// A receiver has the metric only once it has had a series, as in Thanos: a router never uploads.
+    /// Writes the upload counter. As in Thanos, a receiver exports it only once it has stored a series, so a router
+    /// never does.
     fn shipper(&mut self, component: &Component) {
         let has_stored = [
             "narthex_ingest_series",
@@ -321,7 +324,8 @@ impl Translation {
         self.counter("thanos_shipper_uploads_total", single(uploads));
     }
 
-    /// One tenant cannot take every slot, so the gate counts as full whenever a query waits.
+    /// Writes the query gate metrics. The gate is reported as full whenever a query waits, because one tenant cannot
+    /// take every slot and would never fill it.
     fn query_gate(&mut self, concurrency: f64) {
         let queries = |name| self.sum(name, &[("kind", "query")]).unwrap_or(0.0);
         let in_flight = match queries("narthex_querier_waiting") > 0.0 {
@@ -402,7 +406,8 @@ impl Translation {
         self.gauge("thanos_rule_config_last_reload_successful", reloaded);
     }
 
-    /// These have no native form, whose size would grow with the tenants' rule groups.
+    /// Writes the per-group rule metrics. They have no native form because their number grows with the tenants' rule
+    /// groups.
     fn rule_groups(&mut self, ruler: &Ruler) {
         let [mut rules, mut intervals, mut durations, mut times] = [const { Vec::new() }; 4];
         ruler.visit_groups(|tenant, group| {

@@ -103,7 +103,7 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     let ring = Ring::Own(Arc::clone(membership));
     let members = ring.others();
     let tolerated = ring.tolerated_failures(views.env.clock.now().saturating_sub(HEAD_SPAN_MS));
-    // First, so that a cancellation in between leaves its samples in one of the two.
+    // Stage undo blocks before the flush: if a deletion is cancelled in between, its samples are in one of the two.
     let staged = views.cluster.gather(&StageUndo, STAGING_TIMEOUT).await;
     let staged = staged.into_iter().enumerate();
     let staged = staged.filter(|(index, report)| *index == 0 || members.contains(&report.node));
@@ -150,7 +150,8 @@ fn merge_undo(
     merged
 }
 
-/// The first outcome is that of this process; `members` are the other members of its ring.
+/// Combines the nodes' flush outcomes into the response. The first outcome is this process's; `members` are the other
+/// members of its ring. Up to `tolerated` failed members are warnings rather than problems.
 fn summarize(
     outcomes: impl Iterator<Item = (String, Outcome<Vec<Ulid>>)>,
     mut members: BTreeSet<String>,

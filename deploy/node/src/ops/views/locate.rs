@@ -22,7 +22,7 @@ use std::{
 };
 use storage::gateway::Gateway;
 
-/// The newest blocks that are searched, on each node and in the bucket.
+/// The maximum number of blocks searched on each node and in the bucket, newest first.
 const BLOCKS_MAX: usize = 200;
 
 /// The most series shown per location.

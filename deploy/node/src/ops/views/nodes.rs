@@ -39,7 +39,7 @@ impl Nodes {
         Self { cluster, env }.serve(views.role.component(), &views.metrics, views.gateway.clone(), stop)
     }
 
-    /// For a process that has no other views.
+    /// Creates the health view of a process that serves no other cluster views and reports only on itself.
     pub(crate) fn alone(
         role: &'static str,
         address: SocketAddr,
@@ -109,7 +109,8 @@ async fn list(State(Nodes { cluster, env }): State<Nodes>) -> Response {
         node["node"] = report.node.into();
         nodes.push(node);
     }
-    // A node that has just started, or runs an older version, may be the one for which a condition does not hold.
+    // Check cluster conditions only if every replying node shared samples: a new or older node might disprove a
+    // condition.
     let mut warnings = Vec::new();
     if let Some(shared) = Option::<Vec<String>>::from_iter(shared)
         && let Some(own) = nodes[0].get_mut("problems").and_then(Value::as_array_mut)

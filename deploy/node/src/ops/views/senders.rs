@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{cmp::Reverse, collections::BTreeMap, future::ready, sync::Arc};
 
-/// Senders in the reply of a node, and in a response.
+/// The maximum number of senders in a node's reply and in the HTTP response.
 const LISTED_MAX: usize = 2000;
 
 /// Senders with a rejection as recent as this come first.
@@ -112,7 +112,7 @@ fn absorb(sender: &mut Sender, other: &Sender) {
     }
 }
 
-/// What the operator or the owner of the sender can do.
+/// Returns advice on how to fix a rejection with this `reason` and `example` message.
 fn fix(reason: &str, example: &str) -> &'static str {
     let says = |phrase| example.contains(phrase);
     match reason {

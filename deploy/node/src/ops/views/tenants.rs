@@ -16,11 +16,11 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Churn is measured against the oldest of these snapshots, about an hour back.
+/// The number of snapshots kept. Churn is measured against the oldest, about an hour back.
 const SNAPSHOTS: usize = 7;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// When each was taken, and the series that each tenant had created by then.
+/// For each snapshot, its time and the number of series that each tenant had created by then.
 type Snapshots = Mutex<VecDeque<(Duration, HashMap<Tenant, u64>)>>;
 
 /// Requests the usage of one tenant, or of all.

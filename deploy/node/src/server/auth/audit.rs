@@ -69,7 +69,8 @@ impl Action {
         self.log("started", None, None);
         let parameters = excerpt(&body);
         let response = next.run(Request::from_parts(parts, Body::from(body))).await;
-        // An accepted body holds only the action's parameters. A rejected one could be anything, even a secret.
+        // Log the body only on success, when it holds just the action's parameters. A rejected body could contain a
+        // secret.
         let status = response.status();
         self.log("finished", Some(status), status.is_success().then_some(&*parameters));
         response

@@ -127,7 +127,7 @@ fn grant(name: String, roles: Option<Vec<Role>>, tenants: Option<Vec<String>>) -
     Ok(Grant { name, roles, tenants })
 }
 
-/// The error omits the value: a misplaced token could be part of it.
+/// Parses a tenant ID. The error omits the value, because a misplaced token could be part of it.
 fn tenant(id: &str) -> anyhow::Result<Tenant> {
     Tenant::new(id).map_err(|_| anyhow!("a tenant id has 1 to 150 letters, digits or characters of !-_.*'()"))
 }

@@ -28,7 +28,8 @@ pub(super) fn check(request: &Request, permission: Option<Permission>) -> Result
     }
 }
 
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost, and `Origin` always. Other clients send neither.
+/// Returns whether a browser sent the request from another site's page. Browsers send `Sec-Fetch-Site` only over HTTPS
+/// and to localhost, so `Origin` is the fallback. Other clients send neither.
 pub(crate) fn is_cross_site(request: &Request) -> bool {
     let headers = request.headers();
     if let Some(site) = headers.get("sec-fetch-site") {

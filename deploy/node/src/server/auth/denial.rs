@@ -14,7 +14,7 @@ pub(super) enum Reason {
     UndeclaredRoute,
     CrossSite,
     RateLimit,
-    /// Senders drop samples on 429, so a limited write gets 503.
+    /// A rate-limited write. It gets 503 rather than 429, because senders drop samples on 429.
     WriteRateLimit,
 }
 

@@ -75,7 +75,8 @@ impl Grant {
         }
         let name = &self.name;
         Err(match self.only_tenant().filter(|_| self.roles.is_none()) {
-            // A credential without roles names its tenant as a header does, and clients expect 400 for a conflict.
+            // For a credential with one tenant and no roles, treat the tenant like a header: clients expect 400 for a
+            // conflict.
             Some(own) => {
                 Reason::InvalidTenant.because(format!("the request names two tenants: {own} by {name} and {tenant}"))
             }
@@ -83,14 +84,16 @@ impl Grant {
         })
     }
 
-    /// The restricting key that `previous` had and this grant lacks, as in a file that was cut short.
+    /// Returns the restriction (`roles` or `tenants`) that `previous` had and this grant lacks, as after a truncated
+    /// file.
     pub(super) fn dropped_key(&self, previous: &Grant) -> Option<&'static str> {
         let roles = (previous.roles.is_some() && self.roles.is_none()).then_some("roles");
         roles.or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))
     }
 }
 
-/// The credentials of a request; none without authentication. An extension of routes that any credential may call.
+/// The verified credentials of a request; empty without authentication. It is a request extension on routes that any
+/// credential may call.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Caller(pub(super) Vec<Grant>);
 
@@ -99,7 +102,7 @@ impl Caller {
         self.0.iter().all(|grant| grant.check_permission(permission).is_ok())
     }
 
-    /// The tenants that it is limited to, if it is.
+    /// Returns the tenants that the caller is limited to, or `None` if it is not limited.
     pub(crate) fn tenants(&self) -> Option<Vec<&str>> {
         let listed = self.0.iter().find_map(|grant| match &grant.tenants {
             Tenants::Only(tenants) => Some(tenants),

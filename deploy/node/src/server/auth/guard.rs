@@ -60,7 +60,7 @@ impl Guard {
                     true => denial.into_influx_response(),
                     false => denial.into_response(),
                 };
-                // The web UI offers a token first, which a browser's password dialog would hide.
+                // The web UI asks for a token itself, and the browser's password dialog would hide that prompt.
                 if request.headers().contains_key("x-narthex-no-challenge") {
                     response.headers_mut().remove(header::WWW_AUTHENTICATE);
                 }
@@ -101,7 +101,7 @@ impl Guard {
             .get::<PeerCertificate>()
             .map(|certificate| Names::of(&certificate.0));
         let listed = names.as_ref().and_then(|names| access.users.certificate(names));
-        // A listed certificate suffices, whatever `u` and `p` a client adds.
+        // A listed certificate is enough, so InfluxDB's `u` and `p` parameters are then ignored.
         if is_influx(request) && (listed.is_none() || !matches!(credentials, Credentials::None)) {
             credentials = influx_credentials(credentials, request, &access.users);
         }
@@ -124,7 +124,7 @@ impl Guard {
         if permission == Some(Permission::Authenticated) {
             request.extensions_mut().insert(Caller(grants.clone()));
         }
-        // Without credentials in the file, a proxy has checked the password or nobody has.
+        // If the file lists no credentials, the user name is not verified here; a proxy may have checked the password.
         let unverified_user = match &credentials {
             Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
             _ => None,
@@ -199,7 +199,7 @@ impl Guard {
             None if is_plain => return Ok(()),
             None => {}
         }
-        // A query over several tenants is canceled under the same names.
+        // Cancelling a multi-tenant query must accept the same list of tenants as the query.
         let several = permission == Some(Permission::Read) || request.uri().path().ends_with("/admin/queries/cancel");
         let mut requested = self.tenancy.requested(request, unverified_user, several)?;
         if let Some(reads) = reads {
@@ -228,8 +228,9 @@ fn is_influx(request: &Request) -> bool {
     route.is_some_and(|route| receiver::api::text::is_influx_route(route.as_str()))
 }
 
-/// Adds the forms that InfluxDB accepts: `Token USER:PASSWORD`, the parameters `u` and `p`, and a token as the password.
-/// Without users in the file, a proxy has checked basic authentication at most, so the other forms name no user.
+/// Returns the credentials, also accepting InfluxDB's forms: `Token USER:PASSWORD`, the parameters `u` and `p`, and a
+/// token as the password. If the file lists no users, these forms yield no user name, since a proxy would have checked
+/// only basic authentication.
 fn influx_credentials(header: Credentials, request: &Request, users: &Users) -> Credentials {
     let parameter = |wanted: &str| {
         let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());

@@ -7,7 +7,7 @@ use receiver::api::{otlp, text};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Permission {
-    /// Nothing: probes have no credentials.
+    /// No credentials are needed, as for health probes.
     Public,
     /// Any valid credential. The response says nothing about other tenants.
     Authenticated,
@@ -45,7 +45,7 @@ impl Permission {
     }
 }
 
-/// Whether a request is a browser's for a page.
+/// Returns whether the request is a browser's `GET` for an HTML page.
 pub(crate) fn is_browser(request: &Request) -> bool {
     let accept = request.headers().get(http::header::ACCEPT);
     request.method() == http::Method::GET && accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))

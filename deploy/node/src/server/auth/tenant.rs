@@ -62,7 +62,8 @@ impl Tenancy {
             && self.certificate_field.is_none()
     }
 
-    /// The tenant that a request asks for, or with `several` the tenants. Headers, path and an `unverified_user` must agree.
+    /// Returns the tenant that a request names, or with `several` the set of tenants. Fails unless the headers, the
+    /// path and the `unverified_user` agree.
     pub(super) fn requested(
         &self,
         request: &Request,

@@ -9,7 +9,7 @@ use axum::extract::Request;
 use model::tenant::{DEFAULT_TENANT, TENANT_HEADERS};
 use querier::tenants::{IfUnnamed, StoredLabels, TenantSet};
 
-/// What a read without a tenant gets. An extension of requests.
+/// A request extension that decides which tenants a read without a tenant header covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ThanosReads {
     /// All tenants that its credentials allow.
@@ -21,11 +21,12 @@ pub(crate) enum ThanosReads {
 }
 
 impl ThanosReads {
-    /// Removes the headers that Thanos's query frontend has filled in. It always sends `THANOS-TENANT`, and
+    /// Removes the tenant headers that Thanos's query frontend has filled in. It always sends `THANOS-TENANT`, and
     /// `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
     ///
-    /// It passes on requests for exemplars, metadata, rules, alerts and targets without `X-Scope-OrgID`, and always with
-    /// `X-Request-ID`. Nothing in them tells its placeholder from a client's header, so they get [`IfUnnamed`].
+    /// It forwards requests for exemplars, metadata, rules, alerts and targets without `X-Scope-OrgID`, and always with
+    /// `X-Request-ID`. There its placeholder cannot be told from a client's header, so they are marked with
+    /// [`IfUnnamed`].
     pub(super) fn remove_placeholders(self, tenancy: &Tenancy, grants: &[Grant], request: &mut Request) {
         let [thanos, org] = TENANT_HEADERS;
         let headers = request.headers_mut();

@@ -9,7 +9,8 @@ use rustls::{
 };
 use std::sync::Arc;
 
-/// Always requires a certificate: a client without one has no allowed name.
+/// A verifier that also checks the alternative names. It always requires a certificate, since a client without one has
+/// no allowed name.
 #[derive(Debug)]
 pub(super) struct AllowedSans {
     pub(super) inner: Arc<dyn ClientCertVerifier>,

@@ -35,7 +35,7 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// A certificate that cannot be parsed has no names.
+    /// Extracts the names from a DER certificate. One that cannot be parsed has no names.
     pub(crate) fn of(der: &[u8]) -> Self {
         let Ok((_, certificate)) = parse_x509_certificate(der) else {
             return Self::default();

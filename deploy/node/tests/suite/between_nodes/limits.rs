@@ -47,7 +47,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn limits_reach_every_member_and_each_names_an_explosion() {
+async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_label() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let first = Node::start(dir, "first", None, &[]);

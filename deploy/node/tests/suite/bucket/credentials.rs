@@ -15,7 +15,7 @@ fn file(dir: &TempDir, name: &str, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aws_sources() {
+async fn each_aws_credential_source_is_used_to_sign_requests() {
     let mock = Mock::start(|request| {
         let keys =
             |id| json!({"AccessKeyId": id, "SecretAccessKey": "s", "Token": "t", "Expiration": EXPIRY}).to_string();
@@ -100,7 +100,7 @@ async fn aws_sources() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn google_accounts() {
+async fn each_google_account_type_obtains_an_access_token() {
     let mock = Mock::start(|request| {
         let has = |text| request.contains(text);
         (

@@ -1,4 +1,4 @@
-//! The compactor on S3 services that lack an operation, or have their own idea of one.
+//! Tests the compactor on S3-compatible services that lack an operation or implement it differently.
 
 use crate::bucket::{
     mock::confined,
@@ -40,7 +40,7 @@ fn if_match(seen: &Seen) -> Option<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_are_merged_whatever_the_service_lacks() {
+async fn compaction_succeeds_on_s3_services_without_batch_delete_or_conditional_writes() {
     type Quirk = (&'static str, fn(&Seen) -> bool, u16);
     let quirks: [Quirk; 5] = [
         ("no multi-object delete", |seen| seen.query.contains("delete"), 501),

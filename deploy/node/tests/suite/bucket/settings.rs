@@ -60,7 +60,7 @@ async fn the_region_is_discovered_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn version_1_listings_continue_past_a_foreign_key() {
+async fn listings_continue_past_a_key_that_is_not_a_valid_path() {
     let entry = |key| {
         format!("<Contents><Key>{key}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>")
     };
@@ -134,7 +134,7 @@ async fn parts_have_the_configured_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prefix_is_exact_unless_the_encoded_one_has_blocks() {
+async fn prefix_is_used_verbatim_unless_its_percent_encoded_form_has_blocks() {
     for prefix in ["a~é", "a%7E%C3%A9"] {
         let server = S3::start().await;
         server.put(&format!("{prefix}/{BLOCK}/meta.json"), "{}".into());
@@ -173,7 +173,7 @@ async fn an_upload_may_outlast_the_timeout_while_it_progresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_name_their_cause() {
+async fn connection_errors_say_whether_it_was_refused_or_stalled() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = socket.local_addr().unwrap().to_string();

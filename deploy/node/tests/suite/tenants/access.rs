@@ -227,7 +227,7 @@ async fn every_route_checks_role_and_tenant_of_every_kind_of_credential() {
 }
 
 #[tokio::test]
-async fn an_open_server_reads_by_path_and_refuses_cross_site_changes() {
+async fn server_without_auth_serves_tenant_paths_and_refuses_cross_site_changes() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(
         dir.path(),
@@ -263,7 +263,7 @@ async fn an_open_server_reads_by_path_and_refuses_cross_site_changes() {
 }
 
 #[tokio::test]
-async fn a_reload_revokes_access_but_never_opens_it() {
+async fn reload_applies_revocations_but_rejects_files_that_widen_access() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let kept = format!("{TLS}bearer_tokens:\n- token: agent\n  tenant: one\n  roles: [write]\n");

@@ -21,7 +21,7 @@ async fn count(site: &Site, metric: &str, minute: i64) -> Option<f64> {
 
 #[tokio::test]
 async fn an_alert_that_returns_late_keeps_its_state_only_if_it_was_never_gone() {
-    // Samples from a minute on arrive before the evaluation at another.
+    // The samples from minute `from` on arrive just before the evaluation at minute `arrival`.
     for (from, arrival, expected) in [(11, 11, Firing), (8, 13, Firing), (13, 13, Pending), (8, 17, Pending)] {
         let site = Site::new();
         load(&site, "up 0x7", 0).await;
@@ -35,7 +35,7 @@ async fn an_alert_that_returns_late_keeps_its_state_only_if_it_was_never_gone() 
 }
 
 #[tokio::test]
-async fn state_is_found_behind_the_labels_of_a_receiver() {
+async fn alert_state_is_restored_despite_receiver_or_ignored_labels() {
     for (added, ignored, expected) in [
         (vec![("receive_replica", "0"), ("tenant_id", "t")], "", Firing),
         (vec![("site", "eu")], "site", Firing),
@@ -67,7 +67,7 @@ async fn alerts_that_differ_in_their_tenant_label_keep_their_own_state() {
 }
 
 #[tokio::test]
-async fn a_member_adopts_what_another_did_during_its_pause() {
+async fn paused_member_restores_the_alert_state_written_by_another_member() {
     for (up, expected) in [("1 1 0x20", Firing), ("0x7 1 0x20", Pending), ("0x8 1x2 0x20", Pending)] {
         let site = Site::new();
         load(&site, &format!("up {up}"), 0).await;
@@ -105,7 +105,7 @@ async fn state_that_becomes_readable_later_is_still_applied() {
 }
 
 #[tokio::test]
-async fn catching_up_waits_for_every_sender() {
+async fn catching_up_waits_until_all_input_series_have_arrived() {
     let site = Site::new();
     load(&site, "level{n='a'} 1x2", 0).await;
     load(&site, "level{n='b'} 1x2", 0).await;
@@ -134,7 +134,7 @@ async fn a_series_that_has_ended_delays_catching_up_only_for_a_while() {
 }
 
 #[tokio::test]
-async fn times_that_always_fail_hold_up_only_themselves_and_their_readers() {
+async fn always_failing_evaluations_block_only_themselves_and_dependent_rules() {
     let site = Site::new();
     load(&site, "level 1x90", 0).await;
     let mut group = start(&site, &format!("{COPY}, {{record: double, expr: 2 * copy}}"));
@@ -159,7 +159,7 @@ async fn times_that_always_fail_hold_up_only_themselves_and_their_readers() {
 }
 
 #[tokio::test]
-async fn a_group_waits_for_the_group_that_it_reads() {
+async fn catching_up_waits_for_the_group_that_records_the_input() {
     let site = Site::new();
     load(&site, "level 0+1x40", 0).await;
     let services = Arc::new(Services::default());
@@ -260,7 +260,7 @@ impl Sink for HalfDown {
 }
 
 #[tokio::test]
-async fn output_is_visible_among_that_of_other_groups_once_all_of_it_has_arrived() {
+async fn dependent_rule_runs_once_all_output_is_visible_even_if_a_destination_is_down() {
     for loses_markers in [false, true] {
         let site = Site::new();
         load(&site, "copy{n='other'} 1", 0).await;
@@ -305,7 +305,7 @@ async fn a_group_waits_for_every_group_that_records_its_input() {
 }
 
 #[tokio::test]
-async fn a_gap_is_found_on_another_schedule_and_among_the_output_of_other_groups() {
+async fn gap_is_caught_up_despite_a_changed_schedule_and_other_writers_of_the_metric() {
     for (offset, restart) in [(0, 6), (0, 20), (7000, 6), (7000, 20)] {
         let site = Site::new();
         load(&site, "level{n='own'} 1x40", 0).await;
@@ -321,7 +321,7 @@ async fn a_gap_is_found_on_another_schedule_and_among_the_output_of_other_groups
 }
 
 #[tokio::test]
-async fn state_is_found_behind_a_label_that_the_ruler_overwrites() {
+async fn alert_state_is_restored_when_the_rule_sets_its_own_alertname_label() {
     let site = Site::new();
     let rule = "{alert: A, expr: vector(1), for: 5m, labels: {alertname: other}}";
     run(&mut start(&site, rule), 0..8).await;

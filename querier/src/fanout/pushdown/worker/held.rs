@@ -1,4 +1,5 @@
-//! What a scan holds between requests: a summary of each series, and the inventories from which to load them.
+//! The state that a scan keeps between requests: a summary of each series, and one inventory per head or block from
+//! which the series can be loaded.
 
 use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
@@ -21,19 +22,19 @@ const PAGE_ENTRIES: usize = 1 << 15;
 /// The most parts for which room is reserved before they arrive.
 const ROOM_PARTS_MAX: usize = 1 << 17;
 
-/// Parts that are loaded before other tasks get the thread.
+/// The number of parts to load before yielding to other tasks.
 const LOAD_PARTS: usize = 1024;
 
-/// How many parts ahead a page prefetches.
+/// How many parts ahead to prefetch into the CPU cache while building a page.
 const PREFETCH_AHEAD: usize = 16;
 
-/// What a listed part takes, here and in its inventory.
+/// The memory of one listed part, here and in its inventory.
 const PART_BYTES: usize = size_of::<Part>() + 24;
 
-/// What a loaded series takes besides its labels and chunks.
+/// The memory of a loaded series besides its labels and chunks.
 const SERIES_BYTES: usize = 160;
 
-/// What a scan is charged for existing, which bounds the number of idle sessions.
+/// The fixed memory charge of a scan. It bounds the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
 /// The most bytes that a scan holds from the bucket or another process, and for one series. A larger read is streamed
@@ -41,17 +42,17 @@ const SCAN_BYTES: usize = 32 << 10;
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
-/// What one head or block has of a series.
+/// The portion of a series that is in one head or block.
 struct Part {
     /// The halves of [`Entry::group`], the upper one first, and [`Entry::member`].
     key: [u64; 3],
-    /// With the size of the labels included.
+    /// The digest and size of the part. The size includes the labels.
     contents: Contents,
 }
 
-/// The selected series of a source. Their parts are numbered through all inventories.
+/// The series that a scan selected from a source. Their parts are numbered consecutively across all inventories.
 pub(in crate::fanout) struct HeldScan {
-    /// Each with the number after its last part.
+    /// Each inventory with the exclusive end of its range of part numbers.
     inventories: Vec<(Box<dyn Inventory>, u32)>,
     parts: Vec<Part>,
     /// The numbers of the parts, ascending by key and then by number.
@@ -65,7 +66,7 @@ pub(in crate::fanout) struct HeldScan {
     loaded_bytes: usize,
 }
 
-/// A session carries only the text of an error.
+/// The error text for an oversized scan. It is matched as text because a session carries only an error's message.
 const TOO_LARGE: &str = "the series are too large to hold";
 
 fn too_large() -> SelectError {
@@ -78,7 +79,7 @@ pub(in crate::fanout) fn is_too_large(error: &SelectError) -> bool {
 }
 
 impl HeldScan {
-    /// Selects the series and charges them to `pool`. No failure is final: the querier can still read them in order.
+    /// Selects the series and charges them to `pool`. If this fails, the querier can still fall back to a sorted merge.
     pub(in crate::fanout) async fn open(
         source: &dyn Select,
         mut request: SelectRequest,
@@ -140,7 +141,8 @@ impl HeldScan {
         Ok(())
     }
 
-    /// Sorts words of a key's prefix and a number, which is several times faster than sorting the parts.
+    /// Fills `order`. It sorts 64-bit words of key prefix and part number, which is several times faster than sorting
+    /// parts.
     fn sort(&mut self) {
         let word = |(number, part): (u64, &Part)| part.key[0] >> 32 << 32 | number;
         let mut words: Vec<u64> = (0..).zip(&self.parts).map(word).collect();
@@ -151,14 +153,14 @@ impl HeldScan {
         self.order = words.iter().map(|word| *word as u32).collect();
     }
 
-    /// The next entries.
+    /// Lists the next page of entries.
     pub(in crate::fanout) fn page(&mut self) -> Result<Page, SelectError> {
         let mut start = self.starts.last().map_or(0, |start| *start as usize);
         let (rest, part) = (&self.order[start..], |number: &u32| &self.parts[*number as usize]);
         let mut entries = Vec::with_capacity(rest.len().min(PAGE_ENTRIES) * Entry::BYTES);
         let mut last_group = None;
         for numbers in rest.chunk_by(|a, b| part(a).key == part(b).key) {
-            // Parts are in the order of the source, and so are visited at random.
+            // Prefetch, because `parts` is in the source's order and is accessed randomly here.
             for number in self.order.iter().skip(start + PREFETCH_AHEAD).take(numbers.len()) {
                 prefetch(&part(number).key);
                 prefetch(&part(number).contents.bytes);
@@ -200,7 +202,8 @@ impl HeldScan {
         Ok(&self.order[start as usize..end as usize])
     }
 
-    /// The sizes of the groups in positions that [`Self::load`] has accepted.
+    /// Returns the lengths of the runs in `positions` that belong to one replica group. [`Self::load`] must have
+    /// accepted `positions`.
     pub(super) fn group_sizes(&self, positions: &[u32]) -> impl Iterator<Item = usize> {
         let first = |position: &u32| self.order[self.starts[*position as usize] as usize];
         let group = move |position: &u32| &self.parts[first(position) as usize].key[..2];
@@ -263,7 +266,7 @@ impl HeldScan {
     }
 }
 
-/// The inventory of a source that has none: its series, read whole.
+/// An inventory for a source that provides none. It holds the source's series fully in memory.
 struct HeldSeries {
     summaries: std::vec::IntoIter<Summary>,
     /// `None` once loaded.

@@ -52,7 +52,7 @@ impl Loaded {
         out
     }
 
-    /// The series with their replicas joined. `sizes` divide the requested positions into groups.
+    /// Joins the HA replicas of each series. `sizes` are the lengths of the consecutive replica groups in the request.
     pub(super) fn into_joined(
         self,
         sizes: impl Iterator<Item = usize>,
@@ -78,7 +78,7 @@ pub(in crate::fanout) struct Replicas {
     labels: Arc<[String]>,
     join: JoinReplicas,
     is_projected: bool,
-    /// The label in which the series of a group may differ besides.
+    /// A further label, besides the replica labels, in which a group's series may differ. Such series are not joined.
     inseparable: Option<String>,
     /// The labels of the previous series, with and without replica labels. Projected labels mostly repeat.
     last: (Labels, Labels),
@@ -100,7 +100,7 @@ impl Replicas {
         }
     }
 
-    /// Moves the series of a group, of which there is at least one, to `out`.
+    /// Joins the replicas in `members`, which must not be empty, and appends the resulting series to `out`.
     pub(in crate::fanout) fn join_group(
         &mut self,
         members: &mut Vec<Series>,
@@ -118,7 +118,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Empties `members`. Replicas are preferred in the order of all their labels, as in a sorted read.
+    /// Drains `members` into one series. Replicas are preferred in the order of their full label sets, as in a sorted
+    /// read.
     fn join(&mut self, members: &mut Vec<Series>) -> Result<Series, SelectError> {
         members.sort_by(|a, b| a.labels.cmp(&b.labels));
         let first = &members.first().ok_or_else(malformed)?.labels;

@@ -1,4 +1,5 @@
-//! The entries and series inside the messages of a read session. They are packed by hand, because there are millions.
+//! The binary encoding of entries and series in read session messages. It is hand-written because there can be
+//! millions.
 
 use bytes::Bytes;
 use model::{
@@ -22,7 +23,7 @@ pub(in crate::fanout) struct Entry {
     pub(in crate::fanout) digest: u64,
     /// Its size when sent, up to `i32::MAX`.
     pub(in crate::fanout) bytes: u32,
-    /// Whether all its samples are raw floats. A released querier has only those aggregated.
+    /// Whether all samples are raw floats. Queriers of earlier releases push down aggregations only for such series.
     pub(in crate::fanout) is_plain: bool,
 }
 
@@ -55,7 +56,7 @@ impl Entry {
     }
 }
 
-/// Packs series: of each the ends and the text of its labels, then its chunks.
+/// Encodes series: for each, the end offsets and text of its labels, then its chunks.
 pub(in crate::fanout) fn write_series(all: &[Series]) -> Result<Bytes, SelectError> {
     let size = |series: &Series| series.labels.text_len() + 4 * series.labels.len() + series.samples.held_bytes();
     let mut out = Vec::with_capacity(all.iter().map(size).sum());
@@ -72,7 +73,7 @@ pub(in crate::fanout) fn write_series(all: &[Series]) -> Result<Bytes, SelectErr
             put_uvarint(&mut out, chunk.data.len() as u64);
             out.extend_from_slice(&chunk.data);
         })?;
-        // No chunk has this encoding.
+        // Encoding 0, which no chunk has, ends the list of chunks.
         out.push(0);
     }
     Ok(out.into())
@@ -128,7 +129,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_series_or_an_error(bytes in proptest::collection::vec(0u8..6, 0..40)) {
+        fn arbitrary_bytes_never_panic_or_decode_to_more_series_than_they_can_hold(bytes in proptest::collection::vec(0u8..6, 0..40)) {
             let count = read_series(&Bytes::from(bytes.clone()), &Arc::from("test")).map_or(0, |all| all.len());
             prop_assert!(count <= bytes.len() / 2);
         }

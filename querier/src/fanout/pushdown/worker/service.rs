@@ -29,7 +29,7 @@ const HISTOGRAM_WEIGHT: usize = 32;
 pub struct Scans {
     env: Env,
     pub(in crate::fanout) pool: Arc<Pool>,
-    /// Seeds the identities that this process asks for.
+    /// The hash seed for the series identities that this process requests from scans.
     pub(in crate::fanout) key: u64,
     sent: Counter,
     aggregated: Counter,
@@ -38,7 +38,7 @@ pub struct Scans {
 }
 
 impl Scans {
-    /// All scans together may hold as much memory as `samples_max` samples take.
+    /// Creates the shared state. All scans together may hold as much memory as `samples_max` samples take.
     pub fn new(env: Env, samples_max: usize, registry: &mut Registry) -> Arc<Self> {
         let series = Family::<[(&str, &str); 1], Counter>::default();
         let help = "Series that this process sent to queriers in distributed reads, or aggregated for them";
@@ -91,14 +91,15 @@ struct Served {
     data: Arc<dyn SelectTenants>,
     tenant: Tenant,
     open: Option<OpenScan>,
-    /// Covers the last response, which is copied once more on its way out.
+    /// The memory charge for the last response, which is copied once more when it is sent.
     response: Hold,
 }
 
 struct OpenScan {
     held: HeldScan,
     replicas: Option<Replicas>,
-    /// `None` also if the task is of a version that this process does not know; series are then sent.
+    /// The aggregation to evaluate here. `None` if none was requested or its version is unknown; the series are then
+    /// sent.
     aggregation: Option<Arc<PartialAggregation>>,
 }
 
@@ -140,7 +141,8 @@ impl Served {
         let (is_quick, task_pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
         let prepare = move || PartialAggregation::new(&open.task, task_pool).ok().map(Arc::new);
         let aggregation = self.scans.parse(is_quick, prepare).await.flatten();
-        // The coordinator names that label last, so that the scan lists such series as one group.
+        // The coordinator appends the inseparable label to the replica labels, so that series differing only in it form
+        // one group.
         let inseparable = aggregation.as_ref().and_then(|task| task.inseparable_label());
         let replica_labels = match open.replica_labels.split_last() {
             Some((last, others)) if Some(&**last) == inseparable => others,
@@ -204,7 +206,8 @@ impl OpenScan {
     }
 }
 
-/// After an error the querier evaluates the series itself, and so reports the query's own errors in the usual way.
+/// Evaluates a partial aggregation on a blocking thread. Any error becomes `Unavailable`, so that the querier evaluates
+/// the series itself and reports query errors in the usual way.
 async fn evaluate(
     aggregation: Arc<PartialAggregation>,
     series: Vec<Series>,

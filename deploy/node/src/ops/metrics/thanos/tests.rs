@@ -56,7 +56,7 @@ fn everything() -> Component {
 }
 
 #[test]
-fn values_and_labels_have_the_meaning_of_thanos() {
+fn native_metrics_translate_to_thanos_names_labels_and_values() {
     let text = translate(NATIVE, &everything());
     let expected = r#"http_requests_total{code="503",handler="query"} 2
         http_requests_total{code="204",handler="receive"} 7
