@@ -163,7 +163,7 @@ impl Decompressor {
             match decoded {
                 Err(CompressionError::TooLarge { .. }) if output_max < limit => {
                     output_max = output_max.max(256).saturating_mul(4).min(limit);
-                    // Growing it would copy it, and hold both copies meanwhile.
+                    // Free the buffer first. Growing it would keep the old and new allocation alive during the copy.
                     self.buffer = Vec::new();
                     reserve(output_max)?;
                     self.buffer = vec![0; output_max + 1];

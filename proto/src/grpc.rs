@@ -15,7 +15,7 @@ mod snappy;
 pub mod thanos_write;
 pub mod batch_pool;
 
-// Released module paths.
+// Aliases for module paths in the released API.
 #[doc(hidden)]
 pub use unary as ask;
 
@@ -40,8 +40,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Maximum HTTP/2 frame size. A push of a few thousand samples fits in one frame.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
-/// Calls that a client may cancel before the server has begun them. Beyond it the connection is closed, which fails the
-/// calls of all tenants, and a refused query cancels one call for each of its selectors.
+/// Maximum number of calls that a client may cancel before the server has started them. It is high because exceeding it
+/// closes the connection for all tenants, and a refused query cancels one call per selector.
 const RESET_STREAMS_MAX: usize = 16_384;
 
 /// Timeout for establishing a connection.

@@ -21,7 +21,7 @@ pub mod grpc;
 #[cfg(feature = "grpc")]
 pub mod thanos;
 
-// Released module paths.
+// Aliases for module paths in the released API.
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub use grpc::batch_pool as spare;

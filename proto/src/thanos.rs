@@ -31,10 +31,10 @@ const TENANT_KEY: &str = "thanos-tenant";
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
 
-/// Response metadata in which a ring member lists the members that it knows.
+/// Response metadata key under which a ring member lists the members that it knows.
 pub const ROSTER_KEY: &str = "narthex-roster";
 
-/// The header by which a StoreAPI response shows that it comes from Narthex.
+/// The header that marks a StoreAPI response as coming from Narthex.
 const SERVER_KEY: &str = "narthex-store";
 
 /// The method of read sessions between Narthex processes. Their payloads are in [`session`].

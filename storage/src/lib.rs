@@ -19,7 +19,7 @@ pub mod compact;
 
 use merge::warnings;
 
-// Released module paths.
+// Aliases for module paths in the released API.
 #[doc(hidden)]
 pub use disk::incremental_sync as paced;
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use serde::de::{Expected, Unexpected};
 use std::fmt;
 
-/// Longer keys are neither quoted nor compared with known keys.
+/// Length limit for a key that an error quotes or compares with known keys.
 const KEY_BYTES_MAX: usize = 64;
 
 /// A mistake in a document.
@@ -11,7 +11,7 @@ const KEY_BYTES_MAX: usize = 64;
 pub struct Error {
     message: String,
     line: Option<usize>,
-    /// Such as `.bearer_tokens[1].tenant`.
+    /// Path to the faulty value, such as `.bearer_tokens[1].tenant`.
     path: String,
 }
 
@@ -24,8 +24,9 @@ impl Error {
         }
     }
 
-    /// A missing space or quote turns a secret into a key (`{token:abc}`, `{token: a,bc}`). So a key is quoted only if
-    /// it is nearly a known one, or has a value and looks like the name of a setting.
+    /// Builds the error for an unknown key. A missing space or quote can turn a secret into a key (`{token:abc}`,
+    /// `{token: a,bc}`), so the key is quoted only if it resembles a known key, or has a value and looks like a
+    /// setting's name.
     pub(super) fn unknown_key(key: &str, has_value: bool, known: &[&str]) -> Self {
         let closest = nearest(key, known);
         let typo =

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_cuts_between_entries_pass() {
+    fn truncated_file_is_accepted_only_if_cut_between_entries() {
         let old = "# limits\ntenants:\n  a: 5000\n  b: 7000\n";
         for new in (0..=old.len()).map(|end| &old[..end]) {
             let complete = new.trim_end_matches('\n').ends_with("000");

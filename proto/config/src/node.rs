@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 64;
 
 const PASTED_SPACE: &str = "a non-breaking space where YAML needs a plain one";
 
-/// Text copied from a web page often has this invisible mistake.
+/// Whether `line` has a non-breaking space where YAML needs a plain one, as text copied from a web page often does.
 fn has_pasted_space(line: &str) -> bool {
     line.contains(":\u{a0}") || line.trim_start_matches([' ', '-']).starts_with('\u{a0}')
 }
@@ -142,7 +142,7 @@ impl Node {
         Ok(())
     }
 
-    /// The error for this key, whose full name is `name`.
+    /// Builds the unknown-key error at this key's line. `name` is the full name of the key.
     pub fn unknown_key(&self, name: &str, value: &Node, known: &[&str]) -> Error {
         Error::unknown_key(name, !value.is_blank(), known).at(self.line)
     }
@@ -152,7 +152,7 @@ impl Node {
         Error::new(message).at(self.line)
     }
 
-    /// This value as a document of its own, on one line. It may contain secrets.
+    /// Formats this value as a one-line YAML document, which may contain secrets.
     pub fn to_yaml(&self) -> String {
         let entry = |(key, value): &(Node, Node)| format!("{}: {}", key.to_yaml(), value.to_yaml());
         let is_literal = |text: &str| text.parse::<bool>().is_ok() || text.parse::<serde_json::Number>().is_ok();
@@ -187,7 +187,7 @@ struct Builder<'t> {
     anchors: HashMap<usize, (Node, usize)>,
     /// Expanded size so far.
     bytes: usize,
-    /// What was ignored; `None` if nothing may be.
+    /// Warnings about ignored input. `None` in strict mode, where such input is an error.
     warnings: Option<Vec<Error>>,
 }
 

@@ -4,8 +4,9 @@
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use std::{collections::VecDeque, iter::repeat_n};
 
-/// `text` with those lines indented, which changes neither a value nor a line number. `None` if it has none, would
-/// exceed `bytes_max`, or the parser does not confirm that each of them is inside quotes.
+/// Indents the continuation lines of quoted scalars, which changes neither values nor line numbers. Returns `None` if
+/// there are no such lines, the result would exceed `bytes_max`, or the parser does not confirm that each line is
+/// inside quotes.
 pub(super) fn indented(text: &str, bytes_max: usize) -> Option<String> {
     let (mut output, mut changed) = (String::with_capacity(text.len()), VecDeque::new());
     // The column of the last key or dash; its open quote; whether its value is a block scalar or plain text.
@@ -46,7 +47,8 @@ pub(super) fn indented(text: &str, bytes_max: usize) -> Option<String> {
     changed.is_empty().then_some(output)
 }
 
-/// What follows the dashes, the key, the anchor and the tag of a line. Sets `column` to that of the last dash or key.
+/// Returns the rest of `line` after its dashes, key, anchor and tag. Sets `column` to the column of the last dash or
+/// key.
 fn value_of<'l>(line: &'l str, column: &mut usize) -> &'l str {
     let mut rest = line.trim_start();
     while let Some(item) = rest
@@ -71,7 +73,7 @@ fn value_of<'l>(line: &'l str, column: &mut usize) -> &'l str {
     rest
 }
 
-/// What follows the quote that closes a scalar.
+/// Returns the text after the closing `quote`, or `None` if the scalar does not end in `text`.
 fn after_quote(text: &str, quote: char) -> Option<&str> {
     let mut chars = text.chars();
     while let Some(c) = chars.next() {

@@ -164,7 +164,7 @@ fn a_quoted_value_may_continue_at_any_indentation() {
 }
 
 #[test]
-fn what_is_ignored_leniently_is_reported() {
+fn lenient_parsing_warns_about_unknown_tags_and_extra_documents() {
     let text = "a: !x 1\nb: !y 2\n---\nc: 3\n";
     let (root, warnings) = Node::parse_lenient(text).unwrap();
     assert_eq!(root.to_yaml(), r#"{"a": 1, "b": 2}"#);

@@ -1,4 +1,4 @@
-//! One interface over the three decoders.
+//! A common interface to the Prometheus text, Influx and OTLP decoders.
 
 use crate::{
     otlp,
@@ -25,7 +25,7 @@ pub struct Cursor {
 }
 
 impl Document<'_> {
-    /// Sets what the `_created` lines of OpenMetrics become.
+    /// Sets how the `_created` lines of OpenMetrics are handled.
     #[must_use]
     pub fn with_created(mut self, created: prometheus::Created) -> Self {
         if let Self::Prometheus(document) = &mut self {

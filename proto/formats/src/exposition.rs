@@ -1,4 +1,4 @@
-//! Reads what a client library exposes, as text or as delimited protobuf, with the labels of every sample.
+//! Reads a scrape body, in text or delimited protobuf format, and yields each sample with its labels.
 
 use crate::{
     sink::Pair,
@@ -7,7 +7,7 @@ use crate::{
 use model::metadata::{Metadata, MetricType};
 use proto::protobuf::{Fault, Reader, put_integer, put_tag, wire};
 
-/// Bounds the memory for one metric. The receiver's label limit is lower.
+/// Maximum labels of one metric, which bounds memory. The receiver's own label limit is lower.
 const LABELS_MAX: usize = 4096;
 
 /// The value of a [`Sample`].
@@ -15,7 +15,7 @@ const LABELS_MAX: usize = 4096;
 pub enum Value<'a> {
     /// A float.
     Float(f64),
-    /// A valid native histogram, as the message of remote write without a timestamp.
+    /// A valid native histogram, encoded as a remote-write `Histogram` message without a timestamp.
     Histogram(&'a [u8]),
 }
 
@@ -216,7 +216,8 @@ fn read_metric<E: From<String>>(
     emit("_count", None, Value::Float(count_of(&own)))
 }
 
-/// The native part of a histogram, renumbered to the fields of remote write.
+/// Re-encodes the native part of a histogram with remote write's field numbers. Returns `None` for a purely classic
+/// histogram.
 fn native(message: &[u8], own: &[f64; 9], kind: MetricType) -> Result<Option<Vec<u8>>, String> {
     let (is_float, mut is_native) = (own[4] > 0.0 || own[8] > 0.0, own[6..].iter().any(|value| *value > 0.0));
     let (mut reader, mut out) = (Reader::new(message), Vec::new());

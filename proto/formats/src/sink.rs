@@ -12,12 +12,12 @@ pub type Key = u128;
 /// A label name and value, not validated.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// Where a series stands in its body.
+/// The position of a series in the request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Locator {
     /// The offset of its line or data point.
     pub offset: u32,
-    /// What else the decoder needs to find its labels.
+    /// A decoder-specific value that is needed to find the labels.
     pub detail: u32,
 }
 
@@ -50,7 +50,7 @@ pub trait Sink {
     /// Whether the cursor should pause after the current line or data point.
     fn is_full(&self) -> bool;
 
-    /// Adds an exemplar to the sample that is added next. A timestamp of 0 stands for that of the sample.
+    /// Adds an exemplar to the next sample. A timestamp of 0 means the sample's timestamp.
     fn exemplar(&mut self, labels: &[Pair<'_>], value: f64, at: Timestamp);
 
     /// Adds a float sample.
@@ -65,14 +65,15 @@ pub trait Sink {
     /// Reports an Influx string field, which has no numeric value to store.
     fn skip_string(&mut self);
 
-    /// Reports labels that the decoder built for its own use. An error means that the request may build no more.
+    /// Counts label bytes that the decoder built for its own use. An error means that the request has reached its
+    /// limit.
     fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
         let _ = bytes;
         Ok(())
     }
 }
 
-/// Users' bytes for an error message: quoted, escaped and shortened.
+/// Formats user input for an error message: quoted, escaped and shortened.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
     const SHOWN_BYTES_MAX: usize = 60;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]);

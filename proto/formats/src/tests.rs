@@ -1,4 +1,4 @@
-//! A sink that writes what it gets as text, and the properties that all decoders share.
+//! Test helpers for all decoders: a sink that records samples as text, and checks of their common properties.
 
 mod influx;
 mod otlp;
@@ -99,8 +99,8 @@ fn show(labels: &[Pair<'_>]) -> String {
     format!("{name}{{{}}}", others.join(","))
 }
 
-/// One line for each sample or error, with the sink pausing after `step` of them. Also checks what the series cache
-/// relies on: one key never stands for two series.
+/// Decodes a document into one line per sample or error, pausing after every `step` of them. Also asserts that no two
+/// series share a key, which the series cache relies on.
 fn decode_in_steps(document: &Document<'_>, step: usize) -> Result<Vec<String>, String> {
     let (mut recorder, mut cursor) = (Recorder::default(), Cursor::default());
     loop {

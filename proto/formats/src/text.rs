@@ -71,7 +71,8 @@ fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
     Err(format!("line 1: {cause}"))
 }
 
-/// Recognises a binary or JSON body. Damage in a line after the first costs only that line.
+/// Returns an error message if the body is binary or OTLP JSON. Only its start is inspected, so damage in later lines
+/// rejects only those lines.
 fn other_protocol(body: &[u8]) -> Option<&'static str> {
     let head = &body[..body.len().min(64)];
     let is_control = |byte: &u8| *byte < b' ' && !b"\t\r\n".contains(byte);

@@ -1,7 +1,7 @@
 //! Tenant-fair admission control: limits running and queued requests.
 //!
-//! A free slot goes to the tenant with the fewest running requests, and there to the oldest. Equal tenants take turns.
-//! When the queue is full, the tenant with the most queued requests loses its newest.
+//! A free slot goes to the oldest request of the tenant with the fewest running requests; ties are served round-robin.
+//! When the queue is full, the newest request of the tenant with the most queued requests is rejected.
 
 use crate::tenant::Tenant;
 use parking_lot::{Mutex, MutexGuard};
@@ -41,7 +41,7 @@ struct State {
     waiting: usize,
     /// Slots that only a tenant without a running request may take.
     reserved: usize,
-    /// Counts arrivals and releases.
+    /// A logical clock that advances when a request is queued or a slot is released. It orders tenants for round-robin.
     turns: u64,
     /// Tenants with a running or queued request. Idle tenants are removed.
     tenants: BTreeMap<Tenant, TenantQueue>,
@@ -94,8 +94,8 @@ impl Gate {
         }
     }
 
-    /// Keeps the last `slots` free slots for tenants without a running request, so that as many slow tenants cannot
-    /// take all. Running requests are not affected.
+    /// Reserves the last `slots` free slots for tenants without a running request, so that a few slow tenants cannot
+    /// occupy all slots. Running requests are not affected.
     pub fn reserve(&self, slots: usize) {
         self.shared.state.lock().reserved = slots;
         while self.shared.admit_next(self.shared.state.lock()) {}
@@ -158,7 +158,7 @@ impl Shared {
         self.admit_next(state);
     }
 
-    /// Returns whether a waiting request got a slot.
+    /// Admits the next queued request if a slot is free. Returns whether it did.
     fn admit_next(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> bool {
         let next = state.next_waiting(&self.bounds);
         let turn = next.map(|(tenant, sender)| (self.admit(&mut state, &tenant), sender));
@@ -193,7 +193,7 @@ impl State {
         self.turns
     }
 
-    /// The request whose turn it is, if there is a slot for it.
+    /// Dequeues the next request to admit, if there is a slot for it.
     fn next_waiting(&mut self, bounds: &Bounds) -> Option<(Tenant, oneshot::Sender<Result<Permit, Full>>)> {
         loop {
             let is_eligible = |queue: &TenantQueue| !queue.waiting.is_empty() && self.has_slot(queue.running, bounds);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_tenants_take_turns() {
+    fn tenants_with_equal_load_are_admitted_round_robin() {
         let gate = gate(1, 10);
         let running = enter(&gate, "a").unwrap().unwrap();
         let mut flood: Vec<_> = (0..5).map(|_| wait(&gate, "a")).collect();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_slots_are_for_tenants_without_one() {
+    fn reserved_slots_go_only_to_tenants_without_a_running_request() {
         let gate = gate(4, 10);
         gate.reserve(2);
         let _running = ["a", "a", "b"].map(|name| enter(&gate, name).unwrap().unwrap());
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_is_reported() {
+    fn report_callback_receives_running_and_queued_counts() {
         let seen = Arc::new(Mutex::new((0, 0)));
         let (last, bounds) = (seen.clone(), gate(1, 1).shared.bounds);
         let gate = Gate::new("query", bounds, move |running, waiting| {

@@ -74,7 +74,7 @@ pub trait Spawn: Send + Sync {
     /// Starts a dedicated thread for long-lived work. The work must return when its owner is dropped.
     fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 
-    /// The memory that all this work shares; unlimited by default. See [`Env::memory`].
+    /// Returns the memory budget shared by all spawned work; unlimited by default. See [`Env::memory`].
     fn memory(&self) -> &Arc<Budget> {
         Budget::unlimited()
     }

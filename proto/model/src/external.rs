@@ -26,7 +26,8 @@ pub fn is_hidden(name: &str) -> bool {
     name == TENANT_LABEL || COPY_LABELS.contains(&name)
 }
 
-/// The matchers that are left for series labels; `None` if a `visible` external label rules the stream out.
+/// Evaluates `matchers` against the `visible` external labels. Returns the matchers that remain for series labels, or
+/// `None` if an external label does not match.
 pub fn rewrite_matchers(matchers: &[Matcher], visible: &Labels) -> Option<Vec<Matcher>> {
     let mut own = Vec::with_capacity(matchers.len());
     for matcher in matchers {
@@ -39,7 +40,7 @@ pub fn rewrite_matchers(matchers: &[Matcher], visible: &Labels) -> Option<Vec<Ma
     Some(own)
 }
 
-/// [`rewrite_matchers`] for each selector, without those that rule the stream out.
+/// Applies [`rewrite_matchers`] to each selector, and drops those that cannot match.
 pub fn rewrite_selectors(selectors: &[Vec<Matcher>], visible: &Labels) -> Vec<Vec<Matcher>> {
     let rewritten = selectors.iter().map(|matchers| rewrite_matchers(matchers, visible));
     rewritten.flatten().collect()

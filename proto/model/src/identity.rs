@@ -96,14 +96,14 @@ struct Term {
     is_replica: bool,
 }
 
-/// What a scan needs to know about the labels of a series.
+/// A summary of a series' labels, from which a distributed read matches series without transferring the labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Description {
     /// The identity of all its labels.
     pub identity: Identity,
     /// The identity of its replica labels.
     pub replica: Identity,
-    /// The length of the names and values that are shown.
+    /// Total length of the label names and values that the response includes.
     pub shown_bytes: usize,
 }
 
@@ -125,7 +125,7 @@ pub struct Identifier {
     key: u64,
     replica_labels: Arc<[String]>,
     shown: Option<Arc<[String]>>,
-    /// Direct-mapped, and empty until the first series.
+    /// A direct-mapped cache of per-label results, allocated on first use.
     cache: Vec<Option<Term>>,
 }
 
@@ -135,7 +135,8 @@ impl Identifier {
         Self::describing(key, Arc::default(), None)
     }
 
-    /// An identifier for [`Self::describe`]. `shown` names the labels that are shown, unless all are.
+    /// Creates an identifier for [`Self::describe`]. `shown` names the labels that the response includes; `None` for
+    /// all.
     pub fn describing(key: u64, replica_labels: Arc<[String]>, shown: Option<Arc<[String]>>) -> Self {
         Self {
             key,

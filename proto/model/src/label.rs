@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_pair_by_pair() {
+    fn label_sets_are_ordered_pair_by_pair() {
         let short = Labels::new([("a", "1")]).unwrap();
         let long = Labels::new([("a", "1"), ("b", "1")]).unwrap();
         let later = Labels::new([("a", "2")]).unwrap();

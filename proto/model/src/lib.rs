@@ -34,7 +34,7 @@ pub mod slots;
 pub mod limits;
 pub mod admission;
 
-// Released module paths.
+// Aliases for module paths in the released API.
 #[doc(hidden)]
 pub use cpu as processor;
 #[doc(hidden)]

@@ -7,13 +7,13 @@ use std::{sync::Arc, time::Duration};
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct QueryLimits {
-    /// `query_range_max_ms`: the time span that it reads, including the ranges of its selectors.
+    /// `query_range_max_ms`: the maximum time span of a read, including the ranges of its selectors.
     pub range_max: Option<Duration>,
-    /// `query_series_max`: the series that it selects.
+    /// `query_series_max`: the maximum number of selected series.
     pub series_max: Option<u64>,
-    /// `query_bytes_max`: the bytes of chunks and labels that it fetches.
+    /// `query_bytes_max`: the maximum bytes of chunks and labels fetched.
     pub bytes_max: Option<u64>,
-    /// `query_timeout_ms`: how long it runs.
+    /// `query_timeout_ms`: the maximum running time.
     pub timeout: Option<Duration>,
     /// `blocked_queries`: a query is refused if one of these matches a part of its text.
     pub blocked: Arc<[BlockedQuery]>,
@@ -23,7 +23,7 @@ pub struct QueryLimits {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct BlockedQuery {
-    /// Not anchored.
+    /// The unanchored pattern that is searched for in the query text.
     pub pattern: regex::Regex,
     /// The operator's explanation, which the error repeats. It may be empty.
     pub reason: String,
@@ -40,6 +40,6 @@ impl BlockedQuery {
 
 /// Knows the current query limits of every tenant.
 pub trait QueryLimitSource: Send + Sync {
-    /// Called for each read, so it must be quick.
+    /// Returns the tenant's limits. It is called for each read, so it must be fast.
     fn query_limits(&self, tenant: &Tenant) -> QueryLimits;
 }

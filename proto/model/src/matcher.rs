@@ -134,7 +134,8 @@ impl Matcher {
         }
     }
 
-    /// Fails if [`Self::matches`] could take too long on `value` for a read, which cannot interrupt it.
+    /// Fails if [`Self::matches`] could take too long on `value`. Reads check this first because a match cannot be
+    /// interrupted.
     #[inline]
     pub fn check_cost(&self, value: &str) -> Result<(), TooCostly> {
         match &self.expression {

@@ -44,7 +44,7 @@ impl Pool {
         self.used.fetch_add(amount, Relaxed).saturating_add(amount)
     }
 
-    /// Returns an amount that was added.
+    /// Subtracts an amount that was added earlier.
     #[inline]
     pub fn release(&self, amount: usize) {
         self.used.fetch_sub(amount, Relaxed);
@@ -59,7 +59,7 @@ impl Pool {
     }
 }
 
-/// A part of a [`Pool`], returned when dropped.
+/// An amount reserved in a [`Pool`], released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     pool: Arc<Pool>,

@@ -18,10 +18,10 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// How the text of an error ends if repeating the request may succeed. StoreAPI carries only the text.
+/// Suffix of an error message that means that a retry may succeed. StoreAPI errors carry only text.
 pub const TRY_AGAIN: &str = "try again later";
 
-/// Whether `text` is that of a [`Refusal`], for errors that carry only a text.
+/// Whether `text` is the message of a [`Refusal`], for errors that carry only text.
 pub fn is_refusal(text: &str) -> bool {
     text.starts_with("memory limit reached")
 }
@@ -29,20 +29,20 @@ pub fn is_refusal(text: &str) -> bool {
 /// A lease keeps this much more than it needs, so that most charges take no lock.
 const SLACK_BYTES: usize = 4 << 10;
 
-/// Larger amounts count as this, so that sums cannot overflow.
+/// Amounts are capped at this value, so that sums cannot overflow.
 const AMOUNT_MAX: usize = usize::MAX >> 16;
 
 tokio::task_local! {
     static CURRENT: Arc<Lease>;
-    /// Dead once nobody waits for the work of [`offload`].
+    /// Can no longer be upgraded once the caller of [`offload`] has stopped waiting.
     static WAITER: Weak<()>;
 }
 
 /// The memory that all leases of one consumer may hold.
 ///
-/// Large leases share `bytes_max`. Those of one tenant get three quarters of it, unless there is only one. Small leases
-/// may use an eighth more, and those of one tenant get three quarters too. Another eighth is kept for tenants that hold
-/// little, whatever the size of their leases.
+/// Large leases share `bytes_max`. One tenant's large leases may take three quarters of it, or all of it if there is
+/// only one. Small leases may exceed `bytes_max` by an eighth, and are also limited to three quarters per tenant. A
+/// further eighth is reserved for tenants that hold little, whatever the size of their leases.
 #[derive(Debug)]
 pub struct Quota {
     budget: Arc<Budget>,
@@ -64,7 +64,7 @@ struct OfTenant {
     small: usize,
 }
 
-/// There is no memory for a lease.
+/// The error when a lease cannot get the memory that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(String);
@@ -77,7 +77,7 @@ impl Refusal {
 }
 
 impl Quota {
-    /// The consumer's [share](Budget::share) of the budget, but no less than `bytes_min`.
+    /// Creates a quota of the consumer's [share](Budget::share) of the budget, or `bytes_min` if that is larger.
     pub fn new(budget: &Arc<Budget>, consumer: Consumer, bytes_min: usize) -> Arc<Self> {
         Arc::new(Self {
             budget: budget.clone(),
@@ -139,7 +139,7 @@ impl Lease {
         }
     }
 
-    /// Returns bytes that were charged.
+    /// Releases bytes that were charged.
     #[inline]
     pub fn release(&self, bytes: usize) {
         let bytes = bytes.min(AMOUNT_MAX);
@@ -167,7 +167,8 @@ impl Lease {
         let of_tenant = all.by_tenant.get(&self.tenant).copied().unwrap_or_default();
         let (others, small_others) = (of_tenant.total - own, of_tenant.small - self.if_small(own));
         let (extra, small, most) = (bytes_max / 8, budget.small_bytes(), bytes_max / 4 * 3);
-        // An explicit quota may be far larger than the share, and must not defeat the order of refusals.
+        // Use the smaller of quota and share: an explicit quota may be far larger, and large reads must still be
+        // refused before small ones.
         let little = extra.min(budget.share(self.quota.consumer) / 8).saturating_sub(others);
         let demand = match used <= little {
             true => Demand::SmallRead,
@@ -254,7 +255,7 @@ pub fn hold(bytes: usize) -> Result<(), Refusal> {
     CURRENT.try_with(|lease| lease.hold(bytes)).unwrap_or(Ok(()))
 }
 
-/// `work` with the current lease and [bucket counters](crate::trace), for another task.
+/// Wraps `work` so that it keeps the current lease and [bucket counters](crate::trace) on another task.
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     let work = crate::trace::inherit(work);
     match current() {
@@ -263,7 +264,7 @@ pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// `work` with the current lease, for another thread.
+/// Wraps `work` so that it keeps the current lease on another thread.
 pub fn inherit_blocking<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Send {
     let lease = current();
     move || match lease {
@@ -293,7 +294,7 @@ pub(crate) fn is_abandoned() -> bool {
     WAITER.try_with(|waiter| waiter.strong_count() == 0).unwrap_or(false)
 }
 
-/// A part of a lease, returned when dropped. It does not keep the lease alive.
+/// Bytes charged to a lease, released on drop. It does not keep the lease alive.
 #[derive(Debug, Default)]
 pub struct Hold {
     lease: Weak<Lease>,
@@ -301,19 +302,19 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// An empty part of the current lease.
+    /// Creates an empty hold on the current lease.
     pub fn current() -> Self {
         let lease = CURRENT.try_with(Arc::downgrade).unwrap_or_default();
         Self { lease, bytes: 0 }
     }
 
-    /// `bytes` of the current lease.
+    /// Creates a hold of `bytes` on the current lease.
     pub fn of(bytes: usize) -> Result<Self, Refusal> {
         let mut hold = Self::current();
         hold.set(bytes).map(|()| hold)
     }
 
-    /// An empty part of `lease`.
+    /// Creates an empty hold on `lease`.
     pub fn on(lease: &Arc<Lease>) -> Self {
         let lease = Arc::downgrade(lease);
         Self { lease, bytes: 0 }
@@ -346,7 +347,7 @@ impl Hold {
         self.bytes = 0;
     }
 
-    /// Returns `bytes`, or all that are held if they are fewer.
+    /// Releases `bytes`, or the whole hold if it is smaller.
     pub fn shrink(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
@@ -371,7 +372,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// 64 MiB for reads, of which those up to 2 MiB are small.
+    /// Returns a budget with 64 MiB for reads, where reads up to 2 MiB count as small, and a function that creates
+    /// leases.
     fn reads() -> (Arc<Budget>, impl Fn(&str) -> Arc<Lease>) {
         let budget = Budget::new(256 * MIB + 100);
         let quota = Quota::new(&budget, Consumer::Reads, 0);
@@ -379,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_tenant_reads_while_others_take_all_they_can() {
+    fn tenant_with_little_usage_gets_memory_when_others_exhaust_the_quota() {
         let (budget, lease) = reads();
         let mut noisy = vec![lease("a")];
         noisy[0].hold(63 * MIB).unwrap();
@@ -400,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn large_reads_of_one_tenant_leave_a_quarter() {
+    fn large_reads_of_one_tenant_are_limited_to_three_quarters() {
         let (_, lease) = reads();
         let first = lease("a");
         first.hold(40 * MIB).unwrap();
@@ -413,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn small_reads_of_one_tenant_leave_a_quarter() {
+    fn small_reads_of_one_tenant_are_limited_to_three_quarters() {
         let (_, lease) = reads();
         let small = std::iter::repeat_with(|| lease("a"));
         let noisy: Vec<_> = small.take_while(|lease| lease.hold(2 * MIB).is_ok()).collect();
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn other_consumers_displace_large_reads_first() {
+    fn large_reads_are_refused_first_when_other_consumers_fill_the_budget() {
         let (budget, lease) = reads();
         let series = budget.charge(Consumer::Series);
         series.grow(200 * MIB);
@@ -436,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn charges_reach_the_current_lease_and_end_with_it() {
+    fn charges_go_to_the_current_lease_and_are_released_when_it_ends() {
         let (budget, lease) = reads();
         hold(usize::MAX).unwrap();
         let outliving = block_on(lease("a").scope(async {

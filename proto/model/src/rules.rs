@@ -49,7 +49,7 @@ pub struct Alert {
     pub value: f64,
 }
 
-/// What only an alerting rule has.
+/// The status fields that are specific to alerting rules.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AlertingStatus {
     /// The rule's `for`.

@@ -154,7 +154,8 @@ pub trait Samples: Send + Sync {
         None
     }
 
-    /// `Some` if the samples depend on the evaluation window; [`Self::read`] then treats its range as one window.
+    /// Returns `Some` if the samples depend on the evaluation window, as deduplicated ones do. [`Self::read`] then
+    /// treats its range as one window.
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
         None
     }
@@ -167,7 +168,7 @@ pub trait Samples: Send + Sync {
         0
     }
 
-    /// `Some` if each sample is the sum of several raw samples: their numbers, at the same timestamps.
+    /// If each sample is the sum of several raw samples, returns the number of those at the same timestamps.
     fn counts(&self) -> Option<Box<dyn Samples>> {
         None
     }
@@ -344,12 +345,14 @@ pub trait Select: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
-    /// The calls by which a querier plans a read; `None` for a source that is always read whole.
+    /// Returns the interface through which a querier divides a read among processes, or `None` if this source is always
+    /// read whole.
     fn distributed(&self) -> Option<&dyn DistributedSource> {
         None
     }
 
-    /// The catalog of [`DistributedSource::offer`]. A source with nothing else to offer may implement only this.
+    /// Returns the catalog part of [`DistributedSource::offer`]. A source that needs no other part of that trait may
+    /// implement only this.
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         let offer = self.distributed().map(|source| source.offer(request));
         Box::pin(async { Ok(OptionFuture::from(offer).await.transpose()?.and_then(|offer| offer.0)) })
@@ -466,7 +469,7 @@ impl SeriesSet for ReadySet {
     }
 }
 
-// Released names.
+// Aliases for names in the released API.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 /// The tenant of requests that do not specify one, as in Thanos.
 pub const DEFAULT_TENANT: &str = "default-tenant";
 
-/// The id of [`Tenant::all`] between processes.
+/// The ID that represents [`Tenant::all`] in calls between processes.
 pub const ALL_TENANTS: &str = "<all>";
 
 /// Longest accepted tenant id in bytes. Mimir and Loki use the same bound.
@@ -47,8 +47,8 @@ impl Tenant {
         Ok(Self(id.into()))
     }
 
-    /// Stands for all tenants in a read. Series then show the tenant label wherever their head or block has it.
-    /// [`Self::new`] rejects its id, so no HTTP request can name it and nothing can be written to it.
+    /// Returns the pseudo-tenant that reads all tenants. Series then include the tenant label if their head or block
+    /// has it. [`Self::new`] rejects its ID, so no HTTP request can name it and nothing can be written to it.
     pub fn all() -> Self {
         Self(ALL_TENANTS.into())
     }

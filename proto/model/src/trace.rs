@@ -12,7 +12,7 @@ tokio::task_local! {
     static CURRENT: Option<Arc<BucketUsage>>;
 }
 
-/// The requests that a read has caused, here or in the processes behind it.
+/// Counts the bucket requests that a read has caused, in this process or in those it queried.
 #[derive(Debug, Default)]
 pub struct BucketUsage {
     requests: AtomicU64,
@@ -20,7 +20,7 @@ pub struct BucketUsage {
 }
 
 impl BucketUsage {
-    /// Runs `work`, counting here what it reads.
+    /// Runs `work`, adding its bucket requests to these counters.
     pub fn scope<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(Some(self.clone()), work)
     }
@@ -48,7 +48,7 @@ fn current() -> Option<Arc<BucketUsage>> {
     CURRENT.try_with(Clone::clone).ok().flatten()
 }
 
-/// `work` with the current counters, for another task.
+/// Wraps `work` so that it keeps the current counters on another task.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(current(), work)
 }

@@ -40,7 +40,7 @@ impl BatchPool {
     }
 }
 
-// Released names.
+// Aliases for names in the released API.
 #[doc(hidden)]
 pub use BatchPool as Spares;
 

@@ -1,7 +1,7 @@
 //! Checks that each response comes from the process that the caller expects at an address.
 //!
-//! Addresses outlive their processes. A ring member sends its identity with every response, and the caller's
-//! [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
+//! Another process may take over an address. A ring member therefore sends its identity with every response, and the
+//! caller's [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
 
 use super::{causes, describe_status, raw::Raw, topic::Topic};
 use bytes::Bytes;
@@ -17,18 +17,20 @@ use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, t
 /// The response header in which a process identifies itself.
 pub const IDENTITY_KEY: &str = "narthex-identity";
 
-/// A method that no process implements. A ring member that cannot serve reads responds with `UNAVAILABLE` instead.
+/// The path for pings. No process implements it, so the normal response is `UNIMPLEMENTED`; a ring member that cannot
+/// serve reads responds with `UNAVAILABLE`.
 pub const PING_PATH: &str = "/narthex.v1.Reads/Ping";
 
 /// What to do with a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Check {
-    /// It comes from the expected process.
+    /// The response comes from the expected process.
     Accept,
-    /// It does not, for this reason.
+    /// The response comes from another process; holds the reason.
     Reject(String),
-    /// It has no identity, as in older versions. It counts if the process also accepts this [`Topic::Ring`] request.
+    /// The response has no identity, as in older versions. It is accepted if the process also accepts this
+    /// [`Topic::Ring`] request.
     Confirm(Bytes),
 }
 
@@ -104,7 +106,7 @@ impl Service<http::Request<Body>> for Verified {
     }
 }
 
-/// Uses the connection of the response, so that the same process replies.
+/// Sends the confirmation request on the connection that carried the response, so that the same process replies.
 async fn confirm(channel: Channel, request: Bytes) -> Result<(), String> {
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.map_err(|error| causes(&error))?;

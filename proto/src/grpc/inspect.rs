@@ -18,10 +18,10 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Why a process gave no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InspectError {
-    /// It is a Thanos component or an older Narthex.
+    /// The process is a Thanos component or an older Narthex.
     #[error("it does not support this request")]
     Unsupported,
-    /// It was not reached, or it failed.
+    /// The process was unreachable, or the call failed.
     #[error("{0}")]
     Failed(String),
 }
@@ -31,7 +31,7 @@ pub fn routes(handler: UnaryHandler) -> Router {
     route(PATH, handler)
 }
 
-/// The same for another method, which [`UnaryClient::call`](super::unary::UnaryClient::call) reaches.
+/// Like `routes`, for a method at `path`. Call it with [`UnaryClient::call`](super::unary::UnaryClient::call).
 pub fn route(path: &'static str, handler: UnaryHandler) -> Router {
     let serve = async move |request: http::Request<axum::body::Body>| {
         let handle = Box::new(move |payload| -> RawResponse {

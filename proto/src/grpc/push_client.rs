@@ -579,7 +579,7 @@ impl Shared {
     }
 }
 
-// Released names.
+// Aliases for names in the released API.
 #[doc(hidden)]
 pub use SessionEpochs as Lives;
 

@@ -71,7 +71,7 @@ pub struct ClientKeys {
     pub server_name: Option<String>,
 }
 
-/// How to find the gRPC listener of peers that were configured for another, unprotected protocol.
+/// Settings for reaching the gRPC listener of peers whose configured address is that of another, unencrypted protocol.
 struct Substitution {
     /// Ports of that protocol.
     ports: Vec<u16>,
@@ -98,8 +98,8 @@ impl Security {
         *self.0.write() = keys;
     }
 
-    /// For peers that were configured for an unprotected protocol on one of `ports`: `grpc_port` is dialled instead.
-    /// Nothing says whether it has TLS, so a client without keys tries `tls` first, and then plain text.
+    /// Dials `grpc_port` for peers whose address has one of `ports`, which belong to another, unencrypted protocol.
+    /// Whether that listener uses TLS is unknown, so a client without keys tries `tls` first and then plaintext.
     #[must_use]
     pub fn replacing_protocol(self, ports: Vec<u16>, grpc_port: u16, tls: Arc<ClientConfig>) -> Self {
         Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })))

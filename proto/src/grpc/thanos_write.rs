@@ -40,7 +40,8 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of tenants in one message.
 pub const TENANTS_MAX: usize = 10_000;
 
-/// Thanos closes connections that ping more often than every ten seconds, or while no call is open.
+/// Interval of keep-alive pings. Thanos closes connections that ping more often than every ten seconds, or while no
+/// call is open.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 const MESSAGE: &str = "thanos.WriteRequest";
@@ -261,7 +262,8 @@ fn charged(body: Body, charge: Arc<Charge>) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// Grows the charge of a message in progress. Large messages are refused before anything that a small one needs.
+/// Grows the memory charge of a message in progress. Under memory pressure, large messages are refused before small
+/// ones.
 pub fn charge_message(charge: &Charge, bytes: usize) -> Result<(), Exhausted> {
     let demand = match charge.bytes() + bytes <= 2 * charge.budget().small_bytes() {
         true => Demand::Write,
@@ -288,7 +290,7 @@ fn handle(handler: &WriteHandler, message: &[u8]) -> RawResponse {
     })
 }
 
-// Released names.
+// Aliases for names in the released API.
 #[doc(hidden)]
 pub use WriteHandler as TakeWrite;
 

@@ -150,7 +150,7 @@ impl Service<http::Request<Body>> for MembersService {
     }
 }
 
-// Released names.
+// Aliases for names in the released API.
 #[doc(hidden)]
 pub use MembersService as AskService;
 #[doc(hidden)]

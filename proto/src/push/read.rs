@@ -284,7 +284,7 @@ pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> 
     })
 }
 
-/// Why an outcome refuses series, if it says so.
+/// Reads the explanation of refused series from an encoded outcome, if it has one.
 #[cfg(feature = "grpc")]
 pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
     let mut reader = Reader::new(bytes);
@@ -297,8 +297,8 @@ pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
     }
 }
 
-/// The id and the tenant of a push, and an estimate of its memory once it is decoded. `None` for another or an invalid
-/// message.
+/// Reads the ID and tenant of a push, and estimates its memory once decoded. Returns `None` if the message is invalid
+/// or not a push.
 #[cfg(feature = "grpc")]
 pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize)> {
     let (mut reader, mut id, mut tenant, mut memory) = (Reader::new(bytes), 0, None, bytes.len());

@@ -228,7 +228,7 @@ impl PushWriter {
     fn start(&mut self, sample: &FloatSample) {
         if sample.start != 0 && !self.has_starts {
             self.has_starts = true;
-            // 0 stands for a start that is not known.
+            // 0 means that the start is unknown.
             self.starts.resize(self.floats - 1, 0);
         }
         if self.has_starts {
@@ -351,7 +351,7 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
     }
 }
 
-/// Adds to an outcome why series were refused.
+/// Appends the explanation of refused series to an encoded outcome.
 #[cfg(feature = "grpc")]
 pub(crate) fn write_note(note: &str, out: &mut Vec<u8>) {
     put_bytes(out, field::NOTE, note.as_bytes());

@@ -34,7 +34,8 @@ pub(super) fn needed_by(function: &str) -> Vec<i32> {
         .collect()
 }
 
-/// The function for which [`needed_by`] includes the extreme that a caller requests, if it requests one.
+/// Maps a requested min or max aggregate to a function for which [`needed_by`] includes it. Returns `None` if neither
+/// is requested.
 pub(super) fn function_for(aggregates: &[i32]) -> Option<&'static str> {
     let extremes = [(Aggregate::Min, "min_over_time"), (Aggregate::Max, "max_over_time")];
     let mut requested = extremes

@@ -58,7 +58,7 @@ const PING_TIME_MAX: Duration = Duration::from_secs(5);
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
-/// Memory for each byte of a list that is received whole.
+/// Memory charged per received byte of a list response, which is decoded as a whole.
 const LIST_BYTES_PER_BYTE: usize = 4;
 
 const INFO_PATH: &str = "/thanos.info.Info/Info";
@@ -157,10 +157,10 @@ impl StoreClient {
         Self { channel, ..self }
     }
 
-    /// Completes when the endpoint has responded or the connection has failed, without waiting behind its reads. Fails
-    /// if it responds that it cannot serve reads.
+    /// Waits until the endpoint responds or the connection fails. The ping does not queue behind reads. Returns an
+    /// error only if the endpoint responds that it cannot serve reads.
     pub async fn ping(&self) -> Result<(), SelectError> {
-        // An endpoint that shuts down refuses new calls, but finishes the running ones.
+        // Ignore connection errors: an endpoint that is shutting down refuses new calls, but finishes the running ones.
         let served = self.channel.clone().ping().await.unwrap_or(Ok(()));
         served.map_err(SelectError::Unavailable)
     }
@@ -170,7 +170,7 @@ impl StoreClient {
         self.roster.lock().clone()
     }
 
-    /// Remembers the roster of a response, and returns its content.
+    /// Stores the ring member list from the response's metadata, and returns the message.
     fn received<A>(&self, response: Response<A>) -> A {
         self.note_roster(&response);
         response.into_inner()
@@ -182,7 +182,7 @@ impl StoreClient {
         *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
     }
 
-    /// Remembers the roster of a response, and applies [`check_program`] unless the call was Info.
+    /// Stores the response's ring member list, and checks it with [`check_program`] unless the call was Info.
     fn verified<A>(&self, path: &str, expected: Program, response: Response<A>) -> Result<Response<A>, SelectError> {
         match path {
             INFO_PATH if response.metadata().contains_key(SERVER_KEY) => *self.program.lock() = Program::Narthex,
@@ -212,7 +212,7 @@ impl StoreClient {
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
             .map_err(|status| convert::error_of(&status))?;
-        // Behind a Thanos querier, such a process may return series of any tenant.
+        // A marked set belongs to a Narthex process behind a Thanos querier, which may return series of any tenant.
         let is_marked = |set: &Labels| set.len() > 1 && set.get(PLACEHOLDER_LABEL.0).is_some();
         if info.narthex.is_none() && label_sets.iter().any(is_marked) {
             label_sets.push(Labels::empty());
@@ -506,7 +506,7 @@ impl StoreClient {
     }
 }
 
-/// What responded to the last Info call.
+/// The kind of server that responded to the last Info call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Program {
     /// Nothing yet, or a release of Narthex without [`SERVER_KEY`].
@@ -516,8 +516,8 @@ enum Program {
     Thanos,
 }
 
-/// Refuses data from a program that has replaced the other since the last Info call. Thanos does not keep other tenants
-/// out, and Narthex takes the tenant matcher that is meant for Thanos for one on a series label.
+/// Rejects a response if Thanos has replaced Narthex at this address since the last Info call, or the reverse. Thanos
+/// does not isolate tenants, and Narthex would apply the tenant matcher meant for Thanos to series labels.
 fn check_program<A>(expected: Program, response: &Response<A>) -> Result<(), Status> {
     match (expected, response.metadata().contains_key(SERVER_KEY)) {
         (Program::Narthex, false) | (Program::Thanos, true) => Err(Status::unavailable(REPLACED)),
@@ -542,7 +542,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Metered {
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let (path, mut window) = (self.path, Hold::current());
         let charge = move |bytes: usize| match path {
-            // A refusal would mark the endpoint as down.
+            // Info is not charged, because a refusal would mark the endpoint as down.
             INFO_PATH => Ok(()),
             SERIES_PATH => window.set((window.bytes() + 2 * bytes).min(STREAM_WINDOW_BYTES as usize)),
             _ => quota::hold(bytes * LIST_BYTES_PER_BYTE),
@@ -552,7 +552,8 @@ impl tower::Service<http::Request<tonic::body::Body>> for Metered {
     }
 }
 
-/// Names the blocks to read, and requests statistics for a read that is explained; `None` if neither applies.
+/// Builds the hints that select blocks and, for a query that reports its cost, request statistics. Returns `None` if
+/// neither is needed.
 fn block_hints(blocks: &[Matcher]) -> Option<wire::Any> {
     let hints = wire::SeriesRequestHints {
         block_matchers: blocks.iter().map(convert::matcher_to_wire).collect(),

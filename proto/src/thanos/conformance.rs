@@ -1,5 +1,5 @@
-//! Every hand-written codec against prost's decoder for the schemas in `interface/`, over random messages in random
-//! valid encodings. `NARTHEX_SEEDS` sets the number of messages per test.
+//! Compares every hand-written codec with prost's decoder for the schemas in `interface/`, using random messages in
+//! random valid encodings. `NARTHEX_SEEDS` sets the number of messages per test.
 
 #[path = "../../tests/support/encodings.rs"]
 mod encodings;
@@ -239,7 +239,7 @@ fn histogram_codec_agrees_with_prost() {
 }
 
 #[test]
-fn remote_write_1() {
+fn remote_write_1_decoder_agrees_with_prost() {
     for_messages("prometheus.WriteRequest", |bytes, request| {
         let series = request.list("timeseries", |series| written(&series, Decoded::labels));
         let metadata = request.list("metadata", |metadata| Metadata {
@@ -253,7 +253,7 @@ fn remote_write_1() {
 }
 
 #[test]
-fn remote_write_2() {
+fn remote_write_2_decoder_agrees_with_prost() {
     for_messages("prometheus.RequestV2", |bytes, request| {
         let (mut symbols, mut all, mut entries) = (Vec::new(), Vec::new(), v2::entries(bytes));
         v2::symbols::<SeriesError>(bytes, |text| {
@@ -278,7 +278,7 @@ fn remote_write_2() {
 }
 
 #[test]
-fn forwarded_writes() {
+fn forwarded_write_decoder_agrees_with_prost() {
     for_messages("thanos.WriteRequest", |bytes, request| {
         let write = RemoteWrite::read(bytes).unwrap();
         assert_eq!(write.replica, request.get("replica").int());
@@ -302,7 +302,7 @@ fn forwarded_writes() {
 }
 
 #[test]
-fn remote_read_requests() {
+fn remote_read_request_codec_agrees_with_prost() {
     let ops = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
     let query = |query: Decoded| read::Query {
         range: TimeRange {
@@ -337,7 +337,7 @@ fn remote_read_requests() {
 }
 
 #[test]
-fn remote_read_samples() {
+fn remote_read_samples_decoder_agrees_with_prost() {
     let series = |series: Decoded| read::SampledSeries {
         labels: series.labels(),
         floats: series.list("samples", |sample| sample.point()),
@@ -350,7 +350,7 @@ fn remote_read_samples() {
 }
 
 #[test]
-fn remote_read_frames() {
+fn remote_read_frame_decoder_agrees_with_prost() {
     for_messages("prometheus.ChunkedReadResponse", |bytes, response| {
         let mut frame = Vec::new();
         put_varint(&mut frame, bytes.len() as u64);
@@ -376,7 +376,7 @@ fn remote_read_frames() {
 }
 
 #[test]
-fn store_series() {
+fn store_series_codec_agrees_with_prost() {
     let expected = |series: &Decoded| {
         let chunks = series.list("chunks", |chunk| {
             let part = |name| {

@@ -93,7 +93,7 @@ pub(super) fn labels_from_wire(set: &wire::LabelSet) -> Result<Labels, Status> {
         .map_err(|error| Status::internal(format!("labels: {error}")))
 }
 
-/// Entries that are not valid UTF-8 are escaped.
+/// Converts a label response, escaping entries that are not valid UTF-8.
 pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
     let items = list.items.iter().map(|item| escape_invalid_utf8(item).into_owned());
     LabelList {

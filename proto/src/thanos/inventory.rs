@@ -68,7 +68,8 @@ pub struct Scrape {
     pub is_up: Option<bool>,
 }
 
-/// Adds external labels to rules and alerts, as Alertmanager sees them: a label of the same name stays.
+/// Adds external labels to rules and alerts, as Alertmanager sees them. Existing labels of the same name take
+/// precedence.
 pub fn add_external_labels(groups: &mut [GroupStatus], external: &Labels) {
     for rule in groups.iter_mut().flat_map(|group| &mut group.rules) {
         rule.labels = external.overridden_by(&rule.labels);

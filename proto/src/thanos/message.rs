@@ -59,7 +59,8 @@ pub(crate) const LABEL_NAMES_HINTS: &str = "type.googleapis.com/hintspb.LabelNam
 pub(crate) const LABEL_VALUES_HINTS: &str = "type.googleapis.com/hintspb.LabelValuesRequestHints";
 pub(crate) const RESPONSE_HINTS: &str = "type.googleapis.com/hintspb.SeriesResponseHints";
 
-/// The hint of a label call that holds the digest of a list that the caller has. Only Narthex endpoints are sent it.
+/// Type URL of a hint that carries the digest of a label list that the caller already has. It is sent only to Narthex
+/// endpoints.
 const KNOWN_LABELS: &str = "narthex/known-labels";
 
 impl Any {
@@ -128,7 +129,8 @@ pub(crate) enum PartialResponse {
     Abort = 1,
 }
 
-/// The strategy of a request that also has the deprecated `partial_response_disabled`, which Thanos still honours.
+/// Returns a request's partial response strategy, taking into account the deprecated `partial_response_disabled`, which
+/// Thanos still honours.
 pub(crate) fn strategy(strategy: i32, disabled: bool) -> i32 {
     if disabled {
         PartialResponse::Abort as i32

@@ -7,7 +7,7 @@ use http_body_util::{BodyStream, StreamBody};
 use model::quota::Refusal;
 use tonic::Status;
 
-/// `body`, which fails with `RESOURCE_EXHAUSTED` once `charge` refuses the length of a frame.
+/// Wraps `body` to call `charge` with the length of each frame. A refusal fails the body with `RESOURCE_EXHAUSTED`.
 pub(super) fn metered<B>(body: B, mut charge: impl FnMut(usize) -> Result<(), Refusal> + Send + 'static) -> Body
 where
     B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,

@@ -64,9 +64,9 @@ pub struct StoreService {
     gate: SeriesGate,
     encode: Option<EncodeChunks>,
     default_tenant: Tenant,
-    /// Serves callers other than Narthex, if they get different labels.
+    /// The source for callers other than Narthex, if they must see different labels.
     thanos_view: Option<Arc<dyn SelectTenants>>,
-    /// Whether that view shows the default tenant the series of all tenants.
+    /// Whether `thanos_view` returns the series of all tenants to the default tenant.
     shows_all_tenants: bool,
     /// See [`Self::with_thanos_tenancy`].
     is_thanos: bool,
@@ -116,7 +116,8 @@ impl StoreService {
         self
     }
 
-    /// Declares that the Thanos view shows the default tenant all tenants, so that matchers on the tenant label apply.
+    /// Declares that the Thanos view returns all tenants' series to the default tenant, so that matchers on the tenant
+    /// label are kept.
     pub fn with_all_tenants_in_thanos_view(mut self, shows_all_tenants: bool) -> Self {
         self.shows_all_tenants = shows_all_tenants;
         self
@@ -154,8 +155,9 @@ impl StoreService {
 }
 
 impl Description {
-    /// Marks the label sets of a process that shows Thanos a tenant label which they do not have. A querier that reads
-    /// it through a Thanos querier would otherwise take that label for a series label.
+    /// Adds the placeholder label to each announced label set, for a process whose series get a tenant label that the
+    /// sets lack. A querier that reads it through a Thanos querier would otherwise mistake that label for a series
+    /// label.
     pub fn mark_unannounced_tenants(&mut self) {
         for set in &mut self.label_sets {
             *set = set.with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
@@ -175,7 +177,8 @@ pub fn routes(service: StoreService) -> Router {
     let router = inventory::routes(router, &service);
     let router = streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata);
     let router = router.route_layer(middleware::from_fn_with_state(service.clone(), memory::lease));
-    // Never refused: a querier would take the process for down.
+    // `Info` is added after the memory layer so that it is never rejected; a querier would otherwise mark this process
+    // as down.
     let router = unary(router, "/thanos.info.Info/Info", &service, info);
     router.route_layer(middleware::map_response(async |mut response: http::Response<Body>| {
         let mark = http::HeaderValue::from_static("1");
@@ -404,7 +407,8 @@ async fn serve_series(
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
     let mut hints = hints(request.query_hints.as_ref());
-    // Thanos names aggregates but no function, from which an endpoint behind this process derives them.
+    // Thanos sends aggregates but no function. Set a matching function, because endpoints behind this process derive
+    // the aggregates from it.
     if let Some(function) = super::aggregate::function_for(&request.aggregates).filter(|_| hints.function.is_empty()) {
         hints.function = function.to_owned();
     }
@@ -429,7 +433,8 @@ async fn serve_series(
     Ok(futures::stream::try_unfold(frames.with_usage(usage), step).boxed())
 }
 
-/// The blocks that the caller means, and whether it wants statistics; `None` when it gave no hints of this kind.
+/// Decodes the block matchers and the statistics flag from the request hints. Returns `None` if there are no such
+/// hints.
 fn block_hints(hints: Option<&wire::Any>) -> Result<Option<(Vec<Matcher>, bool)>, Status> {
     let Some(hints) = hints.filter(|hints| hints.is_a(wire::REQUEST_HINTS)) else {
         return Ok(None);

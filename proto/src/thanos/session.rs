@@ -1,4 +1,5 @@
-//! The messages of a read session between Narthex processes. The querier packs the entries and series inside them.
+//! The messages of a read session, in which a querier lists the series of another Narthex process and then fetches some
+//! of them. The querier crate encodes the entries and series inside the messages.
 
 use bytes::Bytes;
 use model::{
@@ -27,7 +28,8 @@ pub fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// May follow any response. Its tags are used by no other message, so a reader that does not expect it skips it.
+/// Bucket request counts that may be appended to any response. No other message uses these tags, so a reader that does
+/// not expect them skips them.
 #[derive(Message)]
 struct Usage {
     #[prost(uint64, tag = "1001")]
@@ -36,7 +38,7 @@ struct Usage {
     bucket_bytes: u64,
 }
 
-/// `response` with the bucket requests that it has caused.
+/// Appends the bucket request counts in `usage` to `response`.
 pub fn with_usage(response: Bytes, usage: &BucketUsage) -> Bytes {
     let (bucket_requests, bucket_bytes) = usage.totals();
     if bucket_requests == 0 {
@@ -65,7 +67,7 @@ pub fn count_usage(response: &Bytes) {
 /// What a querier sends.
 #[derive(Message)]
 pub struct Request {
-    /// `None` if it is of a later version.
+    /// `None` if the command is from a later version.
     #[prost(oneof = "Command", tags = "1, 2, 3, 4")]
     pub command: Option<Command>,
 }
@@ -138,7 +140,7 @@ struct WireMatcher {
 }
 
 impl Read {
-    /// Describes a request.
+    /// Converts a select request to its wire form.
     pub fn new(request: &SelectRequest, resolution: Resolution) -> Self {
         let wire = |matcher: &Matcher| WireMatcher {
             operator: OPERATORS.iter().take_while(|op| **op != matcher.op).count() as u32,
@@ -201,7 +203,7 @@ impl Read {
 /// What a process would read, and the part of a bucket that it serves.
 #[derive(Message)]
 pub struct CatalogResponse {
-    /// False if the process cannot tell what it would read.
+    /// False if the process cannot provide a catalog.
     #[prost(bool, tag = "1")]
     is_known: bool,
     #[prost(bool, tag = "2")]
@@ -275,7 +277,7 @@ struct WireBlock {
 }
 
 impl CatalogResponse {
-    /// Describes both.
+    /// Converts a catalog and a bucket view to their wire form.
     pub fn new(catalog: Option<Catalog>, view: Option<BucketView>) -> Self {
         let wire = |block: CatalogBlock| WireBlock {
             id: block.id,
@@ -367,7 +369,8 @@ pub struct Open {
     pub task: Vec<u8>,
 }
 
-/// The next entries of a scan. A page ends with a whole group.
+/// The next entries of a scan. A group (the HA replicas and other series that must be processed together) is never
+/// split across pages.
 #[derive(Message)]
 pub struct Page {
     /// Packed entries.
@@ -384,7 +387,7 @@ pub struct Page {
     pub warnings: Vec<String>,
 }
 
-/// Series by the positions of their entries.
+/// Requests series by the positions of their entries in the scan.
 #[derive(Message)]
 pub struct Fetch {
     /// The series to send.
@@ -398,7 +401,7 @@ pub struct Fetch {
 /// The response to a [`Fetch`].
 #[derive(Message)]
 pub struct Fetched {
-    /// Those of [`Fetch::send`], and without `partial` then those of [`Fetch::aggregate`].
+    /// The series of [`Fetch::send`], followed by those of [`Fetch::aggregate`] if there is no `partial`.
     #[prost(bytes = "bytes", tag = "1")]
     pub series: Bytes,
     /// The partial result of the aggregation.

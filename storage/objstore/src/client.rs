@@ -19,7 +19,7 @@ use tokio::{
 
 const READ_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Longer, because megabytes can still be in socket buffers after the last write.
+/// Stall timeout for uploads. It is longer because megabytes can still be in socket buffers after the last write.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The unit of upload progress.
@@ -151,12 +151,13 @@ fn stalled(limit: Duration) -> HttpError {
     )
 }
 
-/// `object_store` prints only the outermost error, so the causes go into its message.
+/// Builds an error whose message includes all causes, because `object_store` prints only the outermost error.
 fn with_causes(kind: HttpErrorKind, error: &anyhow::Error) -> HttpError {
     HttpError::new_boxed(kind, format!("{error:#}").into())
 }
 
-/// The kind decides whether `object_store` retries. The URL is dropped because it can carry a token.
+/// Converts a `reqwest` error to the kind that decides whether `object_store` retries. The URL is dropped because it
+/// can carry a token.
 fn classify(error: reqwest::Error) -> HttpError {
     let is_closed =
         |error: &hyper::Error| error.is_closed() || error.is_incomplete_message() || error.is_body_write_aborted();

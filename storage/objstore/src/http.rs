@@ -126,7 +126,7 @@ pub(super) fn endpoint_url(text: &str, insecure: bool) -> anyhow::Result<Url> {
     Ok(url)
 }
 
-/// Bucket and container names become part of a URL unescaped.
+/// Validates a bucket or container name, which becomes part of a URL unescaped.
 pub(super) fn check_name(key: &str, name: &str) -> anyhow::Result<()> {
     ensure!(!name.is_empty(), "{key} is missing");
     ensure!(

@@ -130,7 +130,7 @@ fn read_config<C: DeserializeOwned + Default>(root: &Node) -> anyhow::Result<C> 
         .config)
 }
 
-/// Reports a key that is safe to go without. Any other unsupported key is an error.
+/// Warns about a setting that is ignored but harmless. Any other unsupported key is an error.
 fn no_effect(key: &str, reason: &str) {
     tracing::warn!("bucket setting {key} has no effect: {reason}");
 }

@@ -1,8 +1,8 @@
 //! Repairs listing pages before `object_store` parses them.
 //!
-//! It fails a whole listing on one key that it cannot represent, such as `a//b`, and takes a truncated page without a
-//! continuation token for the last one. Such keys never belong to a block, so they are removed. Such pages get a token
-//! that carries the marker of a version 1 listing.
+//! `object_store` fails a whole listing on one key that it cannot represent, such as `a//b`. Such keys never belong to
+//! a block, so they are removed. It also treats a truncated page without a continuation token as the last one, so such
+//! pages get a token that carries the marker of a version 1 listing.
 
 use super::client::{buffered, fatal, parameter};
 use anyhow::{Context, ensure};
@@ -59,7 +59,8 @@ pub(super) fn xml_text(xml: &str, name: &str) -> Option<String> {
     }
 }
 
-/// `previous` is the token that requested this page.
+/// Removes unrepresentable keys from a listing page, and adds a continuation token if one is missing. `previous` is the
+/// token that requested this page.
 pub(super) fn repair(page: &str, previous: Option<&str>) -> anyhow::Result<String> {
     let page = page.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(page);

@@ -75,7 +75,7 @@ struct SseConfig {
     kind: String,
     kms_key_id: String,
     kms_encryption_context: BTreeMap<String, String>,
-    /// A path, but its name invites pasting the key itself.
+    /// The path of the key file. It is a `Secret` because users may paste the key itself here.
     encryption_key: Secret,
 }
 
@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_urls() {
+    fn bucket_url_follows_endpoint_region_and_lookup_type() {
         for (fields, url) in [
             ("bucket: b", "https://b.s3.eu-west-1.amazonaws.com"),
             (

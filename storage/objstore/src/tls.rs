@@ -43,12 +43,13 @@ pub fn accept_any_server() -> Arc<dyn ServerCertVerifier> {
 }
 
 impl TlsConfig {
-    /// `for_store` is false for credential services, to which `server_name` does not apply.
+    /// Builds the TLS client configuration. `for_store` is false for credential services, to which `server_name` does
+    /// not apply.
     pub fn load(&self, skip_verify: bool, for_store: bool, env: &Env) -> anyhow::Result<ClientConfig> {
         self.build(SYSTEM_ROOTS.clone(), rustls::ALL_VERSIONS, skip_verify, for_store, env)
     }
 
-    /// For HTTP/2. As in Go, `ca_file` replaces the system's authorities.
+    /// Builds the TLS client configuration for HTTP/2. As in Go, `ca_file` replaces the system's authorities.
     pub fn load_for_grpc(&self, requires_tls13: bool, env: &Env) -> anyhow::Result<ClientConfig> {
         let system = if self.ca_file.is_empty() {
             SYSTEM_ROOTS.clone()

@@ -119,7 +119,7 @@ pub(super) fn expiry(text: &str) -> anyhow::Result<Timestamp> {
         .as_millisecond())
 }
 
-/// `object_store` panics on a credential that is not a valid header value.
+/// Rejects a credential with control characters, because `object_store` panics on one that is not a valid header value.
 pub(super) fn header_safe(what: &str, value: &str) -> anyhow::Result<String> {
     ensure!(
         !value.contains(char::is_control),

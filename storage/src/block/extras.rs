@@ -23,7 +23,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub(crate) const EXEMPLARS_FILE: &str = "exemplars";
 pub(crate) const METADATA_FILE: &str = "metadata";
 
-/// The entries that are kept of one metric family, as in the head.
+/// Maximum number of metadata entries kept per metric family, as in the head.
 const FAMILY_ENTRIES_MAX: usize = 4;
 
 /// The memory of an exemplar or a metadata entry and of its copy in a response, besides its text.
@@ -49,7 +49,7 @@ pub fn holding_exemplars(range: TimeRange) -> TimeRange {
     }
 }
 
-/// The times of everything in a block, which is what a deletion must cover.
+/// Returns the time range of a block's samples and exemplars, which a deletion must cover.
 pub fn content_span(meta: &BlockMeta) -> TimeRange {
     match listed_size(meta, EXEMPLARS_FILE) {
         Some(_) => exemplar_span(meta.range()),

@@ -84,7 +84,7 @@ pub(super) struct Inner {
     pub(super) meta: BlockMeta,
     pub(super) index: Index,
     segments: Vec<Bytes>,
-    /// The exemplars and metadata files that it has. One that is missing is empty.
+    /// The block's exemplars and metadata files. A file that is listed but missing is empty.
     pub(super) extras: Vec<(&'static str, Bytes)>,
     /// The deleted intervals. Each query keeps the snapshot it started with.
     tombstones: RwLock<Arc<Tombstones>>,
@@ -156,7 +156,7 @@ impl Block {
         self.inner.damaged.load(Ordering::Relaxed)
     }
 
-    /// Whether a clone or a query uses it too.
+    /// Whether a clone of this handle or a running query also holds the block.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.inner) > 1
     }

@@ -1,4 +1,4 @@
-//! Reads the exemplars and metadata of an open block. Damage costs only the pages that have it.
+//! Reads the exemplars and metadata of an open block. Only damaged pages are skipped.
 
 use super::{
     Block,
@@ -30,7 +30,7 @@ impl Block {
         read.inspect_err(warn).unwrap_or_default()
     }
 
-    /// The tombstones of a series. If the index cannot tell, everything counts as deleted.
+    /// Returns the deleted intervals of a series. If the index lookup fails, everything counts as deleted.
     fn deleted(&self, labels: &Labels) -> Vec<TimeRange> {
         let tombstones = self.tombstones();
         if tombstones.is_empty() {

@@ -116,7 +116,8 @@ impl Block {
     }
 }
 
-/// A list cut to `limit` items, 0 for all. It must fit the current read, and the caller charges what it keeps.
+/// Copies up to `limit` items (0 for all) into a list. Fails if the copies exceed the current read's memory; the caller
+/// charges what it keeps.
 pub(crate) fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList, SelectError> {
     if limit > 0 {
         items.truncate(limit);
@@ -188,7 +189,7 @@ impl BlockSet {
             None
         };
         let candidates = scan.as_ref().map_or(0, Scan::series_max);
-        // A merge in label order holds a batch of every block.
+        // Charge for a batch if the result is sorted, because a merge in label order holds one batch of every block.
         let batch = if request.sorted && key.is_none() {
             BATCH_SERIES
         } else {

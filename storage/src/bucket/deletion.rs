@@ -72,10 +72,11 @@ pub struct DeletionRequest {
     /// Absent in requests of earlier releases, which are final at once. Those releases ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terms: Option<Terms>,
-    /// One source of each block that was in the time range but had no matching series.
+    /// One source ID of each block that was in the time range but had no matching series.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     unaffected: BTreeSet<Ulid>,
-    /// Compiled on first use, so that applied requests hold no automata.
+    /// The compiled selectors. They are compiled on first use, so that requests that are already applied use no memory
+    /// for regexes.
     #[serde(skip)]
     compiled: OnceLock<Vec<Vec<Matcher>>>,
 }
@@ -86,17 +87,17 @@ pub struct DeletionRequest {
 struct Terms {
     cancellable_until: Option<Timestamp>,
     purge: bool,
-    /// The time range as requested. That of the request is narrowed to its blocks.
+    /// The time range as the user requested it. The request's own range is narrowed to the blocks that it covers.
     requested: Option<(Timestamp, Timestamp)>,
     /// The ring members that must apply it.
     members: BTreeSet<String>,
-    /// No sample that was written before the deletion is known to be newer.
+    /// The newest sample time known to have been written before the deletion.
     written_until: Option<Timestamp>,
     /// The deletion that this request extends to more blocks, and whose state it shares.
     part_of: Option<Ulid>,
 }
 
-/// Covered blocks whose series show the same external label names.
+/// The blocks that a request applies to, grouped by the names of the external labels that queries see.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct BlockGroup {
     /// The external labels that the selectors see.
@@ -133,7 +134,7 @@ impl DeletionRequest {
         self
     }
 
-    /// Has the samples erased without any delay.
+    /// Makes the request a purge: it cannot be cancelled, and the samples are erased without delay.
     pub fn with_purge(mut self) -> Self {
         let terms = self.terms_mut();
         (terms.purge, terms.cancellable_until) = (true, None);
@@ -171,7 +172,7 @@ impl DeletionRequest {
         }
     }
 
-    /// The deletion that the request belongs to, without blocks.
+    /// Returns the original deletion that this request is a part of, without blocks.
     pub fn whole(&self) -> Self {
         let mut whole = self.without_blocks();
         whole.id = self.deletion_id();
@@ -179,7 +180,7 @@ impl DeletionRequest {
         whole
     }
 
-    /// A request without blocks that extends this deletion under another id.
+    /// Creates a request with the ID `id` and no blocks yet, which extends this deletion to further blocks.
     pub(crate) fn part(&self, id: Ulid) -> Self {
         let mut part = self.without_blocks();
         part.terms_mut().part_of = Some(self.deletion_id());
@@ -215,7 +216,8 @@ impl DeletionRequest {
         self.terms.as_ref().is_some_and(|terms| terms.purge)
     }
 
-    /// False for the requests of earlier releases, and for those that a cancellation stores.
+    /// Whether the request has terms such as a cancellation deadline or ring members. Requests from earlier releases,
+    /// and those that a cancellation stores, have none.
     pub fn has_terms(&self) -> bool {
         self.terms.is_some()
     }
@@ -241,7 +243,8 @@ impl DeletionRequest {
         requested.map_or(self.range(), |(min, max)| TimeRange::new(min, max))
     }
 
-    /// The requested range without the times that no sample had reached when the deletion was requested.
+    /// Returns the requested range, ending no later than the newest sample time written when the deletion was
+    /// requested.
     pub fn written_range(&self) -> TimeRange {
         let (requested, terms) = (self.requested_range(), self.terms.as_ref());
         let until = terms.and_then(|terms| terms.written_until).unwrap_or(self.created());
@@ -253,7 +256,7 @@ impl DeletionRequest {
         TimeRange::new(requested.min, requested.max.min(until))
     }
 
-    /// [`Self::written_range`] with a start that can be shown as a date.
+    /// Returns [`Self::written_range`] with an open start clamped, so that it can be displayed as a date.
     pub(crate) fn shown_range(&self) -> TimeRange {
         let written = self.written_range();
         let earliest = if self.has_blocks() { self.min_time.min(0) } else { 0 };
@@ -271,7 +274,7 @@ impl DeletionRequest {
         self.blocks.iter().flat_map(|group| &group.sources)
     }
 
-    /// Whether the block is covered, pending or not.
+    /// Whether the request applies to the block, regardless of whether it has been applied yet.
     pub fn covers(&self, meta: &BlockMeta) -> bool {
         self.group_of(meta).is_some()
     }
@@ -281,7 +284,7 @@ impl DeletionRequest {
         self.covers(meta) || lineage(meta).any(|source| self.unaffected.contains(source))
     }
 
-    /// Extends the request to a block. `visible_labels` names the external labels that its series show.
+    /// Extends the request to a block. `visible_labels` names the external labels that queries see on its series.
     pub fn cover(&mut self, meta: &BlockMeta, visible_labels: BTreeSet<String>) {
         let source = first_source(meta);
         let mut groups = self.blocks.iter_mut();
@@ -385,8 +388,8 @@ fn selector_text(matchers: &[(String, String, String)]) -> String {
     format!("{{{}}}", matchers.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
-/// Records in `result` that it holds no sample deleted by any of `requests`. Its sources, time range and Thanos
-/// section must be set. Only ids are recorded, because selectors can contain the label values that were to go.
+/// Records in `result` that `requests` have been applied to it. Its sources, time range and Thanos section must be set.
+/// Only IDs are recorded, because selectors can contain the label values that are being deleted.
 pub fn record_deletions(result: &mut BlockMeta, requests: &[Arc<DeletionRequest>]) {
     let pending = requests.iter().filter(|request| request.is_pending_for(result));
     let applied: Vec<Value> = pending.map(|request| json!({ "request_id": request.id })).collect();

@@ -27,7 +27,7 @@ pub enum DownloadError {
     /// A local file could not be written or read.
     #[error(transparent)]
     Local(#[from] io::Error),
-    /// The bucket failed.
+    /// A request to the bucket failed.
     #[error(transparent)]
     Bucket(#[from] BucketError),
 }

@@ -101,7 +101,7 @@ impl Metrics {
                     | Error::NotModified { .. }
                     | Error::AlreadyExists { .. }
                     | Error::Precondition { .. }
-                    // The response to a probe for conditional writes.
+                    // These are expected responses to a probe for conditional writes.
                     | Error::NotImplemented { .. }
                     | Error::NotSupported { .. }
             )

@@ -1,4 +1,5 @@
-//! Records of raw blocks that were deleted without a successor, so that ingesters do not upload their local copies again.
+//! Records of raw blocks that were deleted without a replacement, so that ingesters do not upload their local copies
+//! again.
 //!
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
 

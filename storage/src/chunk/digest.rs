@@ -1,4 +1,4 @@
-//! Digests by which replicas find out that they hold the same chunks.
+//! Computes digests that reveal whether replicas hold the same chunks.
 //!
 //! A sealed chunk is represented by its time span, length, sample count and stored CRC32C, so its data is not read. The
 //! digest is therefore the same in the head, in a local block and in the bucket.
@@ -16,7 +16,7 @@ const FRAMING_BYTES: usize = 24;
 /// The summary that represents a chunk in a digest.
 #[derive(Debug, Clone, Copy)]
 pub struct Outline {
-    /// From its first to its last sample.
+    /// The times of the chunk's first and last sample.
     pub range: TimeRange,
     /// The chunk's encoding byte.
     pub encoding: u8,
@@ -29,7 +29,7 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// The contents of this one chunk.
+    /// Computes the digest and size of this chunk. `key` seeds the hash.
     #[inline]
     pub fn contents(&self, key: u64) -> Contents {
         let shape = (self.len as u64) << 24 | u64::from(self.samples) << 8 | u64::from(self.encoding);
@@ -42,7 +42,7 @@ impl Outline {
     }
 }
 
-/// The contents of a chunk whose checksum must be computed.
+/// Computes the digest and size of a chunk that has no stored checksum.
 pub fn of_chunk(chunk: &Chunk, key: u64) -> Contents {
     let outline = Outline {
         range: TimeRange::new(chunk.min_time, chunk.max_time),
@@ -54,7 +54,7 @@ pub fn of_chunk(chunk: &Chunk, key: u64) -> Contents {
     outline.contents(key)
 }
 
-/// The contents of a single sample.
+/// Computes the digest and size of a single float sample.
 #[inline]
 pub fn of_float((at, value): (Timestamp, f64), key: u64) -> Contents {
     let outline = Outline {
@@ -67,7 +67,7 @@ pub fn of_float((at, value): (Timestamp, f64), key: u64) -> Contents {
     outline.contents(key)
 }
 
-/// The contents of any series, by reading its chunks.
+/// Computes the digest and size of a series by reading its chunks.
 pub fn of_samples(samples: &dyn Samples, key: u64) -> Result<Contents, SelectError> {
     if let Some(sample) = samples.lone_float() {
         return Ok(of_float(sample, key));

@@ -71,7 +71,8 @@ impl Layout {
             negative_spans,
             custom_values,
         };
-        // Every bucket of the first sample takes at least a bit, unless it is stale, which has no buckets.
+        // Bound the bucket count by the input: each bucket of the first sample takes at least one bit, and a stale
+        // marker has no buckets.
         if layout.positive_len() + layout.negative_len() > bits.remaining() {
             return Err(ChunkError::Malformed("spans name more buckets than there is data"));
         }

@@ -1,7 +1,7 @@
-//! What the compactor records in an aggregate chunk about windows that it combined.
+//! Notes in which the compactor records the downsampling windows that it combined in an aggregate chunk.
 //!
-//! The note follows the last sample of the count aggregate, where no decoder looks, so it travels through StoreAPI and
-//! through Thanos. It is a list of entries (a kind byte and two big-endian times), their number, and [`MAGIC`].
+//! The note follows the last sample of the count aggregate, where decoders ignore it, so it survives StoreAPI and
+//! Thanos. It consists of entries (a kind byte and two big-endian times), their number, and [`MAGIC`].
 
 use super::{
     aggregate::{self, Aggregate, ENCODING_AGGREGATE, RESOLUTION_5M},
@@ -15,7 +15,7 @@ use model::{
 const MAGIC: &[u8; 8] = b"NTXNOTE1";
 const ENTRY_BYTES: usize = 17;
 
-/// Entries of one kind in a chunk. Further ones are joined with the last.
+/// Maximum entries of one kind in a chunk. Further ones are merged into the last.
 const ENTRIES_MAX: usize = 16;
 
 const ADDED: u8 = 0;
@@ -29,7 +29,7 @@ pub(crate) struct Note {
     pub(crate) uncertain: Vec<TimeRange>,
 }
 
-/// The samples and the note entries of a count aggregate.
+/// Splits a count aggregate into its encoded samples and its note entries.
 fn split(counts: &[u8]) -> (&[u8], &[u8]) {
     let parts = || {
         let (entries, rest) = counts.strip_suffix(MAGIC)?.split_last()?;
@@ -59,7 +59,8 @@ impl Note {
         note
     }
 
-    /// Times at which backfill had a sample. The edge of a window may stand for an unknown time, and is left out.
+    /// Returns the times at which backfill is known to have had a sample. Times on a window boundary are left out,
+    /// because they may be placeholders for an unknown time.
     pub(crate) fn sample_times(&self) -> impl Iterator<Item = Timestamp> {
         let is_inside = |at: &Timestamp| {
             let window = window_of(*at, RESOLUTION_5M);
@@ -69,7 +70,7 @@ impl Note {
         ends.filter(is_inside)
     }
 
-    /// Replaces the note of each aggregate chunk by the entries that concern its time.
+    /// Replaces the note of each aggregate chunk with the entries that overlap the chunk's time range.
     pub(crate) fn attach(&self, chunks: &mut [Chunk]) {
         if self.added.is_empty() && self.uncertain.is_empty() {
             return;
@@ -90,7 +91,7 @@ impl Note {
     }
 }
 
-/// The entries for those of the `spans` that overlap `range`.
+/// Encodes the `spans` that overlap `range` as note entries.
 fn encode(kind: u8, spans: &[TimeRange], range: TimeRange) -> Vec<u8> {
     let spans = spans.iter().filter(|span| span.overlaps(range));
     let mut spans = Vec::from_iter(spans.map(|span| (span.min, span.max)));

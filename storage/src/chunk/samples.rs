@@ -71,7 +71,8 @@ impl ChunkSamples {
         let wanted = self.chunks.iter().enumerate().filter(|(_, chunk)| {
             chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
         });
-        // Growing the columns step by step would copy them. Overlapping chunks are mostly copies.
+        // Reserve space up front to avoid reallocation. Overlapping chunks are mostly duplicates, so they are not
+        // counted.
         let (mut floats, mut newest) = (0, i64::MIN);
         for (_, chunk) in wanted.clone().filter(|(_, chunk)| chunk.encoding == ENCODING_XOR) {
             if chunk.min_time > newest {

@@ -1,4 +1,4 @@
-//! Decodes the chunks of a long series, in [lanes](super::xor_lanes) where that is faster.
+//! Decodes the chunks of a long series, several at once in SIMD [lanes](super::xor_lanes) where that is faster.
 
 use super::{
     ChunkError, ENCODING_XOR, decode, trailer,
@@ -7,10 +7,12 @@ use super::{
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 use std::{cell::Cell, ops::Range};
 
-/// Idle lanes cost as much as busy ones, so fewer chunks are decoded one by one.
+/// Minimum number of chunks for SIMD decoding. Idle lanes cost as much as busy ones, so fewer chunks are decoded one by
+/// one.
 pub(super) const CHUNKS_MIN: usize = 6;
 
-/// Chunks with fewer bits per sample consist of runs of equal samples, which the scalar decoder takes at once.
+/// Minimum average bits per sample for SIMD decoding. Denser chunks consist of runs of equal samples, which the scalar
+/// decoder handles faster.
 const SAMPLE_BITS_MIN: usize = 6;
 
 thread_local! {
@@ -77,7 +79,7 @@ mod tests {
     use crate::chunk::encode_floats;
     use proptest::{collection::vec, prelude::*};
 
-    /// Intervals whose changes have every width, and values of every form.
+    /// Generates a chunk that uses every encoding of timestamps and values.
     fn chunk() -> impl Strategy<Value = Chunk> {
         let interval = prop_oneof![
             300 => Just(15_000i64),
@@ -104,7 +106,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn lanes_give_the_samples_and_errors_of_the_scalar_decoder(
+        fn simd_and_scalar_decoders_return_the_same_samples_and_errors(
             mut chunks in vec(chunk(), 6..20),
             damage in vec(any::<(usize, usize, u8, bool)>(), 0..8),
             cut in prop::option::of((0i64..900_000, 0i64..900_000)),
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_and_missed_scrapes_stay_in_the_lanes() {
+    fn simd_decoder_handles_jitter_and_missed_scrapes_without_fallback() {
         let times = Vec::from_iter((0..120).map(|scrape| (scrape + scrape / 50 * 9) * 15_000 + scrape % 3));
         let chunks = vec![encode_floats(&times, &[1.0; 120]); LANES];
         let (mut decoder, mut out) = (SeriesDecoder::new(&chunks, TimeRange::ALL), SampleBuffer::default());

@@ -1,7 +1,7 @@
-//! Start timestamps behind the last sample of an XOR or histogram chunk.
+//! Stores start timestamps in a trailer after the last sample of an XOR or histogram chunk.
 //!
 //! Decoders stop after the number of samples in the header, so Thanos and Prometheus read the same samples, and the
-//! trailer travels wherever the chunk does. docs/block-format.md describes it.
+//! trailer is copied along with the chunk. docs/block-format.md describes it.
 
 use super::ChunkError;
 use crate::cursor::{Cursor, put_uvarint, put_varint};
@@ -13,7 +13,7 @@ use model::{
 
 const MAGIC: [u8; 4] = *b"\xf5ST1";
 
-/// The start timestamps of the samples of one chunk, as runs.
+/// The run-length encoded start timestamps of one chunk's samples.
 #[derive(Debug, Clone, Default)]
 pub struct StartRuns {
     encoded: Vec<u8>,
@@ -56,7 +56,7 @@ impl StartRuns {
         self.encoded.is_empty()
     }
 
-    /// The bytes that it has allocated.
+    /// Returns the allocated bytes.
     pub fn memory(&self) -> usize {
         self.encoded.capacity()
     }
@@ -87,7 +87,7 @@ pub(super) fn is_marked(data: &[u8]) -> bool {
     data.last_chunk() == Some(&MAGIC)
 }
 
-/// The samples and the runs of a chunk with a trailer.
+/// Splits a chunk into its encoded samples and its encoded start timestamps. Returns `None` if it has no valid trailer.
 pub(super) fn split(data: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, sum) = data.strip_suffix(&MAGIC)?.split_last_chunk::<4>()?;
     let (rest, &[high, middle, low]) = rest.split_last_chunk::<3>()?;
@@ -96,7 +96,8 @@ pub(super) fn split(data: &[u8]) -> Option<(&[u8], &[u8])> {
     (len > 0 && crc32c::crc32c(runs).to_be_bytes() == *sum).then_some((samples, runs))
 }
 
-/// Appends those of `all` samples of a chunk that lie in `range` to `out`, with the starts that `runs` give them.
+/// Appends the samples in `range` to `out`, with start timestamps from `runs`. `all` must begin at the chunk's first
+/// sample.
 pub(super) fn apply(
     runs: &[u8],
     all: SampleBuffer,

@@ -1,4 +1,4 @@
-//! The downsampling windows of an aggregate chunk: their width, and the removal of some of them.
+//! Determines the width of an aggregate chunk's downsampling windows, and removes windows from such chunks.
 
 use super::{
     ChunkError, ENCODING_XOR, HistogramChunk, XOR_APPEND_ROOM, XorAppender, XorReader,
@@ -11,7 +11,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// Timestamps that [`resolution_of`] inspects.
+/// Number of timestamps that [`resolution_of`] inspects.
 const INSPECTED_WINDOWS: usize = 4;
 
 /// The window of width `resolution` that contains `at`.
@@ -28,7 +28,7 @@ pub fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
     )
 }
 
-/// Extends a range by the windows around it, which a selector narrower than the resolution needs.
+/// Extends a range by two windows on each side, as needed for a selector narrower than the resolution.
 pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
     let margin = resolution.saturating_mul(2);
     TimeRange::new(range.min.saturating_sub(margin), range.max.saturating_add(margin))
@@ -85,10 +85,10 @@ struct CounterWindow {
 }
 
 impl Counter {
-    /// `None` for histograms, and without the extremes.
+    /// Decodes the counter of a chunk. Returns `None` for histograms, or if the min or max aggregate is missing.
     ///
-    /// Only the last raw value is stored. That of another window is its maximum unless the counter was reset in it,
-    /// and otherwise follows from how much of the next window's total is owed to resets.
+    /// Only the last window's raw value is stored. Another window's is its maximum if the counter was not reset in it,
+    /// and is otherwise derived from the part of the next window's total that is due to resets.
     fn of(chunk: &Chunk) -> Result<Option<Self>, ChunkError> {
         let part = |aggregate| aggregate::find(&chunk.data, aggregate);
         let parts = (part(Aggregate::Counter)?, part(Aggregate::Min)?, part(Aggregate::Max)?);
@@ -153,7 +153,8 @@ impl Counter {
     }
 }
 
-/// The raw value of a float counter at the end of the window with the timestamp `at`, if the chunk has its extremes.
+/// Returns the raw value of a float counter at the end of the window with timestamp `at`. Requires the min and max
+/// aggregates.
 pub(crate) fn raw_counter_at(chunk: &Chunk, at: Timestamp) -> Result<Option<f64>, ChunkError> {
     let windows = Counter::of(chunk)?.map(|counter| counter.windows).unwrap_or_default();
     Ok(windows.iter().find(|window| window.at == at).map(|window| window.raw))

@@ -34,7 +34,7 @@ const WINDOW_BITS: u32 = 57;
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
 
-/// A run of fewer even intervals is a sign of jitter.
+/// A run of fewer equal intervals than this indicates jitter.
 const SHORT_RUN: usize = 8;
 
 /// Jittered samples are checked, and compared with the end of the range, in batches of this size.
@@ -297,7 +297,7 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
             break;
         }
         let is_changed = (next as i64 >> 63) as u64;
-        // The 14 bits stand for -8191 to 8192.
+        // The 14 bits encode -8191 to 8192.
         let change = (((next << 2).wrapping_sub(1 << 50) as i64 >> 50) + 1) as u64 & is_changed;
         let extra = (is_changed & 15) as usize;
         let control = next << extra << 1;
@@ -318,7 +318,7 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
             value ^= bits >> (unused & 63) << (trailing & 63);
             value_bits += 64 - unused as usize;
         }
-        // The load does not wait for `extra`, so that two samples are in flight.
+        // The load does not depend on `extra`, so the CPU can overlap the work on two samples.
         position += 1 + value_bits;
         next = window(page, position) << extra;
         position += extra;

@@ -10,7 +10,8 @@ use model::{sample::SampleBuffer, time::TimeRange};
 
 pub(super) const LANES: usize = 8;
 
-/// The largest chunk for a lane. Both are powers of two, so that any position can be masked instead of checked.
+/// Maximum bytes and samples of a chunk in a lane. Both are powers of two, so that positions can be masked instead of
+/// bounds-checked.
 const PAGE_BYTES: usize = 2048;
 const SAMPLES_MAX: usize = 256;
 
@@ -29,15 +30,15 @@ type Page = [u8; PAGE_BYTES + PADDING_BYTES];
 struct Row {
     times: [u64; LANES],
     values: [u64; LANES],
-    /// The bit behind the sample. The top bit is set from an invalid sample on.
+    /// The bit position after the sample. The top bit is set once the lane has met an invalid sample.
     positions: [u64; LANES],
 }
 
-/// The chunks that were decoded last.
+/// The input and output buffers for decoding one group of chunks.
 pub(super) struct Lanes {
     pages: [Page; LANES],
     rows: [Row; SAMPLES_MAX],
-    /// The samples of each lane; 0 if it could not be decoded.
+    /// The number of samples in each lane; 0 if its chunk could not be decoded.
     counts: [usize; LANES],
 }
 
@@ -48,7 +49,7 @@ pub(super) fn lane_samples(chunk: &[u8]) -> Option<usize> {
 }
 
 impl Lanes {
-    /// `None` on a processor without AVX2.
+    /// Allocates the buffers. Returns `None` on a processor without AVX2.
     pub(super) fn new() -> Option<Box<Self>> {
         #[cfg(target_arch = "x86_64")]
         let has_avx2 = std::is_x86_feature_detected!("avx2");
@@ -147,7 +148,7 @@ mod avx2 {
         lanes.as_chunks_mut().0[half] = unsafe { std::mem::transmute::<__m256i, [u64; 4]>(vector) };
     }
 
-    /// The 16 bytes from the one that has the bit `position`.
+    /// Loads 16 bytes, starting with the byte that contains bit `position`.
     #[expect(unsafe_code, reason = "SIMD")]
     fn load(page: &Page, position: u64) -> __m128i {
         let bytes = page[position as usize / 8 % PAGE_BYTES..].first_chunk();
@@ -208,7 +209,7 @@ mod avx2 {
         let even = _mm256_shuffle_epi8(_mm256_set_m128i(bytes(2), bytes(0)), swap);
         let odd = _mm256_shuffle_epi8(_mm256_set_m128i(bytes(3), bytes(1)), swap);
         let (high, low) = (_mm256_unpacklo_epi64(even, odd), _mm256_unpackhi_epi64(even, odd));
-        // The 64 bits from `offset` of these 128 on. A sample ends within 7 + 24 + 13 + 64.
+        // Extracts 64 of the 128 loaded bits, starting at `offset`. A sample ends within 7 + 24 + 13 + 64 bits.
         let window = |offset| or(left(high, offset), right(low, sub(splat(64), offset)));
         let mut position = vector(&last.positions, HALF);
         let mut offset = and(position, splat(7));
@@ -219,13 +220,13 @@ mod avx2 {
             let bits = window(offset);
             let changed = top(bits);
             let (length, change) = match _mm256_movemask_pd(_mm256_castsi256_pd(and(bits, add(bits, bits)))) {
-                // 14 bits stand for -8191 to 8192.
+                // The 14 bits encode -8191 to 8192.
                 0 => (and(changed, splat(15)), signed(right_by::<48>(bits), splat(8191))),
                 _ => {
                     std::hint::cold_path();
                     let two = and(changed, top(left(bits, splat(1))));
                     let three = and(two, top(left(bits, splat(2))));
-                    // A change of 64 bits.
+                    // A 64-bit delta of deltas is left to the scalar decoder.
                     invalid = and(three, left(bits, splat(3)));
                     let length = add(and(changed, splat(15)), add(and(two, splat(4)), and(three, splat(4))));
                     let bias = or(splat(8191), or(and(two, splat(0xffff)), and(three, splat(0x7_ffff))));

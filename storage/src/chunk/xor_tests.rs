@@ -240,7 +240,7 @@ proptest! {
 
     /// Long enough for several pages, with intervals that may turn negative and with changes at the limits of 14 bits.
     #[test]
-    fn jittered_timestamps_decode_as_one_by_one(
+    fn column_decoder_matches_sample_reader_on_jittered_timestamps(
         interval in prop_oneof![Just(15_000i64), Just(40_000), 1..20i64],
         steps in proptest::collection::vec(
             (

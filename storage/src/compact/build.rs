@@ -1,4 +1,4 @@
-//! Writes one local block from others, series by series, and verifies it.
+//! Merges local input blocks into one new local block, series by series, and verifies the result.
 
 use super::{
     edges::Edges,
@@ -41,7 +41,7 @@ pub(super) struct Build {
     pub(super) fs: Arc<dyn Fs>,
     /// The block is written to a subdirectory named by its ULID.
     pub(super) dir: PathBuf,
-    /// All of one resolution. The inputs are downsampled if `meta` has a coarser one.
+    /// The input blocks, all of the same resolution. They are downsampled if `meta` has a coarser one.
     pub(super) inputs: Vec<LocalBlock>,
     pub(super) meta: BlockMeta,
     pub(super) deduplication: Option<Deduplication>,
@@ -60,7 +60,7 @@ struct Entry {
     removed: Vec<TimeRange>,
 }
 
-/// The series that a merge could not make exact: how many there are, and the first.
+/// Counts the series whose merged windows may be inexact, and keeps the first as an example for the log.
 #[derive(Default)]
 struct Inexact {
     windows: Option<(u64, Labels, TimeRange)>,
@@ -84,7 +84,7 @@ impl Inexact {
 type Ids = std::vec::IntoIter<u32>;
 
 impl Build {
-    /// Returns the `meta.json` of the new block, or `None` if no sample is left.
+    /// Writes the block. Returns its `meta.json`, or `None` if no sample is left.
     pub(super) fn run(&self) -> Result<Option<BlockMeta>, CompactError> {
         let mut history = ReplicaHistory::of(&self.meta);
         for block in &self.inputs {
@@ -134,7 +134,7 @@ impl Build {
     }
 }
 
-/// One pass over the inputs. Another follows if it learns something about the replicas.
+/// One pass over the inputs. The pass is repeated if it discovers metrics whose replicas need special treatment.
 struct Attempt<'a> {
     build: &'a Build,
     history: ReplicaHistory,
@@ -149,7 +149,7 @@ impl std::ops::Deref for Attempt<'_> {
 }
 
 impl Attempt<'_> {
-    /// The `meta.json` to write, and for each input the replica that an earlier merge preferred.
+    /// Builds the new block's `meta.json`. Also returns, for each input, the replica that an earlier merge preferred.
     fn describe(&self, inputs: &[Input<'_>]) -> (BlockMeta, Vec<Option<Arc<[String]>>>) {
         let (mut meta, mut history, mut bases) = (self.meta.clone(), self.history.clone(), Vec::new());
         for input in inputs {
@@ -183,7 +183,7 @@ impl Attempt<'_> {
         (meta, bases)
     }
 
-    /// The value of a replica label that is external.
+    /// Returns the block's value of the replica label `name`, if that is an external label.
     fn external_value<'b>(&self, block: &'b LocalBlock, name: &str) -> Option<&'b str> {
         let thanos = block
             .meta
@@ -193,7 +193,8 @@ impl Attempt<'_> {
         thanos.labels.get(name).map(String::as_str)
     }
 
-    /// Writes the block, unless it has `learned` of metrics that must stay distinct or count from different bases.
+    /// Writes the block. The attempt must be repeated if it adds to `learned`: metrics whose series are not HA
+    /// replicas, or whose replicas' counters differ by an offset.
     fn write(&self, learned: &mut ReplicaHistory) -> Result<Option<BlockMeta>, CompactError> {
         let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
@@ -306,7 +307,7 @@ impl Attempt<'_> {
         !ranges.is_sorted_by(|a, b| a.max < b.min)
     }
 
-    /// Whether an input lies in a time in which another has had backfill added.
+    /// Whether an input overlaps a time range in which backfill was added to another input.
     fn overlaps_backfill(&self) -> bool {
         let metas = || self.inputs.iter().map(|block| &block.meta);
         metas().any(|meta| {
@@ -483,7 +484,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Verifies the checksum of every series entry and chunk, and passes each chunk to `check`. Returns their numbers.
+/// Verifies the checksum of every series entry and chunk, and passes each chunk to `check`. Returns the numbers of
+/// series and chunks.
 pub(super) fn read_all(
     fs: &dyn Fs,
     block: &LocalBlock,

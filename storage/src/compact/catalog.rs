@@ -31,11 +31,11 @@ pub const QUARANTINE_REASON: &str = "quarantine";
 
 const READS_IN_FLIGHT: usize = 32;
 
-/// Everything under one ULID.
+/// The state of one block directory in the bucket.
 #[derive(Debug, Clone)]
 pub(super) struct Stored {
     pub(super) listing: BlockListing,
-    /// `None` for a partial upload, the reason for an invalid `meta.json`.
+    /// The parsed `meta.json`, or the reason why it is invalid. `None` for a partial upload.
     pub(super) meta: Option<Result<BlockMeta, String>>,
     pub(super) marked_at: Option<Timestamp>,
     /// Why it is marked for deletion.
@@ -60,12 +60,12 @@ impl Stored {
                 .is_none_or(|meta| !file_problems(&self.listing, meta).is_empty())
     }
 
-    /// `None` if the block was deleted after it was listed.
+    /// Reads a block's state. Returns `None` if the block was deleted after it was listed.
     async fn read_if_present(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
         let (ulid, is_marked) = (listing.ulid, listing.is_marked_for_deletion());
         match Self::read(store, listing).await {
             Err(error) if is_not_found(&error) => {
-                // A listing can lag behind a deletion, but then it shows the mark.
+                // A listing may still include a deleted block, but then it also includes the deletion mark.
                 let listing = if is_marked {
                     None
                 } else {
@@ -118,7 +118,7 @@ pub(super) struct LiveBlock<'a> {
     pub(super) meta: &'a BlockMeta,
     pub(super) candidate: Candidate,
     pub(super) tenant: String,
-    /// The external labels that its series show.
+    /// The external labels that queries see on the block's series.
     pub(super) visible: Labels,
     /// See [`CompactorSettings::keeps_copy_labels`].
     keeps_copy_labels: bool,
@@ -154,7 +154,8 @@ impl LiveBlock<'_> {
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) blocks: BTreeMap<Ulid, Arc<Stored>>,
-    /// `None` if they could not be read. No block may be written then.
+    /// The deletion requests that jobs must apply. `None` if they could not be read, in which case no block may be
+    /// written.
     pub(super) deletions: Option<Vec<Arc<DeletionRequest>>>,
     /// Errors from blocks that could not be read. Planning without such a block is safe, but may repeat work.
     pub(super) errors: Vec<BucketError>,
@@ -163,7 +164,7 @@ pub(super) struct Catalog {
     pub(super) held: Held,
     /// How many blocks are missing from `blocks` because of `errors`.
     pub(super) unread: usize,
-    /// How far the local clock is ahead of the bucket's, if that is too far.
+    /// Milliseconds by which the local clock is ahead of the bucket's; 0 if within the tolerance.
     pub(super) clock_lead: i64,
 }
 
@@ -188,7 +189,7 @@ impl Catalog {
             }
         }
         self.unread = self.errors.len();
-        // After the blocks, so that every request is known that is older than one of them.
+        // Read the requests after the blocks, so that no request older than a listed block is missed.
         match read_requests(store).await {
             Ok(requests) => (self.deletions, self.held) = requests,
             Err(error) => self.errors.push(error),
@@ -196,12 +197,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// The time by which blocks expire and are deleted.
+    /// Returns the time of the scan, corrected for a local clock that is ahead. Retention and deletion use this time.
     pub(super) fn trusted_now(&self) -> Timestamp {
         self.scanned_at.saturating_sub(self.clock_lead)
     }
 
-    /// A copy in which the deletion requests that a pass would make final are final.
+    /// Returns a copy for dry runs, in which the deletion requests that a pass would finalize are already final.
     pub(super) fn foresee(&self, settings: &CompactorSettings) -> Self {
         let mut copy = Self {
             blocks: self.blocks.clone(),
@@ -221,7 +222,7 @@ impl Catalog {
             .filter_map(|stored| Some((&**stored, stored.valid_meta()?)))
     }
 
-    /// Those of them that a compactor works on, each with its tenant and the external labels that its series show.
+    /// Returns the blocks that this compactor works on, each with its tenant and the external labels that queries see.
     pub(super) fn owned(&self, settings: &CompactorSettings) -> Vec<(&Stored, &BlockMeta, String, Labels)> {
         let metas: Vec<&BlockMeta> = self.described().map(|(_, meta)| meta).collect();
         let blocks = self.described().zip(owners(&settings.default_tenant, &metas));
@@ -247,7 +248,7 @@ impl Catalog {
                 visible,
                 keeps_copy_labels: settings.keeps_copy_labels,
             };
-            // Requests that cannot be read may be pending, so raw data must stay for them.
+            // If the requests could not be read, assume that one is pending, so that the raw data is kept.
             let is_pending =
                 |requests: &Vec<Arc<DeletionRequest>>| requests.iter().any(|request| request.is_pending_for(meta));
             block.candidate.needs_rewrite = self.deletions.as_ref().is_none_or(is_pending)
@@ -297,7 +298,8 @@ impl Catalog {
     }
 }
 
-/// How the objects of a block differ from its `meta.json`, which need not list them.
+/// Describes how a block's objects differ from its `meta.json`. Missing chunks are detected even if `meta.json` lists
+/// no files.
 pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
     let mut problems = check_files(&listing.files, meta);
     let has_chunks = listing.files.keys().any(|name| name.starts_with(CHUNKS_DIR));
@@ -307,14 +309,14 @@ pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
     problems
 }
 
-/// The sources that a block lists, which its successor lists too.
+/// Returns the block's `compaction.sources`, or its own ULID if there are none. A block that replaces it inherits them.
 pub(super) fn own_sources(meta: &BlockMeta) -> Vec<Ulid> {
     let mut sources = meta.compaction.sources.clone();
     sources.extend(sources.is_empty().then_some(meta.ulid));
     sources
 }
 
-/// The uploads and revisions of a block, sorted. Thanos's `rewrite` moves the earlier ones to `thanos.rewrites`.
+/// Returns all source IDs of a block, sorted, including those that Thanos's `rewrite` moved to `thanos.rewrites`.
 pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
     let rewrites = meta
         .thanos
@@ -331,7 +333,8 @@ pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
     sources
 }
 
-/// A block of a tenant that only Thanos serves keeps all of its labels.
+/// Returns the tenant and labels of a block whose tenant only Thanos serves. Such a block keeps all of its external
+/// labels.
 fn unserved_owner(meta: &BlockMeta) -> Option<(String, Labels)> {
     let labels = &meta.thanos.as_ref()?.labels;
     Some((labels.get(TENANT_LABEL)?.clone(), Labels::new(labels).ok()?))

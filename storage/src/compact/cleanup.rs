@@ -34,9 +34,10 @@ const RECHECK_AFTER: Duration = Duration::from_secs(5);
 /// A block that is due for deletion.
 pub(super) struct Garbage<'a> {
     pub(super) stored: &'a Stored,
-    /// Its sources, if it is raw and no remaining raw block has them.
+    /// The block's sources, if it is raw and no remaining raw block has them.
     orphaned: Option<Vec<Ulid>>,
-    /// Blocks that it replaced. They go first, or their successor would seem to be lost.
+    /// The blocks that this one replaced. They must be deleted first; otherwise their replacement would appear to be
+    /// lost.
     pub(super) after: Vec<Ulid>,
 }
 
@@ -56,7 +57,8 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
 /// Finds the blocks to delete, in the order in which they may go.
 pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
     let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
-    // Replaced blocks whose successor is marked too, by one of the sources that only that has.
+    // Replaced blocks whose replacement is also marked for deletion, keyed by resolution and a source that no live
+    // block has.
     let mut dependents: HashMap<(i64, Ulid), Vec<Ulid>> = HashMap::new();
     for (_, meta) in catalog
         .described()
@@ -101,7 +103,8 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
     garbage
 }
 
-/// A block in use whose inputs are about to be deleted. One that has been replaced in turn was read for that.
+/// A live block whose inputs are about to be deleted, and which must be verified first. A block that has itself been
+/// replaced was already verified by that job.
 pub(super) struct Successor<'a> {
     stored: &'a Stored,
     pub(super) meta: &'a BlockMeta,
@@ -131,8 +134,8 @@ impl<'a> Successor<'a> {
         successors.collect()
     }
 
-    /// Downloads the block and verifies its checksums. Without the space for that its file sizes have to do, because
-    /// the deletion may be what frees the disk.
+    /// Downloads the block and verifies its checksums. This is skipped if disk space is short, because the deletion may
+    /// be what frees the disk; the check of the file sizes must then suffice.
     pub(super) async fn verify(
         &self,
         env: &Env,
@@ -156,7 +159,8 @@ impl<'a> Successor<'a> {
     }
 }
 
-/// Gives uploads that are in progress the time to show it.
+/// Pauses if `garbage` includes seemingly abandoned uploads, so that any that are still running change before the
+/// recheck.
 pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
     if garbage.iter().any(|block| block.stored.marked_at.is_none()) {
         clock.sleep(RECHECK_AFTER).await;

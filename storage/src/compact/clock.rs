@@ -10,7 +10,8 @@ use crate::bucket::{BucketError, ObjectStore, delete_object};
 use model::{env::Clock, time::Timestamp};
 use object_store::{ObjectStoreExt as _, path::Path};
 
-/// The local clock is trusted up to this far ahead. S3 allows signed requests the same.
+/// How far the local clock may be ahead of the bucket's and still be trusted. S3 allows the same skew for signed
+/// requests.
 pub(super) const TOLERANCE_MS: i64 = 15 * 60_000;
 
 /// How many expirations and deletions are due at `now`.
@@ -36,13 +37,14 @@ pub(super) fn due_at(catalog: &Catalog, settings: &CompactorSettings, now: Times
         .count()
 }
 
-/// A time that the bucket's clock has passed.
+/// Returns the latest modification time of any block, which is a lower bound for the bucket's clock.
 pub(super) fn last_write(catalog: &Catalog) -> Timestamp {
     let times = catalog.blocks.values().map(|stored| stored.listing.modified);
     times.max().unwrap_or(Timestamp::MIN)
 }
 
-/// How far the local clock is ahead of the bucket's at least, by the time that the bucket gives a new object.
+/// Writes a probe object, and uses its modification time to return a lower bound on how far the local clock is ahead of
+/// the bucket's.
 pub(super) async fn lead(store: &dyn ObjectStore, clock: &dyn Clock, owner: &str) -> Result<i64, BucketError> {
     let (path, before) = (Path::from(format!("narthex-compactor/clock/{owner}")), clock.now());
     let written = async {
@@ -50,7 +52,7 @@ pub(super) async fn lead(store: &dyn ObjectStore, clock: &dyn Clock, owner: &str
         store.head(&path).await
     };
     let written = written.await.map_err(BucketError::store(format!("write {path}")))?;
-    // The next probe overwrites what is left.
+    // If the deletion fails, the next probe overwrites the object.
     let _ = delete_object(store, &path).await;
     Ok(before.saturating_sub(written.last_modified.timestamp_millis()))
 }

@@ -1,8 +1,9 @@
-//! Which deletion requests the compactor may apply, and what it must leave alone until the others are decided.
+//! Separates the final deletion requests, which jobs apply, from the held ones, which can still be cancelled or have
+//! been.
 //!
-//! A request that can be cancelled stays pending for the result of a job, because the result keeps its inputs' sources.
-//! That is right as long as no input was uploaded into the request's time range after the request: it would fall under
-//! the request too.
+//! A held request also applies to the result of a job, because the result keeps its inputs' sources. Blocks uploaded
+//! before the request must therefore not be merged with blocks uploaded into its time range afterwards: the later data
+//! would be deleted too.
 
 use super::{retention::millis, settings::CompactorSettings};
 use crate::{
@@ -38,8 +39,8 @@ pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
 pub(super) struct Held(Vec<StoredDeletion>);
 
 impl Held {
-    /// Makes the requests final whose delete delay has passed, and completes interrupted cancellations. A request whose
-    /// decision cannot be stored stays held.
+    /// Finalizes the requests whose delete delay has passed, and completes interrupted cancellations. A request stays
+    /// held if its decision cannot be stored.
     pub(super) async fn settle(
         &mut self,
         store: &dyn ObjectStore,
@@ -63,7 +64,7 @@ impl Held {
         errors
     }
 
-    /// Assumes that [`Self::settle`] succeeds, for a plan that is only shown.
+    /// Updates the requests as if [`Self::settle`] had succeeded, for a dry run.
     pub(super) fn foresee(&mut self, settings: &CompactorSettings, now: Timestamp, due: &mut Due) {
         self.release(due, |stored| is_ripe(stored, settings, now));
     }
@@ -81,7 +82,7 @@ impl Held {
         undecided.map(|stored| &stored.request)
     }
 
-    /// How the requests relate to a block.
+    /// Determines which held requests overlap a block and so restrict its merges.
     pub(super) fn coverage(&self, meta: &BlockMeta, settings: &CompactorSettings, now: Timestamp) -> Coverage {
         let is_recent = |at: Timestamp| now.saturating_sub(at) < CORRECTION_TIME_MS && !settings.delete_delay.is_zero();
         let mut coverage = Coverage::default();
@@ -95,7 +96,7 @@ impl Held {
                 true => coverage.earlier.insert(request.id()),
                 false => coverage.later.insert(request.id()),
             };
-            // A merge of HA replicas removes the labels that tell them apart.
+            // Merging HA replicas removes the replica labels, so a request that selects by one would stop matching.
             let mut names = request.selectors().iter().flatten().map(|(name, ..)| name);
             coverage.is_pinned |= request.covers(meta) && names.any(|name| settings.replica_labels().contains(name));
         }
@@ -114,14 +115,14 @@ fn is_ripe(stored: &StoredDeletion, settings: &CompactorSettings, now: Timestamp
     stored.state == DeletionState::Undecided && stored.request.has_blocks() && age >= millis(settings.delete_delay)
 }
 
-/// The held requests whose time range a block reaches into.
+/// The held requests whose time range overlaps a block.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
-    /// Those made after the block was uploaded.
+    /// Requests that the block predates.
     earlier: BTreeSet<Ulid>,
-    /// Those made before.
+    /// Requests made before the block was uploaded.
     later: BTreeSet<Ulid>,
-    /// Whether it must not be merged at all.
+    /// Whether the block must not be merged at all, because a request selects its series by a replica label.
     is_pinned: bool,
 }
 

@@ -1,7 +1,8 @@
-//! Finds counters that a merge of HA replicas would leave with a false step at an end of the block.
+//! Finds counters that would get a false reset or jump at the start or end of a block if HA replicas were merged.
 //!
-//! Inside a block, [`rebase`](super::rebase) joins replicas that count from different bases. Two blocks join only if
-//! both have the samples of the same replica where they meet, and once the replica label is gone no query can tell.
+//! The replicas of a counter may have different bases, that is, differ by an offset. Inside a block,
+//! [`rebase`](super::rebase) removes the offset. Across two blocks the counter is continuous only if both use the same
+//! replica at the boundary, and queries cannot correct it once the replica label is gone.
 
 use super::{replicas::ReplicaHistory, series::Part};
 use crate::{
@@ -14,18 +15,18 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// A series or a block that ends further from an edge does not continue across it.
+/// Maximum distance from a block boundary at which a series or a neighbouring block counts as touching it.
 const NEAR_MS: u64 = 300_000;
 
-/// Replicas whose speeds differ by a smaller share can stand in for each other.
+/// Maximum relative difference between two replicas' rates of increase at which one may substitute for the other.
 const SPEED_TOLERANCE: f64 = 1e-3;
 
-/// The start and the end of a block, each with the replica that the merged block beyond it prefers, if there is one.
+/// The start and end time of a block, each with the replica that the adjacent merged block prefers, if there is one.
 #[derive(Clone, Default)]
 pub(super) struct Edges(Vec<(Timestamp, Option<Vec<String>>)>);
 
 impl Edges {
-    /// The edges of a raw block among the `others` of its stream.
+    /// Determines the edges of a raw block. `others` are the other blocks of its compaction group.
     pub(super) fn of(block: &BlockMeta, others: &[&BlockMeta]) -> Self {
         let edge = |at: Timestamp, facing: fn(&BlockMeta) -> Timestamp| {
             let neighbours = others.iter().filter(|other| facing(other).abs_diff(at) <= NEAR_MS);
@@ -38,7 +39,8 @@ impl Edges {
         ])
     }
 
-    /// The part of a counter that would put another base at an edge. The merged block prefers the replica `preferred`.
+    /// Returns the part of a counter that would cause a false step, because it supplies the samples at an edge but is
+    /// not the replica expected there. The merged block prefers the replica `preferred`.
     pub(super) fn false_step<'a>(&self, parts: &'a [Part], preferred: &[String]) -> Option<&'a Part> {
         self.0.iter().find_map(|(at, neighbour)| {
             let expected = neighbour.as_deref().unwrap_or(preferred);
@@ -56,7 +58,7 @@ impl Edges {
     }
 }
 
-/// The replica whose base a part has; empty if that is unknown.
+/// Returns the replica that a part comes from, or that an earlier merge preferred; empty if unknown.
 fn replica_of(part: &Part) -> &[String] {
     match part.replica.iter().all(String::is_empty) {
         true => part.base.as_deref().unwrap_or_default(),

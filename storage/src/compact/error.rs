@@ -41,7 +41,7 @@ pub enum CompactError {
     /// The block that was written does not read back correctly.
     #[error("the new block failed verification: {0}")]
     Verification(String),
-    /// The work directory failed.
+    /// An I/O error in the work directory.
     #[error("work directory: {0}")]
     Local(#[from] io::Error),
     /// The new block could not be written.
@@ -50,7 +50,7 @@ pub enum CompactError {
     /// The new block could not be uploaded.
     #[error(transparent)]
     Upload(#[from] UploadError),
-    /// The bucket failed.
+    /// A request to the bucket failed.
     #[error(transparent)]
     Bucket(#[from] BucketError),
 }

@@ -1,4 +1,4 @@
-//! Carries exemplars and metadata from the inputs of a job to its result, one two-hour window at a time.
+//! Copies exemplars and metadata from the inputs of a job to its result, one two-hour window at a time.
 
 use super::{error::CompactError, input::LocalBlock};
 use crate::block::{
@@ -13,7 +13,8 @@ use model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap, io};
 
-/// The encoded exemplars that are merged at once. Decoded, they take about four times as much.
+/// Approximate limit on the encoded exemplar bytes that are merged at once. Decoded, they take about four times as
+/// much.
 const PASS_BYTES: u64 = 8 << 20;
 
 /// A block's exemplars or metadata file. It is remapped for each page, so that it does not stay resident.
@@ -66,7 +67,8 @@ impl<'a> File<'a> {
     }
 }
 
-/// Writes what the filters leave. `rename` gives a series its labels in the result, or drops it.
+/// Writes the inputs' exemplars and metadata, except what their filters remove. `rename` returns a series' new labels,
+/// or `None` to drop it.
 pub(super) fn carry(
     fs: &dyn Fs,
     (inputs, salvage): (&[LocalBlock], bool),
@@ -84,7 +86,8 @@ pub(super) fn carry(
         }
     }
     for pages in windows.into_values() {
-        // A large window takes several passes, each for a share of the series, so that copies still meet.
+        // A large window takes several passes. Series are split by hash, so that duplicates are merged in the same
+        // pass.
         let bytes: u64 = pages.iter().map(|(_, page)| page.bytes.end - page.bytes.start).sum();
         let passes = bytes.div_ceil(PASS_BYTES);
         for pass in 0..passes {
@@ -114,7 +117,7 @@ pub(super) fn carry(
     Ok(writer.add_metadata(&set.into_entries())?)
 }
 
-/// Decodes both files.
+/// Checks that the block's exemplar and metadata files can be decoded.
 pub(super) fn verify(fs: &dyn Fs, block: &LocalBlock) -> Result<(), CompactError> {
     let file = File::new(fs, block, EXEMPLARS_FILE, false);
     (file.pages()?.iter()).try_for_each(|page| file.exemplars(page).map(drop))?;

@@ -19,7 +19,7 @@ use model::{
 };
 use std::fmt;
 
-/// Series that are read through one mapping, which bounds the resident pages.
+/// Number of series read before the files are remapped, which bounds resident memory.
 const BATCH_SERIES: usize = 256;
 
 /// The samples that an operation removes. In a downsampled block they are windows.
@@ -30,14 +30,14 @@ pub struct Impact {
     pub series: u64,
     /// Samples removed.
     pub samples: u64,
-    /// Contains all of them.
+    /// A time range that contains all removed samples.
     pub range: Option<TimeRange>,
     /// Series whose labels change.
     pub relabelled: u64,
 }
 
 impl Impact {
-    /// Of removing the whole block.
+    /// Returns the impact of removing the whole block.
     pub(super) fn of_block(meta: &BlockMeta) -> Self {
         Self {
             series: meta.stats.num_series,
@@ -47,7 +47,7 @@ impl Impact {
         }
     }
 
-    /// Adds another block's. Blocks share series, so the larger number is kept.
+    /// Adds the impact on another block. Blocks share series, so the larger series count is kept instead of the sum.
     pub(super) fn absorb(&mut self, other: &Self) {
         self.series = self.series.max(other.series);
         other
@@ -113,7 +113,7 @@ pub(super) fn shown(at: Timestamp) -> String {
 pub(super) struct Edit {
     pub(super) before: Filter,
     pub(super) relabel: Option<Relabel>,
-    /// Sees the new labels.
+    /// A filter that is applied after relabelling.
     pub(super) after: Filter,
 }
 
@@ -134,7 +134,7 @@ impl Edit {
         (new, removed)
     }
 
-    /// Reads the chunks that the edit touches.
+    /// Computes what the edit removes from `block`, by reading the affected chunks.
     pub(super) fn impact(&self, fs: &dyn Fs, block: &LocalBlock) -> Result<Impact, CompactError> {
         let (input, mut impact) = (Input::open(fs, block)?, Impact::default());
         for ids in input.series_ids()?.chunks(BATCH_SERIES) {
@@ -158,7 +158,7 @@ impl Edit {
         Ok(impact)
     }
 
-    /// A series from which `other` removes different intervals. Reads only the index.
+    /// Finds a series from which this edit and `other` remove different intervals. Reads only the index.
     pub(super) fn difference(
         &self,
         other: &Self,

@@ -23,7 +23,7 @@ use std::{
     path::PathBuf,
 };
 
-/// Series entries start at their id times this.
+/// The offset of a series entry in the index is its ID times this alignment.
 const SERIES_ALIGNMENT: usize = 16;
 
 /// Describes the data to remove from a block.
@@ -56,7 +56,7 @@ impl Filter {
 pub(super) struct LocalBlock {
     pub(super) dir: PathBuf,
     pub(super) meta: BlockMeta,
-    /// The external labels that its series show.
+    /// The external labels that queries see on the block's series.
     pub(super) visible: Labels,
     pub(super) filter: Filter,
 }

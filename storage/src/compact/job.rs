@@ -54,7 +54,7 @@ pub(super) struct JobRun<'a> {
     pub(super) env: &'a Env,
     pub(super) store: &'a dyn ObjectStore,
     pub(super) settings: &'a CompactorSettings,
-    /// Empty for a manual rewrite.
+    /// The ID of the compactor that runs the job; empty for a manual rewrite.
     pub(super) compactor: &'a str,
     pub(super) job: &'a Job,
     pub(super) catalog: &'a Catalog,
@@ -72,11 +72,11 @@ pub(super) struct JobRun<'a> {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It wrote this block.
+    /// The job wrote this block.
     Written(Box<BlockMeta>),
     /// No sample was left to write.
     Empty,
-    /// The block has nothing that was to be removed.
+    /// The block contains nothing to remove, so it was not rewritten.
     Unaffected,
 }
 
@@ -178,8 +178,8 @@ impl JobRun<'_> {
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
     }
 
-    /// Checks a merge of raw HA replicas against the stream's other blocks: records the counter bases learned from them
-    /// in `meta`, and returns the edges shared with them.
+    /// Prepares a merge of raw HA replicas from the other blocks of the compaction group. Records in `meta` the
+    /// counters known to differ by an offset, and returns the boundaries shared with those blocks.
     fn consult_neighbours(&self, meta: &mut BlockMeta) -> Edges {
         let labels = self.settings.replica_labels();
         if labels.is_empty() || self.job.kind != Kind::Merge || meta.resolution() > 0 {
@@ -260,7 +260,8 @@ impl JobRun<'_> {
         Ok(false)
     }
 
-    /// Notes in the block's own `meta.json` that it is clean. This saves copying every block that a request covers.
+    /// Records in the block's existing `meta.json` that the pending requests and rules remove nothing from it, which
+    /// avoids rewriting the block.
     async fn record_unaffected(&self, block: &LiveBlock<'_>) -> Result<(), CompactError> {
         if self.dry_run {
             return Ok(());
@@ -297,7 +298,8 @@ impl JobRun<'_> {
         };
         let meta = BlockMeta::new(result.ulid, result.min_time, result.max_time);
         let mut stream = inputs[0].stream(replica_labels);
-        // Thanos's readers would show a block without its copy labels as other series.
+        // Keep the labels that identify ring copies. Without them, Thanos would read the block's series as different
+        // series.
         if is_manual && self.catalog.described().any(|(_, meta)| is_of_thanos(meta)) {
             stream = stream.with_copy_labels(inputs[0].meta, replica_labels);
         }
@@ -334,8 +336,8 @@ impl JobRun<'_> {
         meta
     }
 
-    /// Makes the result list more sources than the marked or damaged blocks of the same uploads. Readers and Thanos's
-    /// compactor still see those, and keep the block with more sources, or else the older.
+    /// Makes the result list more sources than any marked or damaged block with the same uploads. Readers and Thanos's
+    /// compactor still see those blocks, and prefer the one with more sources, or else the older one.
     fn outrank_discarded(&self, result: &mut Candidate) {
         let is_rival = |(stored, meta): &(&Stored, &BlockMeta)| {
             let sources = &meta.compaction.sources;
@@ -344,7 +346,7 @@ impl JobRun<'_> {
                 && (stored.marked_at.is_some() || stored.is_damaged())
         };
         let rivals: Vec<_> = self.catalog.described().filter(is_rival).collect();
-        // The revisions of a replaced block are in its successor.
+        // Skip intact replaced blocks: their replacement already lists their revisions.
         for (_, meta) in rivals
             .iter()
             .filter(|(stored, _)| stored.cause() != Some(Cause::Replaced) || stored.is_damaged())
@@ -431,7 +433,7 @@ impl JobRun<'_> {
                         exclude(self.store, &block.candidate, now).await?;
                     }
                 }
-                // First, because nothing would show afterwards that they are outdated.
+                // Mark the derived blocks first. Once the inputs are gone, nothing would reveal that they are outdated.
                 self.mark(&replaced, text, now).await?;
                 for input in inputs.iter().filter(|input| input.candidate.resolution == 0) {
                     record_removal(self.store, input.meta.ulid, &input.candidate.sources).await?;
@@ -441,10 +443,10 @@ impl JobRun<'_> {
         }
     }
 
-    /// One deletion time for all, so that readers drop the copies of a sample together.
+    /// Marks blocks for deletion, all with the same time, so that readers drop all copies of a sample together.
     async fn mark(&self, blocks: &[&LiveBlock<'_>], text: &str, now: i64) -> Result<(), BucketError> {
         let mark = |block: &&LiveBlock<'_>| {
-            // A downsampled block that was rebuilt is not what a lifted rule brings back.
+            // Record rules only for inputs: lifting a rule must not restore a downsampled block that was rebuilt.
             let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
             rules.retain(|_| self.job.inputs.contains(&block.meta.ulid));
             let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();
@@ -518,8 +520,8 @@ pub(super) async fn keep_apart(
     write_mark(store, id, &mark).await
 }
 
-/// Keeps Thanos's compactor from using a block that has no successor. It ignores a deletion mark for half of its delete
-/// delay, and would merge the samples into a new block.
+/// Adds no-compact and no-downsample marks to a block that is deleted without a replacement. Thanos's compactor ignores
+/// a deletion mark for half of its delete delay, and would otherwise merge the samples into a new block.
 async fn exclude(store: &dyn ObjectStore, block: &Candidate, now: i64) -> Result<(), BucketError> {
     let (id, details, reason) = (block.ulid, EMPTIED_BY_REWRITE.to_owned(), "manual".to_owned());
     if !block.no_compact {

@@ -15,10 +15,11 @@ const LEASES_DIR: &str = "narthex-compactor/leases";
 pub(super) const LEASE_TTL_MS: i64 = 120_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A lease that ends more than this too late comes from a wrong clock, and would block its work until then.
+/// Tolerated clock skew. A lease that ends later than the TTL plus this is ignored, because a wrong clock would
+/// otherwise block the work until then.
 const CLOCK_SKEW_MAX_MS: i64 = 15 * 60_000;
 
-/// A larger object is not a lease.
+/// Size limit of a lease object. A larger object counts as an expired lease.
 const LEASE_BYTES_MAX: u64 = 4096;
 
 /// The content of a lease object. An unreadable one counts as expired.
@@ -96,7 +97,8 @@ impl Leases {
             Err(error) if is_conflict(&error) => match self.read(&path).await? {
                 // A retried request can conflict with its own first attempt.
                 Some((found, _)) if found.owner == self.owner => Ok(true),
-                // The store rejected a condition that holds, so the work would never be done.
+                // Nobody holds the lease, so the store rejected a valid condition. Report that, or the work would
+                // silently never be done.
                 Some((found, _)) if !self.is_taken(&found) => Err(BucketError::store(format!("write {path}"))(error)),
                 _ => Ok(false),
             },

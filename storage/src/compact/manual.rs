@@ -30,7 +30,7 @@ use model::{
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 use ulid::Ulid;
 
-/// How the selectors of a [`Rewrite`] are read.
+/// How the selectors of a [`Rewrite`] are interpreted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Semantics {
@@ -59,7 +59,7 @@ pub struct Rewrite {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Repair {
-    /// The blocks that it was compacted or rewritten from are still intact, and are in use again.
+    /// The block's parents were intact and have been restored. Holds their number.
     Restored(usize),
     /// It was rewritten without its damaged series and chunks.
     Salvaged(Outcome),
@@ -68,7 +68,7 @@ pub enum Repair {
     Discarded,
 }
 
-/// Works on the blocks that a bucket had when it was opened.
+/// Rewrites, verifies and repairs blocks. It knows only the blocks that the bucket had when it was opened.
 pub struct BlockEditor {
     env: Env,
     store: Arc<dyn ObjectStore>,
@@ -111,7 +111,8 @@ impl BlockEditor {
         .await
     }
 
-    /// A series whose fate depends on whether a missing label matches, or on whether relabelling comes first.
+    /// Finds a series for which the two `Semantics` give different results, because of a missing label or the order of
+    /// relabelling.
     pub async fn ambiguous_series(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Option<Labels>, CompactError> {
         let mut matchers = rewrite.deletions.iter().flat_map(|(selector, _)| selector);
         if !matchers.any(|matcher| matcher.matches_empty() || rewrite.relabel.is_some()) {
@@ -134,8 +135,8 @@ impl BlockEditor {
         in_background(&self.env, move || query.difference(&thanos, &*fs, &local)).await
     }
 
-    /// The downsampled blocks that hold samples of a block. With each, whether the compactor carries a rewrite of the
-    /// block over to it; `is_emptied` is whether that leaves no sample.
+    /// Lists the downsampled blocks that contain samples of a block, each with whether the compactor will propagate a
+    /// rewrite to it. `is_emptied` is whether the rewrite removes all samples.
     pub fn downsampled(&self, ulid: Ulid, is_emptied: bool) -> Vec<(Ulid, bool)> {
         let live = self.catalog.live_blocks(&self.settings);
         let Some(block) = live.get(&ulid).map(|block| &block.candidate) else {
@@ -153,8 +154,8 @@ impl BlockEditor {
         coarser.map(|coarse| (coarse.ulid, follows(coarse))).collect()
     }
 
-    /// The other blocks of its stream that may hold the samples of a block, and that a rewrite of it does not reach:
-    /// overlapping copies, and finer resolutions. Fails if the block cannot be rewritten.
+    /// Lists the other blocks of the compaction group that may contain this block's samples and that a rewrite does not
+    /// change: overlapping copies and finer resolutions. Fails if the block cannot be rewritten.
     pub fn copies(&self, ulid: Ulid) -> Result<Vec<Ulid>, CompactError> {
         let live = self.catalog.live_blocks(&self.settings);
         let block = find(&live, ulid)?;
@@ -237,7 +238,7 @@ impl BlockEditor {
         Ok(Repair::Restored(parents.len()))
     }
 
-    /// The blocks that it replaced, if all of them are still in the bucket and readable.
+    /// Returns the blocks that `ulid` replaced, if all of them are still in the bucket and readable.
     async fn intact_parents(&self, ulid: Ulid) -> Result<Option<Vec<Ulid>>, CompactError> {
         let meta_of = |ulid| self.catalog.blocks.get(&ulid)?.valid_meta();
         let Some(meta) = meta_of(ulid) else { return Ok(None) };
@@ -331,14 +332,14 @@ impl BlockEditor {
         }
         let own = &block.candidate;
         let contained = || lineage.relatives(own).filter(|other| other.is_within(own));
-        // Parents that are in use again have what a damaged block has lost.
+        // Also merge in any restored parents, which still have the samples that the damaged block lost.
         let live_parents =
             contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
         let mut job = Job::new(
             Kind::Rewrite,
             &[own].into_iter().chain(live_parents).collect::<Vec<_>>(),
         );
-        // If a repair finds nothing, the downsampled blocks are all that is left.
+        // A repair keeps the downsampled blocks: if it salvages nothing, they are the only data left.
         let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
         job.replaces = derived.map(|other| other.ulid).collect();
         let run = JobRun {
@@ -369,7 +370,8 @@ fn lineage<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'_>>) -> Lineage<'a> {
     Lineage::new(&live.values().map(|block| &block.candidate).collect::<Vec<_>>())
 }
 
-/// Downloads a block below `dir` and counts what `edit` changes. If the index shows that to be nothing, it suffices.
+/// Downloads a block into `dir` and counts what `edit` would change. If the index shows that nothing changes, the
+/// chunks are not downloaded.
 pub(super) async fn measure(
     env: &Env,
     store: &dyn ObjectStore,

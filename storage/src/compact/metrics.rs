@@ -28,7 +28,7 @@ impl CompactorMetrics {
     pub(super) fn new(registry: &mut Registry, now: Timestamp) -> Self {
         let m = Self::default();
         m.last_progress.set(now / 1000);
-        // `increase` does not see the first value of a series.
+        // Export the counters at zero, because `increase` misses the first value of a series.
         for reason in ["successor", "retention"] {
             m.restored.get_or_create(&[("reason", reason)]).inc_by(0);
         }

@@ -2,6 +2,9 @@
 //!
 //! All state is in the bucket. A pass scans it (`catalog`), plans each stream (`plan`), and runs the jobs (`job`,
 //! `build`) until nothing is left. A failure affects only its own job.
+//!
+//! A stream, or compaction group, is the set of blocks with the same tenant and external labels. A block's successor is
+//! the block that replaced it.
 
 mod error;
 mod retention;
@@ -66,7 +69,7 @@ pub struct Compactor {
     catalog: Catalog,
     /// Opened by the first pass.
     leases: Option<Leases>,
-    /// The obstacles that have already been logged.
+    /// The reasons for blocked work that have already been logged.
     logged_obstacles: Vec<plan::Obstacle>,
 }
 
@@ -198,14 +201,15 @@ impl Compactor {
         }
     }
 
-    /// The id survives restarts, so a compactor recognises its own leases and blocks.
+    /// Loads or creates the compactor's ID. It survives restarts, so that a compactor recognises its own leases and
+    /// blocks.
     fn id(&self) -> String {
         let path = self.settings.work_dir.join("id");
         let stored = self.env.fs.read(&path).ok().and_then(|id| String::from_utf8(id).ok());
         let stored = stored.filter(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
         stored.unwrap_or_else(|| {
             let id = format!("{:016x}", self.env.rng.next_u64());
-            // On a full disk retention must still run.
+            // Only warn, because retention must still run on a full disk.
             if let Err(error) = crate::file::replace(&*self.env.fs, &path, id.as_bytes()) {
                 tracing::warn!(%error, "cannot store the compactor's id");
             }

@@ -24,11 +24,11 @@ const REFRESH_MS: i64 = 5000;
 pub struct Overview {
     /// Sorted by id.
     pub blocks: Vec<BlockMeta>,
-    /// Why each quarantined block is.
+    /// The reason for each quarantined block.
     pub quarantined: BTreeMap<Ulid, String>,
     /// When the bucket was listed.
     pub refreshed_at: Timestamp,
-    /// The first thing that could not be read.
+    /// The first read error of the scan.
     pub error: Option<String>,
 }
 
@@ -40,7 +40,7 @@ pub struct Timeline {
     blocks: Vec<TimelineBlock>,
     plan: Vec<String>,
     deletions: Vec<TimelineDeletion>,
-    /// The first thing that could not be read.
+    /// The first read error of the scan.
     error: Option<String>,
 }
 
@@ -112,7 +112,7 @@ pub struct BlockOverview {
 }
 
 impl BlockOverview {
-    /// Reads nothing yet.
+    /// Creates an overview of `store`. The bucket is not read until the first request.
     pub fn new(store: Arc<dyn ObjectStore>, clock: Arc<dyn Clock>) -> Self {
         let catalog = Mutex::default();
         Self { store, clock, catalog }
@@ -122,7 +122,7 @@ impl BlockOverview {
         let mut shared = self.catalog.lock().await;
         let now = self.clock.now();
         if !(0..REFRESH_MS).contains(&now.saturating_sub(shared.scanned_at)) {
-            // On a copy, so that a cancelled request leaves no partial scan behind.
+            // Scan into a copy, so that a cancelled request leaves no partial scan behind.
             let mut catalog = Catalog {
                 blocks: shared.blocks.clone(),
                 ..Catalog::default()
@@ -133,7 +133,8 @@ impl BlockOverview {
         Ok(shared)
     }
 
-    /// Every complete block in brief, the deletion requests, and what a compactor with `settings` would do next.
+    /// Returns a summary of every complete block, the deletion requests, and the next steps of a compactor with
+    /// `settings`.
     pub async fn timeline(&self, settings: &CompactorSettings) -> Result<Timeline, BucketError> {
         let catalog = self.refreshed().await?;
         let live = || {

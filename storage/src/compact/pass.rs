@@ -28,14 +28,14 @@ use std::{
 };
 use ulid::Ulid;
 
-/// A block of another compactor that is younger than this makes a default compactor stand down.
+/// A compactor with `stand_down` set does nothing while another compactor's newest block is younger than this.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
 
 /// The results of a pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
-    /// Merges.
+    /// Merges completed.
     pub compacted: usize,
     /// Blocks downsampled.
     pub downsampled: usize,
@@ -51,9 +51,9 @@ pub struct Report {
     pub leased: usize,
     /// Operations that failed. The next pass retries them.
     pub failed: usize,
-    /// The block that shows that another compactor is at work, if this one stood down.
+    /// If this compactor did nothing because another one is active: a recent block that the other one wrote.
     pub stood_down: Option<Ulid>,
-    /// Deletion marks taken back, because a successor is lost or retention was extended.
+    /// Deletion marks removed, because the replacing block is lost or retention was extended.
     pub restored: usize,
     /// Blocks whose work cannot be done until an operator repairs them or frees disk space.
     pub blocked: usize,
@@ -95,7 +95,7 @@ pub(super) struct Pass<'a> {
     pub(super) metrics: &'a CompactorMetrics,
     pub(super) leases: &'a Leases,
     pub(super) progress: Progress<'a>,
-    /// The obstacles that have already been logged.
+    /// The reasons for blocked work that have already been logged.
     pub(super) logged_obstacles: &'a mut Vec<Obstacle>,
     pub(super) report: Report,
     pub(super) state: State,
@@ -104,18 +104,18 @@ pub(super) struct Pass<'a> {
 /// State kept between the rounds of a pass.
 #[derive(Default)]
 pub(super) struct State {
-    /// Nothing is tried twice in a pass, so it ends even if something keeps failing.
+    /// Jobs already attempted. Nothing is tried twice, so the pass ends even if something keeps failing.
     tried_jobs: HashSet<Job>,
     tried_marks: HashSet<(Ulid, &'static str)>,
     tried_restorations: HashSet<Ulid>,
-    /// Blocks whose successor one scan has missed.
+    /// Blocks whose replacement was missing in one scan. They are restored if a second scan confirms it.
     suspects: HashSet<Ulid>,
-    /// Whether a block was whole when this pass wrote or read it.
+    /// For each block that this pass wrote or verified, whether it was intact.
     verified: HashMap<Ulid, bool>,
-    /// See [`Catalog::clock_lead`]; `None` until something depends on it.
+    /// See [`Catalog::clock_lead`]. `None` until an expiry or deletion requires measuring it.
     clock_lead: Option<i64>,
     has_reported_clock: bool,
-    /// Of the last round.
+    /// The reasons for blocked work found in the last round.
     obstacles: Vec<Obstacle>,
 }
 
@@ -165,7 +165,7 @@ impl Pass<'_> {
         Ok(self.report)
     }
 
-    /// Takes back the deletion marks that no longer hold. Returns whether the bucket has to be scanned again.
+    /// Removes the deletion marks that are no longer justified. Returns whether the bucket has to be scanned again.
     async fn restore(&mut self, catalog: &Catalog) -> bool {
         let mut is_outdated = false;
         for restoration in restorations(catalog, self.settings) {
@@ -201,7 +201,8 @@ impl Pass<'_> {
         {
             let lead = match clock::lead(self.store, &*self.env.clock, &self.leases.owner).await {
                 Ok(lead) => lead,
-                // On a full disk, what was due at the last write must still be deleted.
+                // The probe fails on a full disk. Use the time of the last write, so that what was due by then is still
+                // deleted.
                 Err(error) => {
                     self.fail("read the bucket's clock", &error);
                     self.state.has_reported_clock = true;
@@ -242,7 +243,8 @@ impl Pass<'_> {
         self.report.failed += 1;
     }
 
-    /// Keeps the blocks whose successor cannot be verified. Returns whether a successor was found to be damaged.
+    /// Verifies the blocks that replaced those in `garbage`, and keeps the inputs of any that cannot be verified.
+    /// Returns whether a damaged block was found.
     async fn verify_successors(&mut self, catalog: &Catalog, garbage: &mut Vec<Garbage<'_>>) -> bool {
         let mut has_damage = false;
         for successor in Successor::find(catalog, garbage) {
@@ -271,7 +273,7 @@ impl Pass<'_> {
     /// Deletes what is due. Returns whether the bucket has to be scanned again first.
     async fn clean_up(&mut self, catalog: &Catalog) -> bool {
         let mut garbage = find_garbage(catalog, self.settings);
-        // A mark that could not be removed must not be acted on.
+        // Keep blocks that should have been restored but whose mark could not be removed.
         let wanted: HashSet<Ulid> = restorations(catalog, self.settings)
             .iter()
             .map(|block| block.ulid)
@@ -330,7 +332,7 @@ impl Pass<'_> {
             }
             jobs.extend(plan.jobs.into_iter().map(|job| (stream.clone(), job)));
         }
-        // Deleted data should leave the bucket before a backlog is worked off.
+        // Run rewrites and rebuilds first, so that a backlog of merges does not delay deletions.
         jobs.sort_by_key(|(_, job)| job.kind != Kind::Rewrite && !job.is_rebuild);
         self.metrics.pending_jobs.set(pending as i64);
         for (stream, job) in jobs {
@@ -444,7 +446,8 @@ impl Pass<'_> {
         false
     }
 
-    /// Runs a job under the lease of its stream and largest range. Returns `None` if another compactor holds that.
+    /// Runs a job while holding the lease for its compaction group and 14-day range. Returns `None` if another
+    /// compactor holds the lease.
     async fn with_lease(&self, stream: &Stream, run: JobRun<'_>) -> Result<Option<Outcome>, CompactError> {
         let range = range_start(run.job.min_time, RANGES[RANGES.len() - 1]);
         let name = format!("{}-{range}", digest(&stream.to_string()));

@@ -1,8 +1,8 @@
-//! The planner: a pure function from the blocks of one stream to the work that can start now.
+//! The planner: a pure function from the blocks of one stream (compaction group) to the work that can start now.
 //!
-//! A block's `sources` name the level-1 blocks whose samples it holds, and the revisions that changed them. They alone
-//! decide whether a block is redundant and whether its downsampled blocks are up to date, so an interrupted job leaves
-//! no state that the next plan needs.
+//! A block's `sources` name its uploads, the level-1 blocks whose samples it holds, and its revisions, which are IDs
+//! that record later changes. The sources alone decide whether a block is redundant and whether its downsampled blocks
+//! are up to date, so an interrupted job leaves no state that the next plan needs.
 
 mod candidate;
 mod job;
@@ -30,7 +30,7 @@ const HOUR: i64 = 3_600_000;
 /// The aligned time ranges that blocks are merged into.
 pub(super) const RANGES: [i64; 4] = [2 * HOUR, 8 * HOUR, 48 * HOUR, 14 * 24 * HOUR];
 
-/// A block is downsampled when the range of this length that it ends in is complete.
+/// Length of the aligned ranges for downsampling. A block is downsampled once the range in which it ends is complete.
 const DOWNSAMPLING_RANGE: i64 = RANGES[2];
 
 /// A range that no block fills to its end counts as complete this long after its end.
@@ -45,9 +45,9 @@ pub(super) struct Policy {
     pub(super) retention: Periods,
     /// Whether blocks are marked as expired.
     pub(super) expire: bool,
-    /// Whether there are any jobs.
+    /// Whether to plan jobs that write blocks.
     pub(super) write: bool,
-    /// Without merges, only blocks that have been downsampled before are downsampled.
+    /// Whether to plan merges. If not, downsampling is limited to updating existing downsampled blocks.
     pub(super) merge: bool,
     pub(super) downsample: bool,
     /// The largest total size of a merge's inputs.
@@ -62,7 +62,7 @@ pub(super) struct Plan {
     /// Blocks that are past their retention.
     pub(super) expired: Vec<Ulid>,
     pub(super) jobs: Vec<Job>,
-    /// Complete only in a plan without work.
+    /// Why due work cannot start. The list is complete only if the plan has no other work.
     pub(super) obstacles: Vec<Obstacle>,
 }
 
@@ -102,9 +102,9 @@ pub(super) fn plan(blocks: &[Candidate], policy: &Policy) -> Plan {
 struct Planner<'a> {
     policy: &'a Policy,
     lineage: Lineage<'a>,
-    /// The blocks whose coarser resolutions are wanted but missing or outdated.
+    /// The blocks that need downsampling, with the target resolution and the reason.
     underived: HashMap<Ulid, (i64, Need)>,
-    /// The raw ones among them that may be downsampled.
+    /// The raw blocks in `underived` that may be downsampled.
     late: Vec<&'a Candidate>,
     fresh: Vec<&'a Candidate>,
     /// The downsampled blocks with samples that no raw block has any more.
@@ -149,13 +149,14 @@ impl<'a> Planner<'a> {
         )
     }
 
-    /// Whether the samples of a block are to be kept at a resolution, if only as part of a longer block.
+    /// Whether a block's samples are still retained at `resolution`, possibly only because they are part of a longer
+    /// block.
     fn is_kept_at(&self, resolution: i64, block: &Candidate) -> bool {
         let is_kept = |other: &Candidate| other.is_mergeable() && !self.is_expired_at(resolution, other);
         !self.is_expired_at(resolution, block) || self.lineage.at(block, resolution).any(is_kept)
     }
 
-    /// Retention waits until the coarser resolutions that are still wanted are up to date.
+    /// Whether a block is past its retention and no longer needed to update the coarser resolutions.
     fn may_expire(&self, block: &Candidate) -> bool {
         let is_expired = match block.resolution {
             0 => self.is_expired_at(0, block),
@@ -173,7 +174,7 @@ impl<'a> Planner<'a> {
         late.or(self.awaits_decision(block).then_some(Why::UndecidedDeletion))
     }
 
-    /// Whether a deletion that can still be cancelled would have to be applied to coarser blocks through this one.
+    /// Whether the block must be kept because a cancellable deletion would need it to rebuild the coarser blocks.
     fn awaits_decision(&self, block: &Candidate) -> bool {
         let is_kept =
             |other: &Candidate| other.resolution > block.resolution && !self.is_expired_at(other.resolution, other);
@@ -187,8 +188,8 @@ impl<'a> Planner<'a> {
         self.is_downsampling_enabled(block) && !block.no_downsample && !block.no_query
     }
 
-    /// An operator's change reaches the existing downsampled blocks in any case. What it removed would otherwise come
-    /// back when the block expires.
+    /// Whether downsampling is enabled for this block. After a manual rewrite it is enabled regardless of the setting,
+    /// because the removed samples would otherwise reappear from the downsampled blocks when this block expires.
     fn is_downsampling_enabled(&self, block: &Candidate) -> bool {
         let is_missed = |revision: &Ulid| {
             let mut others = self.lineage.relatives(block);
@@ -203,7 +204,7 @@ impl<'a> Planner<'a> {
         let is_kept = |resolution| self.is_kept_at(resolution, block);
         match block.resolution {
             0 if is_kept(RESOLUTION_5M) => Some((RESOLUTION_5M, need(RESOLUTION_5M)?)),
-            // The 5m block is only a step on the way.
+            // Only the 1h resolution is retained, but it is built from a 5m block.
             0 if is_kept(RESOLUTION_1H) => match (need(RESOLUTION_5M)?, need(RESOLUTION_1H)?) {
                 (Need::Missing, need) | (need, _) => Some((RESOLUTION_5M, need)),
             },
@@ -228,7 +229,7 @@ impl<'a> Planner<'a> {
         end <= now && (end <= self.newest || end.saturating_add(UPLOAD_GRACE) <= now)
     }
 
-    /// Whether the range is complete in which a block with this end is downsampled.
+    /// Whether the downsampling range in which a block ends at `max_time` is complete.
     fn is_final(&self, max_time: Timestamp) -> bool {
         let start = range_start(max_time.saturating_sub(1), DOWNSAMPLING_RANGE);
         self.is_complete(start.saturating_add(DOWNSAMPLING_RANGE))
@@ -295,7 +296,7 @@ impl<'a> Planner<'a> {
                 Ok(None)
             };
         }
-        // Deleted samples leave the downsampled blocks at once, even if that has to be done twice.
+        // Rebuild at once to remove deleted samples from the downsampled blocks, even if another rebuild will follow.
         let is_urgent = !block.needs_rewrite
             && self
                 .lineage
@@ -319,8 +320,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// An overlapping block that a raw block has yet to be merged with. Downsampling them separately would lose the
-    /// samples that only one of them has in a shared window, so that is done only if no merge is ever possible.
+    /// Finds an overlapping block that this raw block must be merged with before downsampling. Downsampling them
+    /// separately would lose samples that only one has in a shared window, so that is done only if they can never be
+    /// merged.
     fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
         let index_bytes: u64 = partners(block, blocks)
             .chain([block])
@@ -359,10 +361,10 @@ pub(super) struct Forecast {
     pub(super) inputs: HashMap<Ulid, Vec<Ulid>>,
 }
 
-/// No stream needs as many rounds. The limit keeps a fault in the planner from hanging an HTTP request.
+/// Limit on the rounds of a forecast, far above what is needed. It keeps a planner bug from hanging an HTTP request.
 const ROUNDS_MAX: usize = 1000;
 
-/// Whether it is the id of a block that a forecast expects.
+/// Whether `ulid` is the placeholder ID of a block that exists only in a forecast.
 pub(super) fn is_placeholder(ulid: Ulid) -> bool {
     ulid.timestamp_ms() == Ulid(u128::MAX).timestamp_ms()
 }

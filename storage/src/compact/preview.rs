@@ -35,7 +35,8 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
         write: settings.scope != Scope::Cleanup,
         merge: matches!(settings.scope, Scope::All | Scope::Downsample),
         downsample: settings.downsample,
-        // Inputs and result together leave a fifth of the space to others, such as the WAL.
+        // Limit the inputs to two fifths of the free space, so that with the result a fifth remains for others, such as
+        // the WAL.
         bytes_max: free / 5 * 2,
     }
 }
@@ -62,7 +63,8 @@ pub(super) fn resolution_name(resolution: i64) -> String {
     }
 }
 
-/// Completes "block ID …", with the damage of a quarantined block.
+/// Formats an obstacle as the rest of a sentence that starts with "block ID". Adds the damage if the block is
+/// quarantined.
 pub(super) fn explain(catalog: &Catalog, obstacle: &Obstacle) -> String {
     let damage = catalog
         .blocks
@@ -74,7 +76,7 @@ pub(super) fn explain(catalog: &Catalog, obstacle: &Obstacle) -> String {
     }
 }
 
-/// The blocks whose `meta.json` cannot be read, which no plan knows.
+/// Returns an obstacle for each block whose `meta.json` is invalid. The planner never sees these blocks.
 pub(super) fn unreadable(catalog: &Catalog) -> impl Iterator<Item = Obstacle> {
     let is_unreadable = |stored: &&Arc<Stored>| matches!(stored.meta, Some(Err(_))) && stored.marked_at.is_none();
     catalog.blocks.values().filter(is_unreadable).map(|stored| Obstacle {
@@ -89,7 +91,7 @@ pub(super) fn unreadable(catalog: &Catalog) -> impl Iterator<Item = Obstacle> {
 pub(super) struct Preview {
     /// One line per step, each in the imperative.
     pub(super) steps: Vec<String>,
-    /// Why work would remain, by the block that exists now.
+    /// Why work would be left undone, keyed by existing block.
     pub(super) obstacles: BTreeMap<Ulid, Vec<String>>,
     /// The data that retention would remove, by resolution. The series count is that of the block with the most series.
     pub(super) expiring: BTreeMap<i64, Impact>,

@@ -30,7 +30,8 @@ pub(super) struct Provenance {
     /// The time ranges that a downsampled block was merged from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) sections: Vec<Section>,
-    /// Whether the compactor stood in for Thanos's. This outlasts the blocks that Thanos wrote.
+    /// Whether the compactor was running as a replacement for Thanos's. The flag persists after all blocks written by
+    /// Thanos are gone.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) as_thanos: bool,
 }
@@ -59,11 +60,11 @@ impl Provenance {
 
 /// Whether Thanos wrote the block, or a compactor that replaces Thanos's.
 pub(super) fn is_of_thanos(meta: &BlockMeta) -> bool {
-    // Narthex states the version of Thanos's section. Thanos leaves it out.
+    // Narthex writes a `version` in the `thanos` section; Thanos omits it.
     meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0) || Provenance::of(meta).as_thanos
 }
 
-/// A block among the newest and oldest that Thanos wrote, or a compactor that replaces Thanos's.
+/// Searches the newest and oldest blocks for one written by Thanos, or by a compactor that replaces Thanos's.
 pub async fn block_of_thanos(store: &dyn ObjectStore) -> Result<Option<Ulid>, BucketError> {
     let blocks = list_blocks(store).await?;
     let mut complete = blocks.values().filter(|block| block.is_complete());

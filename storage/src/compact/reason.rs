@@ -1,13 +1,13 @@
-//! Why a block is marked for deletion, as the `details` of its mark tell.
+//! Writes and parses the `details` of a deletion mark, which record why the block was marked.
 
 /// The block's samples are all in other blocks.
 pub(super) const SUPERSEDED: &str = "superseded";
 /// The block is past its retention.
 pub(super) const EXPIRED: &str = "retention";
-/// Followed by the id of the successor.
+/// Prefix for a block that was replaced. The ID of the new block follows.
 pub(super) const REPLACED_BY: &str = "replaced by ";
 pub(super) const EMPTIED: &str = "no sample is left";
-/// An operator's decision, which no lifted retention rule undoes.
+/// A manual rewrite removed all samples. Lifting a retention rule does not restore such a block.
 pub(super) const EMPTIED_BY_REWRITE: &str = "no sample is left after a rewrite";
 pub(super) const PARENTS_RESTORED: &str = "damaged; restored from its parents";
 
@@ -26,7 +26,7 @@ const THANOS_REPLACED: [&str; 5] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Its samples are meant to live on in another block.
+    /// Another block is supposed to contain the block's samples.
     Replaced,
     Expired,
     /// Every sample was to be removed.
@@ -41,7 +41,8 @@ pub(super) struct Reason {
     pub(super) cause: Cause,
     /// Fingerprints of the series retention rules that the block still has samples of.
     pub(super) rules: Vec<String>,
-    /// The retention may be that of a separate tool, so a compactor without one is no sign that it was lifted.
+    /// Whether a separate retention tool or Thanos made the mark. A compactor without a retention setting must then not
+    /// assume that retention was lifted.
     pub(super) by_tool: bool,
 }
 

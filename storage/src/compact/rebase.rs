@@ -1,8 +1,9 @@
 //! Keeps a counter continuous where a merge switches between HA replicas.
 //!
-//! A query knows that it wants a counter, and can use one replica for each window. A stored series must serve every
-//! function, so its gaps are filled as for a gauge. Where the replica that fills one counts from another base, its
-//! samples are then shifted to the base of the preferred replica, which the neighbouring blocks have too.
+//! The replicas of a counter may have different bases, that is, differ by an offset. A query knows that it reads a
+//! counter, and can use one replica for each window. A stored series must serve every function, so its gaps are filled
+//! as for a gauge. The filling samples are then shifted to the base of the preferred replica, which the neighbouring
+//! blocks have too.
 
 use model::{
     histogram::{Histogram, ResetHint},
@@ -16,7 +17,7 @@ const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 /// By how many samples scrape latency and clock skew may displace a value.
 const SKEW_SAMPLES: usize = 2;
 
-/// How far from a switch the other replica's samples still show its base.
+/// Maximum distance from a replica switch at which samples are used to compare bases.
 const NEAR_MS: i64 = 300_000;
 
 /// Where neither replica spans a switch, a step of up to this many times the steepest increase is taken to be real.
@@ -25,7 +26,7 @@ const BURST_FACTOR: f64 = 10.0;
 /// Blocks begin and end at multiples of this.
 const BLOCK_MS: i64 = super::plan::RANGES[0];
 
-/// At how many times the bases of two replicas are compared.
+/// Maximum number of points at which the bases of two replicas are compared.
 const BASE_CHECKS: usize = 8;
 
 /// A counter's value.
@@ -62,7 +63,7 @@ impl Value for Arc<Histogram> {
     }
 
     fn is_reset_since(&self, earlier: &Self) -> bool {
-        // A hint is about the previous sample of the same replica.
+        // Ignore the reset hint, which refers to the previous sample of the same replica.
         let mut plain = Histogram::clone(self);
         plain.reset_hint = ResetHint::Unknown;
         Histogram::is_reset_since(&plain, earlier)
@@ -162,8 +163,8 @@ fn bases_differ<V: Value>(replicas: &[Vec<Point<V>>]) -> bool {
     })
 }
 
-/// Such blocks show as a growing counter that steps away at one block boundary and back at a later one. A single step is
-/// left alone, since it may be real.
+/// Computes the corrections for blocks that came from a replica with another base. They appear as a growing counter
+/// that jumps at one block boundary and jumps back at a later one. A single jump is left alone, since it may be real.
 fn block_changes<V: Value>(points: &[Point<V>]) -> Vec<Point<Option<V>>> {
     let rise = |from: usize, to: usize| points[to].1.size() - points[from].1.size();
     let elapsed = |from: usize, to: usize| points[to].0.saturating_sub(points[from].0);
@@ -197,7 +198,7 @@ fn block_changes<V: Value>(points: &[Point<V>]) -> Vec<Point<Option<V>>> {
     changes
 }
 
-/// Returns whether there was anything to change.
+/// Applies the changes to `merged`; a value of `None` drops the sample. Returns whether there were any changes.
 fn apply(
     merged: &mut SampleBuffer,
     float_changes: &[Point<Option<f64>>],
@@ -335,7 +336,7 @@ struct Fill<'a, V> {
     points: &'a [Point<V>],
     /// All samples of that replica.
     replica: &'a [Point<V>],
-    /// The neighbours, from replicas that are preferred to it. There is at least one.
+    /// The adjacent samples, from replicas with higher preference. At least one is set.
     before: Option<&'a Point<V>>,
     after: Option<&'a Point<V>>,
     /// The largest increase per millisecond that any replica saw.
@@ -401,11 +402,12 @@ impl<V: Value> Fill<'_, V> {
         }
     }
 
-    /// The replica's increases, added to `before`.
+    /// Computes new values for the points by adding the replica's increases to `before`.
     fn continue_from(&self, before: &Point<V>) -> Option<Vec<V>> {
         let index = self.replica.partition_point(|(at, _)| *at < before.0);
         let (next, mut total) = (&self.replica[index], before.1.clone());
-        // Nothing corrects an estimate at the end of a block, where too high a value would look like a reset.
+        // Interpolate only if a later sample can correct the estimate. At the end of a block, too high a value would
+        // cause a false reset.
         let other = self.replica[..index].last().or(self.replica.get(index + 1));
         let is_growing = |other: &&Point<V>| match other.0 < next.0 {
             true => !next.1.is_reset_since(&other.1),
@@ -440,7 +442,8 @@ impl<V: Value> Fill<'_, V> {
         Some(values)
     }
 
-    /// The replica's increases, subtracted from `after`. `None` if the preferred replica counted from zero meanwhile.
+    /// Computes new values for the points by subtracting the replica's increases from `after`. Returns `None` if a
+    /// value would be negative, which means that the preferred replica restarted in between.
     fn lead_up_to(&self, after: &Point<V>) -> Option<Vec<V>> {
         let end = self.replica.partition_point(|(at, _)| *at <= after.0);
         let (mut next, mut total) = (&self.replica[..end].last()?.1, after.1.clone());
@@ -470,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_from_another_base_are_shifted_between_their_neighbours() {
+    fn blocks_with_a_counter_offset_are_shifted_to_match_their_neighbours() {
         for foreign in [1..2, 1..3] {
             for (base, speed) in [(1e6, 1.0), (-5e3, 1.0), (-1e4, 1.0), (1e6, 1.1)] {
                 let mut samples = blocks(|block, minute| match foreign.contains(&block) {
@@ -503,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn different_bases_are_reported_without_a_gap() {
+    fn offset_between_replicas_is_reported_even_if_no_gap_is_filled() {
         for (base, expected) in [(0.0, false), (0.5, false), (1e3, true)] {
             let replicas = [0.0, base].map(|base| blocks(|_, minute| base + minute));
             let rebased = rebase("jobs_total", &mut blocks(|_, minute| minute), &replicas, None);

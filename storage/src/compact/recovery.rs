@@ -1,4 +1,5 @@
-//! Judges the deletion marks of a bucket: which may be acted on, and which must be taken back.
+//! Decides which deletion marks may be acted on and which must be removed. A block's successor is the block that
+//! replaced it.
 
 use super::{
     catalog::{Catalog, Stored, own_sources, sources_of},
@@ -18,12 +19,12 @@ use model::time::Timestamp;
 use std::{cell::LazyCell, cmp::Reverse, collections::HashSet, fmt};
 use ulid::Ulid;
 
-/// Sources by resolution.
+/// The source IDs that a set of blocks contains, by resolution.
 #[derive(Default)]
 pub(super) struct Holdings(HashSet<(i64, Ulid)>);
 
 impl Holdings {
-    /// Of the undamaged blocks without a deletion mark.
+    /// Collects the sources of the undamaged blocks without a deletion mark.
     pub(super) fn live(catalog: &Catalog) -> Self {
         let mut holdings = Self::default();
         let live = catalog
@@ -33,7 +34,8 @@ impl Holdings {
         holdings
     }
 
-    /// Of the undamaged downsampled blocks. One that is marked has a successor, comes back, or was given up.
+    /// Collects the sources of the undamaged downsampled blocks. Marked ones count too: each has a successor, will be
+    /// restored, or was deleted on purpose.
     fn downsampled(catalog: &Catalog) -> Self {
         let mut holdings = Self::default();
         let blocks = catalog
@@ -43,7 +45,7 @@ impl Holdings {
         holdings
     }
 
-    /// Whether a coarser resolution is still to be kept that only this block can supply.
+    /// Whether a coarser resolution that is still retained lacks data that only this block can supply.
     fn lack_windows_of(&self, meta: &BlockMeta, periods: Periods, now: Timestamp) -> bool {
         let coarser = [RESOLUTION_5M, RESOLUTION_1H]
             .into_iter()
@@ -70,7 +72,8 @@ impl Holdings {
         self.0.contains(&(meta.resolution(), source))
     }
 
-    /// Whether they make the block unnecessary. The revisions of a damaged block are not worth keeping it for.
+    /// Whether these holdings include all sources of the block, which makes it redundant. For a damaged block,
+    /// revisions are ignored.
     pub(super) fn cover(&self, stored: &Stored, meta: &BlockMeta) -> bool {
         if !stored.is_damaged() {
             return own_sources(meta).into_iter().all(|id| self.has(meta, id));
@@ -82,7 +85,8 @@ impl Holdings {
     }
 }
 
-/// Whether the samples of a marked block are meant to be gone. Marking a damaged block gives up only that copy.
+/// Whether a marked block's samples were deleted on purpose. A manual mark on a damaged block discards only that copy,
+/// not the data.
 pub(super) fn is_given_up(stored: &Stored) -> bool {
     match stored.cause() {
         None | Some(Cause::Replaced) => false,
@@ -93,9 +97,9 @@ pub(super) fn is_given_up(stored: &Stored) -> bool {
 
 /// The blocks that are marked as replaced, but whose successor is missing or damaged.
 pub(super) struct Orphans {
-    /// The fewest of them that together have all the samples.
+    /// The blocks to restore: the fewest that together have all the samples.
     pub(super) needed: Vec<Ulid>,
-    /// The others, whose samples are in those.
+    /// The other orphans, whose samples are in the `needed` blocks.
     pub(super) redundant: HashSet<Ulid>,
 }
 
@@ -130,7 +134,7 @@ impl Orphans {
             } else if own_sources(meta).into_iter().any(|id| restored.has(meta, id)) {
                 orphans.redundant.insert(meta.ulid);
             }
-            // Also if it is covered: a block that Thanos rewrote is the only link to the original.
+            // Add the sources even of a redundant block: one that Thanos rewrote is the only link to the original.
             safe.add(meta);
         }
         orphans
@@ -195,7 +199,7 @@ impl fmt::Display for Ground {
 pub(super) struct Restoration {
     pub(super) ulid: Ulid,
     pub(super) ground: Ground,
-    /// A new `meta.json`, which keeps its successor from superseding it.
+    /// A new `meta.json` for the block, which keeps its successor from superseding it again.
     pub(super) meta: Option<BlockMeta>,
 }
 
@@ -214,7 +218,7 @@ pub(super) async fn unmark(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), Bu
     delete_object(store, &block_object(ulid, DELETION_MARK_FILE)).await
 }
 
-/// The marks that a compactor with these settings takes back.
+/// Lists the blocks whose deletion marks a compactor with these settings removes.
 pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> Vec<Restoration> {
     // A block that could not be read may be the successor.
     let orphans = if catalog.unread == 0 {
@@ -260,8 +264,9 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
     restorations
 }
 
-/// The `meta.json` with which a block that lost series to a retention rule comes back. It replaces a successor of the
-/// same uploads, and is merged with any other. `None` if that would undo what an operator did to a successor.
+/// Builds the `meta.json` for restoring a block whose series a lifted retention rule had removed. The block then
+/// supersedes a successor with the same uploads, and is merged with any other. Returns `None` if restoring would undo
+/// an operator's change to a successor.
 fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason) -> Option<BlockMeta> {
     if catalog.unread > 0 || stored.is_damaged() || reason.cause == Cause::Manual {
         return None;

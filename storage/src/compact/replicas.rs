@@ -1,4 +1,4 @@
-//! Which labels tell HA replicas apart in a merge, and what a merged block remembers of them.
+//! Determines which labels distinguish HA replicas in a merge, and records that in the merged block's `meta.json`.
 
 use crate::{
     block::BlockMeta,
@@ -19,16 +19,16 @@ const KEY: &str = "narthex_replicas";
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ReplicaHistory {
-    /// Replica labels that were external. A series label of that name means something else.
+    /// Replica labels that were external labels. A series label with the same name is not treated as a replica label.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) external: BTreeSet<String>,
     /// Metrics whose series differ in a replica label, but are not replicas of each other.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) distinct_metrics: BTreeSet<String>,
-    /// Counters whose replicas were seen to count from different bases.
+    /// Counters whose replicas were seen to differ by an offset.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) different_bases: BTreeSet<String>,
-    /// The label values of the preferred replica, whose bases the counters have.
+    /// The replica label values of the preferred replica. Counters are shifted to match that replica.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) preferred: Vec<String>,
 }
@@ -68,7 +68,7 @@ pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
     history.store(meta);
 }
 
-/// Makes the merge that writes `meta` know the counters with different bases that `others` have recorded.
+/// Copies into `meta` the counters that `others` have recorded as differing by an offset between replicas.
 pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockMeta]) {
     let mut history = ReplicaHistory::of(meta);
     let known = others
@@ -92,7 +92,7 @@ pub(super) fn are_distinct_series(a: &[Chunk], b: &[Chunk]) -> bool {
     let Some((a, b)) = a.iter().find_map(|own| Some((own, partner(own)?))) else {
         return false;
     };
-    // The timestamps of windows always agree.
+    // Downsampled replicas always share window timestamps, so compare the first and last raw sample times instead.
     let is_same_time = first_raw_time(a).is_some_and(|at| Some(at) == first_raw_time(b)) || a.max_time == b.max_time;
     if a == b || (a.encoding == ENCODING_AGGREGATE && !is_same_time) {
         return false;
@@ -104,7 +104,8 @@ pub(super) fn are_distinct_series(a: &[Chunk], b: &[Chunk]) -> bool {
     same_times * 2 > a.len().min(b.len()) && a.iter().any(|sample| differs(&sample))
 }
 
-/// The bits of the values in `range` by timestamp; of the sums for histograms and windows. Damage is reported elsewhere.
+/// Decodes the value bits in `range` by timestamp, using sums for histograms and downsampled chunks. Decoding errors
+/// are ignored here and reported elsewhere.
 fn values(chunk: &Chunk, range: TimeRange) -> BTreeMap<i64, u64> {
     let sums = aggregate::part(chunk, Aggregate::Sum).ok().flatten();
     let (chunk, mut samples) = (sums.as_ref().unwrap_or(chunk), SampleBuffer::default());

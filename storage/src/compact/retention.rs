@@ -43,7 +43,7 @@ pub struct SeriesRule {
     pub tenant: Option<String>,
     /// Matched against the labels that queries show.
     pub selector: Vec<Matcher>,
-    /// Must be positive.
+    /// How long matching series are kept. Must be positive.
     pub period: Duration,
 }
 

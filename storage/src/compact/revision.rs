@@ -1,7 +1,7 @@
-//! Revisions: entries of `compaction.sources` that stand for a change instead of an upload.
+//! Revisions: entries of `compaction.sources` that record a change to a block instead of naming an uploaded block.
 //!
-//! Thanos and Narthex both tell from the sources alone which block replaces which, and which has been downsampled. A
-//! block whose samples changed therefore keeps its sources and gains one. A revision is recognisable by its id, because
+//! Thanos and Narthex both use only the sources to decide which block replaces which, and which has been downsampled. A
+//! block whose samples changed therefore keeps its sources and gains one. A revision is recognisable by its ID, because
 //! Thanos's compactor keeps nothing else of `meta.json`.
 
 use crate::chunk::aggregate::RESOLUTION_5M;
@@ -22,7 +22,8 @@ pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: 
         .for_each(|id| hasher.update(&id.to_bytes()));
     let hash = u128::from(hasher.digest() >> (64 - HASH_BITS));
     let random = TAG << (HASH_BITS + 3) | if is_manual { MANUAL } else { 0 } | level(resolution) << HASH_BITS | hash;
-    // The newest source tells when the last upload was made, and deletion requests name the oldest.
+    // Reuse the newest source's time, so that neither end of the list moves: the newest source dates the last upload,
+    // and deletion requests name the oldest.
     let time = sources.last().map_or(0, Ulid::timestamp_ms);
     sources.push(Ulid::from_parts(time, random));
     sources.sort_unstable();

@@ -35,7 +35,7 @@ pub(super) struct Part {
 /// The chunks of a merged series.
 pub(super) struct Merged {
     pub(super) chunks: Vec<Chunk>,
-    /// Whether it is a counter whose HA replicas count from different bases.
+    /// Whether the series is a counter whose HA replicas differ by an offset.
     pub(super) bases_differ: bool,
     /// The first window whose count and sum may be wrong.
     pub(super) uncertain: Option<TimeRange>,
@@ -70,7 +70,8 @@ fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
     (0..parts.len()).map(|index| keys.range(..key(index)).count()).collect()
 }
 
-/// Merges the chunks of several HA replicas. `all` are all of them, sorted. See [`rebase`] for `twin`.
+/// Merges the chunks of several HA replicas. `all` holds the chunks of every replica, sorted. See [`rebase`] for
+/// `twin`.
 fn merge_ha(
     metric: &str,
     (replicas, twin): (Vec<Vec<Chunk>>, Option<usize>),
@@ -100,7 +101,8 @@ fn merge_ha(
     })
 }
 
-/// Only deduplication that looks at each window treats counters differently from other series.
+/// Whether `merge` treats counters differently from other series. Only deduplication that picks a replica per query
+/// window does.
 pub(super) fn treats_counters(merge: ReplicaMerge) -> bool {
     let pair = vec![samples_of(Vec::new()), samples_of(Vec::new())];
     merge(pair).windowed().is_some()

@@ -50,7 +50,8 @@ pub struct CompactorSettings {
     pub deduplication: Option<Deduplication>,
     /// Whether the replica labels are also looked for among series labels. Thanos looks only at external ones.
     pub deduplicates_series_labels: bool,
-    /// Whether copy labels stay, as in Thanos, unless [`Self::deduplication`] names them. Otherwise copies are merged.
+    /// Whether to keep the labels that distinguish ring copies, as Thanos does, unless [`Self::deduplication`] names
+    /// them. Otherwise the copies are merged.
     pub keeps_copy_labels: bool,
     /// Do nothing while the bucket has recent blocks of another compactor.
     pub stand_down: bool,

@@ -1,4 +1,7 @@
-//! Streams: the blocks that may be merged because readers show their series with the same tenant and labels.
+//! Streams (compaction groups): blocks that may be merged because queries see them with the same tenant and external
+//! labels.
+//!
+//! A copy label is an external label that only distinguishes the ring's copies of the same data. Queries do not see it.
 
 use crate::block::BlockMeta;
 use model::{
@@ -23,7 +26,8 @@ impl Stream {
             |name: &String| name == TENANT_LABEL || (visible.get(name).is_some() && !replica_labels.contains(name));
         let all = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
         let labels: BTreeMap<String, String> = all.filter(|(name, _)| is_kept(name)).collect();
-        // Readers tell a copy label from an HA label of the same name by the source, which must therefore survive.
+        // Readers use `thanos.source` to distinguish a copy label from an HA label of the same name, so preserve its
+        // meaning.
         let is_ambiguous = COPY_LABELS.iter().any(|name| labels.contains_key(*name));
         let source = match meta.thanos.as_ref().map(|thanos| &*thanos.source) {
             Some("import") if is_ambiguous => "import",

@@ -27,12 +27,12 @@ fn editor(world: &World) -> BlockEditor {
 }
 
 #[test]
-fn ring_copies_merge_to_what_queries_return() {
+fn merging_ring_copies_preserves_query_results() {
     let world = World::new();
     for (hour, node) in [(0, 0), (0, 1), (2, 0), (2, 1), (2, 2)] {
         world.upload_copy(hour, node);
     }
-    // A node that was away took larger values, which the majority overrules.
+    // Add a copy with a conflicting value, which the majority of copies overrules.
     world.upload(0, "receive tenant_id=t replica=2", &["m=a"], [50].into_iter(), |_| 1e9);
     let before = world.query("t");
     assert!(before[r#"{m="a"}"#].contains(&(50 * 60_000, 50.0)));
@@ -44,7 +44,7 @@ fn ring_copies_merge_to_what_queries_return() {
 }
 
 #[test]
-fn downsampling_alone_merges_the_copies_first() {
+fn downsample_scope_merges_copies_before_downsampling() {
     let mut world = World::new();
     world.settings.scope = Scope::Downsample;
     world.upload_copy(0, 0);
@@ -54,7 +54,7 @@ fn downsampling_alone_merges_the_copies_first() {
 }
 
 #[test]
-fn a_late_block_reaches_every_resolution() {
+fn late_block_is_merged_into_every_resolution() {
     let world = World::new();
     world.upload_copy(0, 0);
     world.compact();
@@ -72,7 +72,7 @@ fn a_late_block_reaches_every_resolution() {
 }
 
 #[test]
-fn tenants_and_visible_labels_survive() {
+fn compaction_preserves_tenants_and_visible_external_labels() {
     let world = World::new();
     let streams = [
         "receive tenant_id=other replica=0",
@@ -93,7 +93,7 @@ fn tenants_and_visible_labels_survive() {
 }
 
 #[test]
-fn ha_pairs_merge_on_request() {
+fn ha_replicas_are_merged_when_deduplication_is_configured() {
     let mut world = World::new();
     world.settings.deduplication = Some(Deduplication {
         labels: vec!["replica".to_owned()],
@@ -127,7 +127,7 @@ fn ha_pairs_merge_on_request() {
 #[test]
 fn a_counter_is_not_merged_where_it_would_jump_between_blocks() {
     use model::select::{Chunk, Samples, SelectError, WindowReader, WindowedSamples};
-    /// Stands for the deduplication of queries: the first replica, with the others before and after it.
+    /// Mimics query deduplication: uses the first replica's samples, and the others' at the remaining timestamps.
     struct Filled(Vec<Box<dyn Samples>>);
     impl Samples for Filled {
         fn read(&self, range: TimeRange, out: &mut model::sample::SampleBuffer) -> Result<(), SelectError> {
@@ -267,7 +267,7 @@ fn damaged_blocks_are_quarantined_and_the_rest_continues() {
 }
 
 #[test]
-fn the_inputs_of_a_damaged_result_are_kept_and_restored() {
+fn inputs_of_a_damaged_merge_result_are_restored_instead_of_deleted() {
     let mut world = World::new();
     (world.settings.delete_delay, world.settings.downsample) = (days(2), false);
     world.upload_copy(0, 0);
@@ -288,7 +288,7 @@ fn the_inputs_of_a_damaged_result_are_kept_and_restored() {
 }
 
 #[test]
-fn a_hidden_block_stays_hidden() {
+fn no_query_mark_survives_a_rewrite_and_prevents_downsampling() {
     let world = World::new();
     world.upload_copy(0, 0);
     let mark = NoQueryMark {
@@ -314,7 +314,7 @@ fn a_hidden_block_stays_hidden() {
 }
 
 #[test]
-fn the_default_compactor_stands_down_for_a_day() {
+fn stand_down_skips_work_for_a_day_after_another_compactor_wrote_a_block() {
     let mut world = World::new();
     world.upload_copy(0, 0);
     world.settings.stand_down = true;

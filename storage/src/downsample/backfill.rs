@@ -1,7 +1,8 @@
-//! Records in a downsampled block where windows of unrelated blocks were added up.
+//! Records in a downsampled block's `meta.json` where windows of unrelated blocks, such as backfill, were added
+//! together.
 //!
-//! Its sources do not say which times they cover. Without this record, a small raw block of backfill would seem to hold
-//! all that the windows of its time do.
+//! A block's sources do not say which times they cover. Without this record, a small raw block of backfill would appear
+//! to contain all the data of the windows in its time range.
 
 use crate::{
     block::BlockMeta,
@@ -15,7 +16,7 @@ use ulid::Ulid;
 /// The key in `meta.json`.
 const KEY: &str = "narthex_backfill";
 
-/// The shorter of two blocks whose windows were added.
+/// Describes backfill in a downsampled block: the shorter of two blocks whose windows were added together.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Backfill {
     min_time: Timestamp,
@@ -30,12 +31,13 @@ impl Backfill {
         stored.unwrap_or_default()
     }
 
-    /// The whole hours that both blocks reach into.
+    /// Returns the time in which the two blocks overlapped, extended to whole hours.
     pub(crate) fn span(&self) -> TimeRange {
         TimeRange::new(self.min_time, self.max_time)
     }
 
-    /// Records in `result` what its `inputs` have recorded, and where they overlap.
+    /// Copies the backfill records of `inputs` to `result`, and adds one for each overlap of unrelated downsampled
+    /// inputs.
     pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta) {
         let mut all = BTreeSet::from_iter(inputs.iter().flat_map(|meta| Self::of(meta)));
         let mut inputs = Vec::from_iter(inputs.iter().filter(|meta| meta.resolution() > 0));

@@ -11,7 +11,8 @@ use model::time::{TimeRange, Timestamp};
 /// How far a scrape may be from its schedule.
 const JITTER_MS: i64 = 200;
 
-/// Samples that are further apart leave so few in a window that equal counts say little.
+/// Sample interval above which a series counts as sparse. Its windows then hold so few samples that equal counts may be
+/// chance.
 const SPARSE_MS: f64 = 120_000.0;
 
 /// Even for sparse samples, this many windows with the same count show a fixed interval.
@@ -43,7 +44,8 @@ impl Run<'_> {
         TimeRange::new(self.windows[0].span.min, self.windows[self.windows.len() - 1].span.max)
     }
 
-    /// The times of the first and the last sample, where they are known. Otherwise a chunk has the edge of a window.
+    /// Returns the times of the first and last sample. The last is `None` if the chunk records only the end of its
+    /// window, and the first may be the start of a window.
     fn ends(&self) -> [Option<Timestamp>; 2] {
         let span = self.span();
         let is_last_known = self.resolution == 0 || window_of(span.max, self.resolution).max != span.max;
@@ -105,7 +107,7 @@ impl Run<'_> {
     }
 }
 
-/// Equal but for rounding in sums of about `size`.
+/// Whether `a` and `b` are equal, allowing for rounding errors in sums of magnitude `size`.
 fn is_close(a: f64, b: f64, size: f64) -> bool {
     a == b || (a - b).abs() <= size.abs() * 1e-12
 }
@@ -139,8 +141,8 @@ fn could_contain(whole: &Window, part: &Window) -> bool {
     is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
 }
 
-/// The windows for which only their value suggests that one or two `raw` samples repeat them. A window with a single
-/// sample does not record its time, so a new sample of that value looks the same.
+/// Finds the windows that one or two `raw` samples appear to duplicate, judging only by value. A window with a single
+/// sample does not record its time, so a new sample of the same value is indistinguishable.
 pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange> {
     let (ends, schedule) = (coarse.ends(), coarse.schedule());
     let is_known = |at: Timestamp| ends.contains(&Some(at)) || schedule.as_ref().is_some_and(|of| of.has(at));
@@ -152,7 +154,8 @@ pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange
 }
 
 /// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
-/// `has_backfill` is whether backfill has been added to one of them, so that its ends no longer show all schedules.
+/// `has_backfill` is whether backfill was added to either, in which case its first and last sample do not reveal all
+/// its scrape schedules.
 pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> bool {
     if coarse.ends().into_iter().flatten().any(|at| fine.has_sample_at(at)) && !starts_by_default(coarse, fine) {
         return true;
@@ -167,7 +170,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     let schedule = schedule.or_else(|| Some((fine.schedule()?, coarse)));
     let scheduled = (schedule.as_ref()).map_or(0, |(schedule, _)| coarse.resolution / schedule.interval);
     let capacity = counts.fold(scheduled as f64, f64::max);
-    // Windows that fit into one together complete each other, as where a gap was filled.
+    // Collect the pairs that together exceed a window's capacity. Other pairs may complement each other, as where a gap
+    // was filled.
     let mut crowded = Vec::new();
     for other in &grouped {
         let index = coarse.windows.partition_point(|own| own.span.max < other.span.min);
@@ -200,7 +204,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     if let Some((schedule, other)) = schedule {
         let is_edge = |at: &Timestamp| other.resolution > 0 && window_of(*at, other.resolution).min == *at;
         let times = Vec::from_iter(other.ends().into_iter().flatten());
-        // The edge of a window may stand for an unknown time, so it proves no other schedule.
+        // A time on a window boundary may be a placeholder for an unknown time, so it is no evidence of another
+        // schedule.
         if times.iter().any(|at| schedule.has(*at)) || !times.iter().all(is_edge) {
             return times.iter().any(|at| schedule.has(*at));
         }
@@ -209,8 +214,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     mostly(&is_identical) || (is_steady && mostly(&|a, b| could_contain(a, b) || could_contain(b, a)))
 }
 
-/// Whether `raw` samples, grouped into windows, give those of `coarse`, even if a series that comes and goes fills none.
-/// The first and the last may have been read only in part.
+/// Whether the `raw` samples, grouped into windows, reproduce the windows of `coarse`. This also works for an
+/// intermittent series without full windows. The first and last raw window may be incomplete.
 fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
     let mut is_any_identical = false;
     for (position, own) in raw.iter().enumerate() {
@@ -234,13 +239,14 @@ fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
     is_any_identical
 }
 
-/// Whether nothing shows that the raw samples of `fine` were scraped at other times than those of `coarse`.
+/// Whether the raw samples of `fine` fit the scrape schedule of `coarse`, or that schedule is unknown.
 fn is_on_schedule(coarse: Run<'_>, fine: Run<'_>) -> bool {
     let schedule = coarse.usual_count().and(coarse.schedule());
     schedule.is_none_or(|schedule| fine.windows.iter().any(|sample| schedule.has(sample.span.max)))
 }
 
-/// Whether all that two chunks share is that they start with the same window, at a time that neither may record.
+/// Whether the only time that two runs share is a start on a window boundary, which may be a placeholder for an unknown
+/// time.
 fn starts_by_default(coarse: Run<'_>, fine: Run<'_>) -> bool {
     let [first, last] = coarse.ends();
     let is_edge = first.is_some_and(|at| window_of(at, coarse.resolution).min == at);

@@ -86,17 +86,18 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Which samples to keep where two chunks meet.
+/// Selects which counter samples are kept where two chunks meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Spacing {
-    /// One for each window. `rate` extrapolates by the average distance of samples, so an extra one causes a dip.
+    /// Keeps one sample per window. `rate` extrapolates by the average sample interval, so an extra sample causes a
+    /// dip.
     Even,
-    /// All, as Thanos does.
+    /// Keeps all samples, as Thanos does.
     Stored,
 }
 
-/// The last sample that was written, as a run and an index in it, and what was added to it.
+/// The last sample written: its run, its index in the run, and the offset that was added to it.
 struct Last<'a, T> {
     run: &'a Run<'a>,
     index: usize,
@@ -180,7 +181,7 @@ fn append_floats<'a>(
     let mut offset = last.as_ref().map_or(0.0, |last| float_offset(last, run, first));
     let mut previous = values[first];
     for index in indexes.filter(|index| !values[*index].is_nan()) {
-        // Raw samples show their resets, which `resets` counts.
+        // Keep resets in raw samples visible, so that `resets` counts them.
         if values[index] < previous {
             offset = 0.0;
         }

@@ -35,7 +35,7 @@ struct Window {
     max: f64,
     /// The last raw value.
     last: f64,
-    /// The total lost to counter resets.
+    /// The sum of the counter's values before each reset, which is added to the running total.
     lost: f64,
 }
 
@@ -97,7 +97,8 @@ impl FloatWindows {
         }
     }
 
-    /// Adds raw samples with start timestamps, which show resets that the values may hide. Each stored delta is one.
+    /// Adds raw samples with start timestamps, which reveal resets that the values may hide. Each sample of a delta
+    /// series counts as a reset.
     pub(super) fn add_started_samples(&mut self, samples: &SampleBuffer, out: &mut Vec<Chunk>) {
         let all = samples.timestamps.iter().zip(&samples.values).zip(&samples.starts);
         for ((&at, &value), &start) in all.filter(|((_, value), _)| !value.is_nan()) {
@@ -168,7 +169,8 @@ impl FloatWindows {
         self.open = Some(window);
     }
 
-    /// Sets the raw value that the last total stands for.
+    /// Sets the open window's last raw counter value, and adjusts the reset offset so that the running total is
+    /// unchanged.
     pub(super) fn set_last_raw(&mut self, last_raw: f64) {
         if let Some(window) = &mut self.open {
             window.lost += window.last - last_raw;
@@ -183,7 +185,8 @@ impl FloatWindows {
         }
     }
 
-    /// The window that contains `at`; completes the previous one. A new chunk starts its counter with `first_raw`.
+    /// Returns the window that contains `at`, and writes the previous one if it is complete. A new chunk starts its
+    /// counter with `first_raw`.
     fn window_for(&mut self, at: Timestamp, first_raw: (Timestamp, f64)) -> Window {
         let (last, lost) = match self.open {
             Some(open) if at <= open.end => return open,

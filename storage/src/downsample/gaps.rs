@@ -1,6 +1,7 @@
 //! Records the times in a merged block's range that none of its inputs covered.
 //!
-//! Raw data of such a time may have expired before the merge. The block must not hide the windows that are left of it.
+//! The raw data of such a gap may have expired before the merge. Queries must then still read the downsampled windows
+//! for it.
 
 use crate::{
     block::{BlockMeta, add_interval, outside},
@@ -45,7 +46,7 @@ pub(crate) fn record_gaps(inputs: &[&BlockMeta], result: &mut BlockMeta) {
     }
 }
 
-/// The windows of a block that none of the `spans` reaches into.
+/// Returns the parts of a block's time range, in whole 5m windows, that none of the `spans` overlaps.
 fn uncovered(meta: &BlockMeta, spans: impl Iterator<Item = TimeRange>) -> Vec<TimeRange> {
     let mut covered = Vec::new();
     for span in spans.filter(|span| !span.is_empty()) {

@@ -33,8 +33,8 @@ struct Window {
     count: f64,
     sum: Histogram,
     last: Arc<Histogram>,
-    /// The sample after a reset gets a chunk of its own. Its window alone could hide the reset if the counter recovers,
-    /// and readers infer the resolution from the first timestamps of a chunk.
+    /// Whether the window starts with the sample after a reset, which gets a chunk of its own. In a full window the
+    /// counter could recover and hide the reset, and readers infer the resolution from a chunk's first timestamps.
     follows_reset: bool,
 }
 

@@ -31,9 +31,9 @@ const DETAIL_WEIGHT: f64 = 1e-6;
 #[derive(Default)]
 pub struct Overlapping {
     chunks: Vec<AggregateChunk>,
-    /// By replica.
+    /// The raw samples of each HA replica.
     raw: Vec<Vec<Window>>,
-    /// Pairs of origins that are known to share samples.
+    /// Pairs of source blocks that are known to share samples.
     related: Vec<(usize, usize)>,
     has_backfill: bool,
 }
@@ -41,12 +41,12 @@ pub struct Overlapping {
 /// A window or a raw sample that may become part of the result.
 #[derive(Clone)]
 struct Cell {
-    /// The chunk that gives it its timestamp and its counter value; `None` for a raw sample.
+    /// Index of the chunk that supplies the timestamp and counter value; `None` for a raw sample.
     chunk: Option<usize>,
     window: Window,
     /// Whether `window` differs from what the chunk has.
     is_amended: bool,
-    /// Where the counter begins, if that is in a window that was added to this one.
+    /// The piece that holds the counter's start, if that is in an earlier-starting window that was added to this one.
     lead: Option<Piece>,
 }
 
@@ -61,12 +61,12 @@ impl Overlapping {
         self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
     }
 
-    /// States that two blocks were made from some of the same blocks.
+    /// Records that the blocks `a` and `b` have a source block in common.
     pub(crate) fn relate(&mut self, a: usize, b: usize) {
         self.related.extend([(a, b), (b, a)]);
     }
 
-    /// States that backfill has already been added to some of the windows, so another copy of it may be among the others.
+    /// Records that some windows already include backfill, so that other chunks may be another copy of that backfill.
     pub(crate) fn set_backfill(&mut self, has_backfill: bool) {
         self.has_backfill = has_backfill;
     }
@@ -91,7 +91,8 @@ impl Overlapping {
         )
     }
 
-    /// Decides what stands for each time. Raw samples outside `range` may be missing.
+    /// Resolves the overlaps by choosing the windows or raw samples to use for each time. Raw samples outside `range`
+    /// need not have been set.
     pub fn resolve(mut self, range: TimeRange) -> Result<Resolved, ChunkError> {
         self.chunks.sort_by_key(|chunk| chunk.span.min);
         let (mut pieces, mut amended, mut start) = (Vec::<Piece>::new(), Vec::new(), 0);
@@ -142,7 +143,8 @@ impl Overlapping {
         })
     }
 
-    /// The ascending, disjoint cells for chunks that overlap, which together cover `span`.
+    /// Resolves one group of overlapping chunks, which together cover `span`, into ascending, disjoint windows and raw
+    /// samples.
     fn resolve_group(
         &self,
         group: Range<usize>,
@@ -172,7 +174,8 @@ impl Overlapping {
         Ok(schedule(candidates).0)
     }
 
-    /// The best cells of each family of one replica.
+    /// Groups one replica's chunks and raw samples into families of copies, and chooses the best windows and samples of
+    /// each.
     fn families(
         &self,
         chunks: &[usize],
@@ -182,7 +185,7 @@ impl Overlapping {
     ) -> Result<Vec<Vec<Cell>>, ChunkError> {
         let decoded = chunks.iter().map(|index| self.chunks[*index].windows());
         let mut members = decoded.collect::<Result<Vec<_>, _>>()?;
-        // One stretch of raw samples may be a copy, and another backfill.
+        // Split the raw samples at gaps, because one stretch may be a copy and another backfill.
         let width = chunks
             .iter()
             .map(|index| self.chunks[*index].resolution)
@@ -194,7 +197,8 @@ impl Overlapping {
             windows: &members[member],
             resolution: self.chunks[chunks[member]].resolution,
         };
-        // A sample that was added to the windows of one has the same time in every copy of that backfill.
+        // Whether `other` has a sample at a time that `to` records as added backfill, which makes it a copy of that
+        // backfill.
         let was_added = |to: usize, other: Run<'_>| {
             let mut times = self.chunks[chunks[to]].note.sample_times();
             times.any(|at| self.chunks[chunks[to]].span.contains(at) && other.has_sample_at(at))
@@ -268,7 +272,7 @@ impl Overlapping {
         cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution)
     }
 
-    /// The spans of the chunks in all families but the largest.
+    /// Returns the time spans that count as backfill: those of the chunks in all families but the largest.
     fn backfill(&self, families: &[Vec<Cell>]) -> Vec<TimeRange> {
         let samples = |index: &usize| families[*index].iter().map(|cell| cell.window.count).sum::<f64>();
         let largest = (0..families.len()).max_by(|a, b| samples(a).total_cmp(&samples(b)));
@@ -279,13 +283,14 @@ impl Overlapping {
         spans
     }
 
-    /// Whether `cell` may be a copy of backfill that `window` has received, although neither shows it by a sample time.
+    /// Whether `cell` may duplicate backfill that was already added to `window`, judging by time range and average
+    /// value.
     fn may_repeat_backfill(&self, window: &Cell, cell: &Cell) -> bool {
         let mut added = window.chunk.iter().flat_map(|chunk| &self.chunks[*chunk].note.added);
         added.any(|span| span.overlaps(cell.window.span)) && uncertain::look_alike(&window.window, &cell.window)
     }
 
-    /// Adds each cell to the window in which it ends, if there is one that is at least as wide.
+    /// Combines the families by adding each cell to the window in which it ends, if that window is at least as wide.
     fn add_up(&self, mut families: Vec<Vec<Cell>>, uncertain: &mut Vec<TimeRange>) -> Vec<Cell> {
         if families.len() == 1 {
             return families.remove(0);
@@ -367,7 +372,7 @@ fn is_cut_off(window: &Window, raw: &[Window], range: TimeRange) -> bool {
         && within(raw, inside).len() as f64 + 1.0 >= expected * OTHER_REPLICA_WEIGHT
 }
 
-/// Widens the extremes of the `chosen` windows to those of a copy that was passed over.
+/// Extends the minimum and maximum of the `chosen` windows to include those of a copy that was not chosen.
 fn keep_extremes(chosen: &mut [Cell], copy: &Window) {
     let first = chosen.partition_point(|cell| cell.window.span.max < copy.span.min);
     let count = chosen[first..].partition_point(|cell| cell.window.span.min <= copy.span.max);
@@ -384,7 +389,8 @@ fn keep_extremes(chosen: &mut [Cell], copy: &Window) {
     }
 }
 
-/// The heaviest set of disjoint cells, ascending, and the others. Each comes with the weight of one of its samples.
+/// Selects the disjoint cells with the highest total weight. Each candidate comes with its weight per sample. Returns
+/// the selected cells, ascending, and the rest.
 fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
     candidates.sort_by_key(|(cell, _)| cell.window.span.max);
     // `best[n]` is the best weight among the first `n` candidates. `before[n]` is `Some` if that takes the last of
@@ -412,14 +418,14 @@ fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
     (chosen, others)
 }
 
-/// The windows of a series without overlaps. Its raw samples stand for all other times.
+/// The windows of a series after overlaps were resolved. Raw samples are used for all other times.
 pub struct Resolved {
     pub(super) chunks: Vec<AggregateChunk>,
     /// Ascending and disjoint; each has a chunk.
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
-    /// The findings about the windows, together with the notes of their chunks.
+    /// The backfill and uncertain windows found while resolving, combined with those recorded in the chunks.
     pub(super) note: Note,
 }
 
@@ -429,7 +435,7 @@ impl Resolved {
         &self.note.uncertain
     }
 
-    /// The time spans that windows stand for, ascending, each with its resolution.
+    /// Returns the time spans that are read from windows, ascending, each with its resolution.
     pub fn spans(&self) -> impl Iterator<Item = (TimeRange, i64)> {
         let describe = |piece: &Piece| Some((piece.span, self.chunks[piece.chunk?].resolution));
         self.pieces.iter().filter_map(describe)

@@ -15,7 +15,7 @@ use model::{
 };
 use std::{ops::Range, sync::Arc};
 
-/// The value that stands for a window.
+/// The value that a query reads from each downsampled window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Projection {
@@ -59,12 +59,12 @@ pub(super) struct Piece {
 /// A decoded window, or a raw sample as a window of its own.
 #[derive(Debug, Clone)]
 pub(super) struct Window {
-    /// Where its samples can lie. It ends at the window's timestamp.
+    /// The time range in which the window's samples can lie. It ends at the window's timestamp.
     pub(super) span: TimeRange,
     pub(super) count: f64,
     /// For histograms, the number of their observations.
     pub(super) sum: f64,
-    /// NaN for histograms, and if a store was not asked for it.
+    /// NaN for histograms, and if the aggregate was not requested from the store.
     pub(super) min: f64,
     pub(super) max: f64,
     /// The sum of histograms.
@@ -91,7 +91,7 @@ impl Window {
         }
     }
 
-    /// The samples that downsampling counts, ascending.
+    /// Converts raw samples to single-sample windows, ascending. Skips NaNs and stale markers, as downsampling does.
     pub(super) fn of_samples(samples: &SampleBuffer) -> Vec<Self> {
         let floats = samples.timestamps.iter().zip(&samples.values);
         let floats = floats.filter(|(_, value)| !value.is_nan());
@@ -102,7 +102,7 @@ impl Window {
         all
     }
 
-    /// Adds all but the histograms.
+    /// Merges the span, count, sum, minimum and maximum of `other` into this window, but not its histogram.
     pub(super) fn add_numbers(&mut self, other: &Self) {
         self.span = TimeRange::new(self.span.min.min(other.span.min), self.span.max.max(other.span.max));
         (self.count, self.sum) = (self.count + other.count, self.sum + other.sum);

@@ -47,7 +47,7 @@ fn histogram(schema: i32, count: f64) -> Histogram {
     }
 }
 
-/// Both levels, as the compactor derives them.
+/// Downsamples to 5m and then to 1h, as the compactor does.
 fn levels(raw: &[Chunk]) -> [(i64, Vec<Chunk>); 2] {
     let five_minutes = downsample(raw, RESOLUTION_5M).unwrap();
     let one_hour = downsample(&five_minutes, RESOLUTION_1H).unwrap();
@@ -278,7 +278,7 @@ fn backfill_is_added_and_repeated_samples_count_once() {
 }
 
 #[test]
-fn a_window_that_is_partly_repeated_is_uncertain() {
+fn partly_duplicated_window_is_reported_as_uncertain() {
     let stored = || (0..62).chain(98..240);
     for (late, expected) in [
         (62..98, &[][..]),
@@ -446,7 +446,7 @@ fn backfilled_histograms_are_added() {
 }
 
 #[test]
-fn removed_windows_take_their_resets_with_them() {
+fn removing_windows_also_removes_their_counter_resets() {
     let value = |minute: i64| match minute {
         302 => 1e9,
         ..122 => 500.0 + minute as f64,
@@ -492,7 +492,7 @@ proptest! {
 #[test]
 fn the_counter_includes_resets_that_only_start_timestamps_show() {
     type StartOf = fn(i64) -> i64;
-    // With the increase after the first of 400 samples of 5.
+    // Each case has the expected increase over 400 samples of the value 5.
     let cases: [(StartOf, f64); 5] = [
         (|at| at - 15_000, 1995.0),
         (|at| at - 1, 1995.0),

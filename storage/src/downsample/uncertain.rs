@@ -22,8 +22,8 @@ fn total(windows: &[Window]) -> Option<Window> {
     Some(total)
 }
 
-/// The windows in which a copy that was passed over may have samples that the `chosen` ones lack: it differs from them,
-/// and they leave room for more. `chosen` is ascending and not empty.
+/// Finds the windows in which a discarded copy may have samples that the `chosen` windows lack: it has other extremes,
+/// or it differs and they are not full. `chosen` is ascending and not empty.
 pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64) -> Vec<TimeRange> {
     let run = |windows| Run { windows, resolution };
     let grouped = run(chosen).at_resolution(resolution);
@@ -57,9 +57,9 @@ pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
     (own - other).abs() <= own.abs() * 1e-12
 }
 
-/// Which of the `sums` at the times `shared` may count a sample twice. Parts that fill a window complete each other, and
-/// more samples than that have a schedule of their own, unless they are a constant window again. `fullest` is the
-/// largest count among the parts.
+/// Finds the `sums` at the times `shared` that may count a sample twice. A sum that is at least full is trusted,
+/// because its parts complement each other or have different scrape schedules, unless it is exactly a constant window
+/// doubled. `fullest` is the largest count among the parts.
 pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
     let usual = sums.steady_count();
     let is_uncertain = |sum: &&Window| {

@@ -1,7 +1,7 @@
-//! Reads that run ahead of their consumer.
+//! Runs bucket reads before their consumer needs the result.
 //!
-//! They run on tasks of their own. A future that waits for its consumer to poll it would keep its share of the limits
-//! on requests meanwhile, and so block other queries.
+//! Each runs on its own task. A future that waited for its consumer to poll it would hold its request permits
+//! meanwhile, and block other queries.
 
 use futures::{
     channel::oneshot,
@@ -29,7 +29,7 @@ impl<T: Send + 'static> Ahead<T> {
         }
     }
 
-    /// Starts it in the background, with the current lease.
+    /// Starts the read on a background task, which inherits the current query's quota.
     pub(super) fn started(mut self, spawn: &dyn Spawn) -> Self {
         let ((mut sender, receiver), work) = (oneshot::channel(), Arc::downgrade(&self.work));
         let task = async move {

@@ -1,4 +1,5 @@
-//! The blocks of [`Tenant::all`]: those of every tenant, with the tenant label where it is stored.
+//! Selects and labels the blocks for reads of [`Tenant::all`], which see every tenant's blocks and any stored tenant
+//! label.
 
 use super::remote::RemoteBlock;
 use crate::block::BlockMeta;
@@ -17,13 +18,13 @@ pub(super) enum StoredView {
         labels: OwnLabels,
         /// A random ID that distinguishes this view from those of other processes.
         id: u64,
-        /// Whether reads of one tenant get no other blocks either.
+        /// Whether single-tenant reads are also limited to this process's blocks.
         is_exclusive: bool,
     },
 }
 
 impl StoredView {
-    /// Whether no read gets this block of `tenant`.
+    /// Whether this block of `tenant` is hidden from all reads.
     pub(super) fn excludes(&self, tenant: &Tenant, meta: &BlockMeta) -> bool {
         matches!(self, Self::Own { labels, is_exclusive: true, .. } if labels(tenant, &stored(meta)).is_none())
     }
@@ -34,7 +35,8 @@ fn stored(meta: &BlockMeta) -> Labels {
     pairs.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
 }
 
-/// `blocks` as a read of all tenants sees them, by time. Without a `view`, copy labels stay hidden.
+/// Returns `blocks` with the labels that a read of all tenants sees, sorted by time. Without a `view`, the labels that
+/// distinguish ring copies stay hidden.
 pub(super) fn shown<'a>(
     blocks: impl Iterator<Item = &'a Arc<RemoteBlock>>,
     view: Option<&StoredView>,

@@ -31,13 +31,15 @@ use std::{collections::VecDeque, sync::Arc};
 /// Maximum number of series per batch.
 const BATCH_SERIES: usize = 8192;
 
-/// Bytes of a batch with a small pool or a local bucket, unless one series has more: five hundred series over a day.
+/// Batch size with a small memory pool or a local bucket: about five hundred series over a day. A single series may
+/// exceed it.
 const BATCH_BYTES: u64 = 12 << 20;
 
 /// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory.
 const LARGE_BATCH_BYTES: u64 = 6 << 20;
 
-/// With latency, a batch may have this size, and [`STREAM_BYTES_MIN`] more for each block, up to a quarter of the pool.
+/// Batch size for a remote bucket. [`STREAM_BYTES_MIN`] is added for each block, and the total is capped at a quarter
+/// of the pool.
 const DISTANT_BATCH_BYTES: u64 = 24 << 20;
 
 /// Memory per chunk besides its data: its `ChunkWant`, its part of the read plan, and its slot in the series.
@@ -64,7 +66,7 @@ pub(super) struct RemoteSet {
     bytes_left: u64,
     /// The memory charge of the last returned batch, released when the next one is requested.
     held: Option<(Held, Hold)>,
-    /// Decided by the first batch.
+    /// Whether the query's chunks are cached, which is decided from the first batch.
     caching: Option<Caching>,
     is_done: bool,
 }
@@ -74,7 +76,7 @@ struct Requested {
     read: Ahead<IdentifiedBatch>,
     series: usize,
     bytes: u64,
-    /// For its chunks and its labels.
+    /// The memory reservations for the batch's chunks and labels.
     held: (Held, Hold),
 }
 
@@ -93,7 +95,7 @@ struct Batch {
     series: Vec<BatchSeries>,
     /// The chunks to read from each block.
     wants: Vec<Vec<ChunkWant>>,
-    /// Series, each counted once for every block that has it.
+    /// The number of series, each counted once for every block that has it.
     parts: u64,
     bytes: u64,
 }
@@ -188,7 +190,7 @@ impl RemoteSet {
             let batch;
             (batch, is_behind) = self.gather()?;
             if is_behind && self.is_underfilled(&batch) {
-                // The batch is filled first, because each costs a request per block.
+                // Fill the batch before reading it, because each batch costs a request per block.
                 self.gathered = Some(batch);
             } else if batch.series.is_empty() && is_behind {
                 continue;
@@ -274,7 +276,7 @@ impl RemoteSet {
         Ok(true)
     }
 
-    /// Whether the query fits into the cache, if its other series are like those of `batch`.
+    /// Decides whether to cache the query's chunks, by estimating from `batch` whether they all fit.
     fn caching_for(&self, batch: &Batch) -> Caching {
         let chunks: u64 = batch.wants.iter().map(|wants| wants.len() as u64).sum();
         let parts = batch.parts + self.cursors.series_max() as u64;

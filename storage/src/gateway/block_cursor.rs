@@ -48,7 +48,7 @@ pub(super) struct Part {
 /// The numbers of series and chunks found.
 pub(super) type Found = (usize, usize);
 
-/// How all blocks of a query read their entries.
+/// Settings for reading index entries, shared by all blocks of a query.
 #[derive(Clone, Copy)]
 pub(super) struct Windows {
     /// The size of a window.
@@ -57,7 +57,7 @@ pub(super) struct Windows {
     pub(super) reads_ahead: bool,
     /// Series that are decoded at once.
     pub(super) step: usize,
-    /// The series that may match in all blocks.
+    /// The number of candidate series in all blocks.
     pub(super) candidates: usize,
     pub(super) caching: Caching,
 }
@@ -88,7 +88,7 @@ pub(super) struct BlockCursor {
     sorts_all: bool,
     /// Decoded series, in output order.
     pub(super) ready: VecDeque<Part>,
-    /// Covers `ids`, and the series if all are sorted.
+    /// The memory reservation for `ids`, and for the buffered series if all must be sorted.
     hold: Hold,
 }
 
@@ -129,9 +129,9 @@ impl BlockCursor {
         self.ids.len()
     }
 
-    /// About how many bytes their entries take in memory.
+    /// Estimates the memory that the candidates' index entries take.
     pub(super) fn entry_bytes(&self) -> u64 {
-        // The entry behind a series tells where its last chunk ends.
+        // Count two entries per series: the following entry is also read, to find where the last chunk ends.
         let entries = self.ids.len().saturating_mul(2).min(self.index.series_count());
         entries as u64 * (self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES)
     }
@@ -191,7 +191,7 @@ impl BlockCursor {
                 true => request.range,
                 false => self.block.reach(request.range),
             };
-            // Whether a deletion leaves a series any samples shows in its chunks.
+            // Chunk references are needed to determine whether a deletion leaves a series any samples.
             let without_chunks = request.labels_only && self.block.deletions.is_empty();
             self.window = Some((Scan::over(matching, self.range, without_chunks), entries));
             let (series, chunks) = self.decode(windows.step)?;

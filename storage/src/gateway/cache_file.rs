@@ -43,7 +43,7 @@ impl<'a> CacheFile<'a> {
 
 impl Drop for CacheFile<'_> {
     fn drop(&mut self) {
-        // It exists only if the copy was abandoned.
+        // The temporary file still exists only if `finish` did not succeed.
         let _ = self.shared.env.fs.remove_file(&self.temporary);
     }
 }

@@ -72,7 +72,7 @@ impl TenantBlocks {
         catalog
     }
 
-    /// Identifies this process if it shows only its own blocks, which no other gateway can stand in for.
+    /// Returns this process's ID if it serves only its own blocks, in which case no other gateway can replace it.
     fn own_part(&self) -> Option<u64> {
         match &**self.shared.stored_view.get()? {
             StoredView::Own { id, is_exclusive, .. } if *is_exclusive || self.tenant.is_all() => Some(*id),
@@ -80,7 +80,8 @@ impl TenantBlocks {
         }
     }
 
-    /// Two sites may use the same address and name for different buckets, but never hold the same block.
+    /// Returns an ID that is equal for gateways that serve the same blocks. It includes the oldest block's ULID,
+    /// because two sites may use the same address and name for different buckets.
     pub(super) fn view(&self) -> Option<BucketView> {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());

@@ -12,8 +12,8 @@ use std::{
 };
 use ulid::Ulid;
 
-/// The blocks of one tenant whose samples are all in other blocks of the same resolution: the inputs of a compaction
-/// or rewrite, which stay in the bucket for a while, and a result that was given up for its inputs.
+/// Finds one tenant's blocks whose samples are all in other blocks of the same resolution. These are inputs of a
+/// compaction or rewrite, which stay in the bucket for a while, and discarded results whose inputs were restored.
 pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
     let mut derived: HashMap<(i64, Ulid), Vec<&RemoteBlock>> = HashMap::new();
     for block in blocks
@@ -52,7 +52,7 @@ pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
     blocks.iter().filter(is_replaced).map(|old| old.ulid()).collect()
 }
 
-/// Whether a source stands for a change to a block and not for an upload; see `compact/revision.rs`.
+/// Whether a source ID records a change to a block rather than an uploaded block; see `compact/revision.rs`.
 fn is_revision(source: &Ulid) -> bool {
     source.random() >> 40 == 0xff_4e58_5256
 }

@@ -1,7 +1,8 @@
 //! Decides whether a read needs the bucket, given what the process holds on its own disk.
 //!
-//! Each ring member decides this for the samples that it was sent. If all that respond cover a time range, the write
-//! quorum makes their union complete, as it does for samples that were never uploaded.
+//! A ring member covers a time range if it still has all samples of that range that it was sent. If all members that
+//! respond cover the range, the write quorum makes their union complete, as it does for samples that were never
+//! uploaded.
 
 use super::{
     Gateway, Shared,
@@ -32,7 +33,7 @@ const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LocalData {
-    /// It still holds every sample from this time on that it was sent.
+    /// The receiver still holds every sample that it was sent from this time on.
     pub since: Timestamp,
     /// The visible external labels of its blocks.
     pub labels: Labels,
@@ -44,7 +45,7 @@ pub struct LocalData {
     pub peers: Vec<String>,
 }
 
-/// See [`State::writers`].
+/// Maps the receivers' blocks of the last three days to the ring member that uploaded them; see [`State::writers`].
 pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, now: Timestamp) -> HashMap<Ulid, String> {
     let writer = |meta: &BlockMeta| {
         let thanos = meta.thanos.as_ref().filter(|thanos| thanos.source == "receive")?;
@@ -54,7 +55,7 @@ pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, no
     recent.filter_map(writer).collect()
 }
 
-/// Returns `None` while the receiver cannot be read.
+/// A callback that reports the local receiver's data, or `None` while the receiver cannot be read.
 pub(super) type LocalCheck = Box<dyn Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync>;
 
 /// The times on which coverage depends.
@@ -63,7 +64,7 @@ struct Times {
     now: Timestamp,
     /// When a process first ran on this disk.
     first_start: Timestamp,
-    /// When one last listed the bucket.
+    /// When a process on this disk last listed the bucket.
     listed: Option<Timestamp>,
     /// See [`LocalData::since`].
     local: Timestamp,
@@ -72,10 +73,11 @@ struct Times {
 }
 
 impl Times {
-    /// The time from which blocks that are missing from the listing do not matter.
+    /// Returns the earliest sample time from which local data makes up for blocks that are missing from the listing.
     fn covered_since(self) -> Timestamp {
         let known = match self.listed {
-            // The listing shows what was there before this disk, so that a young node covers a lookback window.
+            // The listing includes the blocks from before this disk was in use, so even a new node covers the last
+            // hour.
             Some(listed) => (self.first_start.saturating_sub(HOUR_MS)).max(listed.saturating_sub(BEFORE_LISTING_MS)),
             // An earlier disk may have uploaded samples up to the moment at which this one replaced it.
             None => self.first_start,
@@ -102,7 +104,7 @@ pub(super) struct Read<'a> {
 pub(super) struct Narrowed {
     /// Why the remaining blocks may be incomplete.
     pub(super) warnings: Vec<String>,
-    /// If local data covers the range: those of the remaining blocks that the ring's members have cut.
+    /// If local data covers the range, the remaining blocks that ring members wrote.
     pub(super) ring_blocks: Option<Vec<Ulid>>,
 }
 
@@ -113,8 +115,8 @@ impl Gateway {
         self.shared.local.get_or_init(|| Box::new(check));
     }
 
-    /// This gateway for a querier that cannot tell when receivers make up for it, such as Thanos's. Reads of the last
-    /// hour do not warn of an overdue listing, since receivers hold those samples and warn when they do not.
+    /// Returns a handle for queriers that cannot tell when receivers make up for an outdated listing, such as Thanos's.
+    /// Reads of the last hour then do not warn of one, since receivers hold those samples and warn if they do not.
     pub fn beside_receivers(&self) -> Self {
         Self {
             shared: self.shared.clone(),
@@ -192,7 +194,8 @@ impl Shared {
             local: local.since,
             has_other_writer: !is_current && matching(last_day).any(|block| !is_own(&block.visible)),
         };
-        // Recalled blocks are not served, because their deletion requests are unknown.
+        // Blocks known only from an earlier process's listing are not served, because their deletion requests are
+        // unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
         if range.min < local.since || range.min < times().covered_since() || lacks_recalled() {
             return uncovered();
@@ -226,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coverage_begins_where_the_disk_and_the_listing_leave_no_doubt() {
+    fn covered_since_depends_on_first_start_listing_local_data_and_other_writers() {
         // In hours: the first start, the last listing, the oldest local sample, another writer, and the result.
         let cases = [
             ("young node", 100, Some(100), -1000, false, 99),

@@ -31,7 +31,8 @@ use ulid::Ulid;
 /// Requests that one tenant may have in the bucket. Every reader keeps all of them in memory.
 const TENANT_REQUESTS_MAX: usize = 10_000;
 
-/// A tenant at that limit loses the requests that cover no block and have been final for this long.
+/// When a tenant reaches the request limit, requests that apply to no block and have been final for this long are
+/// removed.
 const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 
 /// Limits on the series and the distinct intervals in which a cancellation deletes replaced samples.
@@ -46,8 +47,8 @@ impl Gateway {
         Arc::new(BucketDeletion { inner, shared })
     }
 
-    /// Extends `request` to the blocks that may hold matching samples, and stores it even if there is none. Every
-    /// ingester must have been asked first. Returns warnings.
+    /// Extends `request` to the blocks that may hold matching samples, and stores it even if there is none. The
+    /// deletion must already have been sent to every ingester. Returns warnings.
     pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
         let shared = &self.shared;
         let mut warnings = shared.sync_for_deletion().await?;
@@ -68,8 +69,8 @@ impl Gateway {
         Ok(warnings)
     }
 
-    /// Extends a deletion that this node has missed to what the bucket's requests do not cover: the `local` blocks that
-    /// the node has uploaded since, or all earlier blocks if this bucket never got the request.
+    /// Applies a deletion that this node missed to blocks that no stored request covers yet: the `local` blocks that
+    /// the node has uploaded since, or all earlier blocks if this bucket never received the request.
     pub async fn extend_deletion(&self, missed: &DeletionRequest, local: &BTreeSet<Ulid>) -> Result<(), String> {
         let shared = &self.shared;
         shared.sync_for_deletion().await?;
@@ -250,8 +251,9 @@ impl Gateway {
     }
 }
 
-/// A further part of the deletion that consists of `parts`, for those of `copies` that it would have covered if they had
-/// been in the bucket; `None` if there is none. `known` are all blocks of the bucket, and `random` completes the id.
+/// Builds a request that extends the deletion `parts` to those `copies` that it would have covered had they been in the
+/// bucket. Returns `None` if there are none. `known` are all blocks of the bucket, and `random` is the random part of
+/// the new ID.
 pub fn part_for_copies(
     parts: &[&DeletionRequest],
     copies: &[&BlockMeta],
@@ -313,8 +315,8 @@ impl Shared {
         parts.map_err(|error| error.to_string())
     }
 
-    /// Call when a listing has no block. Forgets those that a purge has removed: it leaves no mark to be seen, and the
-    /// bucket would be taken for an unmounted one.
+    /// Removes purged blocks from the ledger; called when a listing is empty. A purge leaves no deletion mark, so the
+    /// empty bucket would otherwise be mistaken for an unmounted one.
     pub(super) async fn forget_purged(&self, ledger: &mut Ledger) {
         if !ledger.known.is_empty()
             && let Ok(mut purges) = list_deletions(&*self.bucket).await

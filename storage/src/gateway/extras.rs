@@ -114,7 +114,8 @@ impl<'a> File<'a> {
         decode: fn(&Page, &[u8]) -> Result<T, String>,
     ) -> BoxFuture<'a, (Self, Outcome<T>)> {
         Box::pin(async move {
-            // Cached pages would otherwise keep the thread, and a timeout could not end the query.
+            // Yield, because with cached pages the query would never release the thread and a timeout could not cancel
+            // it.
             tokio::task::yield_now().await;
             (self, self.read(page.bytes.clone(), |bytes| decode(&page, bytes)).await)
         })

@@ -14,7 +14,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// The kind of a failure of this machine, not of the block.
+    /// The failure kind for a problem with this machine rather than with the block.
     pub(super) const LOCAL: &'static str = "local";
 
     /// All values of [`Self::kind`].

@@ -9,7 +9,7 @@ use std::ops::Range;
 /// a few gigabytes in that time.
 pub(super) const REQUEST_BYTES: u64 = 600_000;
 
-/// One response flows at about 90 MB/s, so a large read is split into this many.
+/// Number of parallel requests that a large read is split into, since one response transfers only about 90 MB/s.
 pub(super) const STREAMS: usize = 8;
 
 /// A range is not split for speed below this size.
@@ -40,7 +40,7 @@ pub(super) struct Fetch {
     pub(super) range: Range<u64>,
     /// The wanted parts in the range, sorted by offset.
     pub(super) wants: Vec<Want>,
-    /// The bytes that they cover: ascending, with gaps between them.
+    /// The byte ranges of the wanted parts, merged where they touch, ascending.
     pub(super) runs: Vec<Range<u64>>,
 }
 
@@ -89,7 +89,8 @@ pub(super) struct PlanBounds {
     pub(super) streams: usize,
 }
 
-/// The share of [`STREAMS`] for a step that reads `series` of a query's `total`. The steps overlap.
+/// Returns how many of the [`STREAMS`] a step may use that reads `series` of a query's `total`. Steps run concurrently,
+/// so they share them.
 pub(super) fn streams_for(series: usize, total: usize) -> usize {
     (STREAMS * series / total.max(1)).clamp(1, STREAMS)
 }

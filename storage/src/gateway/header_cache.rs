@@ -1,4 +1,4 @@
-//! Which index headers are on disk and which are open. Both sets are bounded, and lose their least recently used first.
+//! Tracks which index headers are on disk and which are open. Both sets are bounded, with LRU eviction.
 
 use super::metrics::GatewayMetrics;
 use crate::index::Index;
@@ -32,7 +32,7 @@ pub(super) const MAPPED_BYTES_MIN: u64 = 16 << 10;
 pub(super) enum Location {
     /// In a file that counts against the bound.
     Disk,
-    /// In a file that is unlinked once it is open, because running queries use all that the bound allows.
+    /// In a file that is unlinked once it is open, because headers in use by queries already fill the disk limit.
     Temporary,
     /// In memory, because the disk is full or fails.
     Memory,
@@ -59,10 +59,10 @@ struct State {
 
 #[derive(Default)]
 struct Entry {
-    /// The size of its file, which may still be written; 0 without one.
+    /// Size of the header's file, which may still be being written; 0 if there is none.
     disk_bytes: u64,
     used: u64,
-    /// Keeps it open between queries, for this charge.
+    /// A reference that keeps the header open between queries, and the bytes charged for it.
     open: Option<(Arc<Index>, usize)>,
     index: Weak<Index>,
     /// Locked while it is loaded, so that concurrent queries share one download.
@@ -70,7 +70,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Removing the file of a header that is in use would free no space.
+    /// Whether a query uses or is loading the header. Removing its file would then free no space.
     fn is_in_use(&self) -> bool {
         self.index.strong_count() > usize::from(self.open.is_some()) || Arc::strong_count(&self.loading) > 1
     }
@@ -170,7 +170,8 @@ impl HeaderCache {
         }
     }
 
-    /// Removes unused files of `least` bytes, and of `wanted` bytes if there are that many. Returns their size.
+    /// Removes unused header files to free `least` bytes, or `wanted` bytes if that much can be freed. Returns the
+    /// bytes freed.
     fn free(&self, state: &mut State, wanted: u64, least: u64) -> u64 {
         if wanted.max(least) == 0 {
             return 0;
@@ -223,7 +224,7 @@ impl HeaderCache {
         self.remove(&mut self.state.lock(), ulid);
     }
 
-    /// Removes the headers of all other blocks. A failure only costs space, until the next call.
+    /// Removes the headers of the blocks that `is_kept` rejects. A failed removal is retried by the next call.
     pub(super) fn retain(&self, is_kept: impl Fn(&Ulid) -> bool) {
         let files = self.fs.list(&self.dir).unwrap_or_default();
         let on_disk = files.iter().filter_map(|entry| Ulid::from_string(&entry.name).ok());

@@ -35,7 +35,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 const PRELOAD_MS: i64 = 48 * 3_600_000;
 const PRELOAD_BLOCKS_MAX: usize = 64;
 
-/// The end of an index, and what it says about the rest.
+/// The last bytes of an index, and the plan derived from them for reading the rest of the header.
 struct Tail {
     object: ObjectPath,
     bytes: Bytes,
@@ -196,7 +196,8 @@ impl Shared {
         Ok(Mapped::new(Resident { bytes, _charge: charge }))
     }
 
-    /// Passes the header to `append`. Its pieces are requested together, as far as there is memory to spare.
+    /// Downloads the header and passes it to `append` piece by piece. Pieces are fetched concurrently as far as free
+    /// memory allows.
     async fn download(&self, tail: &Tail, mut append: impl FnMut(&[u8]) -> io::Result<()>) -> Result<(), Failure> {
         let split = |range: Range<u64>| {
             let (inside, outside) = (range.start.max(tail.start)..range.end, range.end.min(tail.start));

@@ -1,4 +1,5 @@
-//! Remembers across restarts since when this disk is in use and when the bucket was last listed.
+//! Persists when this disk was first used and when the bucket was last listed. `coverage` uses both to decide whether
+//! local data can answer a query.
 
 use super::{Shared, cache_file::CacheFile, state::State};
 use crate::block::BlockMeta;
@@ -8,20 +9,21 @@ use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The file in the cache directory. Losing it only shortens the times that count as covered.
+/// Name of the history file in the cache directory. If it is lost, local data is only trusted for a shorter time range.
 const FILE: &str = "listed.json";
 
 /// The file is rewritten this often while the blocks stay the same.
 const REFRESH_MS: i64 = 600_000;
 
-/// Enough that some remain when the bucket has grown tenfold.
+/// Number of source-block hashes that identify a bucket (the smallest ones are used). It is large enough that some stay
+/// in the set when the bucket grows tenfold.
 const ANCHORS: usize = 32;
 
 #[derive(Clone)]
 pub(super) struct History {
-    /// When a process first ran on this disk, or else this one.
+    /// When a process first ran on this disk; the start of this process if that is unknown.
     pub(super) first_start: Timestamp,
-    /// When the bucket was last listed with all descriptions, by this process or an earlier one.
+    /// When the bucket was last listed and every `meta.json` read, by this process or an earlier one.
     pub(super) listed: Option<Timestamp>,
     /// The state that an earlier process listed, kept until this one has its own.
     pub(super) recalled: Option<Arc<State>>,
@@ -32,7 +34,8 @@ pub(super) struct History {
 struct Saved {
     first_start: Timestamp,
     listed: Timestamp,
-    /// A hash of the blocks that were listed. After a power loss the cached descriptions may be of another listing.
+    /// A hash of the listed block IDs. It detects cached block metadata that is from another listing, as after a power
+    /// loss.
     blocks: u64,
 }
 
@@ -47,7 +50,8 @@ impl History {
     }
 }
 
-/// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
+/// Returns the smallest hashes of the blocks' sources; see
+/// [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
 pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u64> {
     let mut smallest = BTreeSet::new();
     for meta in blocks {
@@ -73,7 +77,8 @@ fn hash(blocks: &[Ulid]) -> u64 {
 }
 
 impl Shared {
-    /// Reads the file. `state` is made of the cached descriptions of `blocks`.
+    /// Loads the saved history, if it matches the cached `blocks`. `state` builds the gateway state from their cached
+    /// metadata.
     pub(super) fn recall_history(&self, blocks: &[Ulid], state: impl FnOnce() -> State) {
         let bytes = self.env.fs.read(&self.settings.cache_dir.join(FILE)).ok();
         let saved = bytes.and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());

@@ -43,7 +43,7 @@ impl Memory {
         (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
     }
 
-    /// Charges the current read too, which may be refused.
+    /// Reserves `bytes` in the pool and charges them to the current query, which may be refused.
     pub(super) fn hold(&self, bytes: u64) -> Result<Held, Refusal> {
         let of_read = Hold::of(bytes as usize)?;
         self.shown.inc_by(bytes as i64);

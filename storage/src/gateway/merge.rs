@@ -17,7 +17,7 @@ use model::{
 };
 use std::sync::Arc;
 
-/// Bytes of entries in the windows of a query, unless the pool has room for more and the bucket has latency.
+/// Memory limit for a query's prefetched index entries. It is raised for a remote bucket if the pool has room.
 const WINDOWS_BYTES: u64 = 4 << 20;
 
 /// Maximum number of blocks whose entries one query reads concurrently.

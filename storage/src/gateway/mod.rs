@@ -104,7 +104,7 @@ struct Shared {
     name: OnceLock<u64>,
     /// Reports the data held by the receiver in this process, if there is one.
     local: OnceLock<LocalCheck>,
-    /// Set if it replaces a Thanos component.
+    /// How blocks are labelled and selected if this gateway replaces a Thanos component.
     stored_view: OnceLock<Arc<StoredView>>,
     exemplar_retention: OnceLock<Box<extras::TenantPeriod>>,
     history: Mutex<History>,
@@ -184,14 +184,15 @@ impl Gateway {
         self
     }
 
-    /// Shows [`Tenant::all`] every block with its stored labels, also those of tenants whose id only Thanos allows.
-    /// Call it before the first sync.
+    /// Makes reads of [`Tenant::all`] see every block with its stored labels, including blocks of tenants whose ID only
+    /// Thanos allows. Call it before the first sync.
     pub fn show_stored_labels(&self) {
         self.shared.stored_view.get_or_init(|| Arc::new(StoredView::Whole));
     }
 
-    /// Shows [`Tenant::all`] only the blocks for whose tenant and stored labels `own` returns the labels to show. If
-    /// `is_exclusive`, the others are not served at all. Call it before the first sync.
+    /// Limits reads of [`Tenant::all`] to the blocks that `own` accepts. It receives a block's tenant and stored
+    /// labels, and returns the labels to serve. If `is_exclusive`, other blocks are not served to any tenant. Call it
+    /// before the first sync.
     pub fn show_own_blocks(
         &self,
         is_exclusive: bool,
@@ -301,7 +302,7 @@ impl SelectTenants for Gateway {
     }
 }
 
-// Released names.
+// Aliases for names in the released API.
 impl Gateway {
     #[doc(hidden)]
     #[inline]

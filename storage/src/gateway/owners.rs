@@ -1,4 +1,4 @@
-//! Tells the compactor how readers label each block, so that compaction does not change it.
+//! Computes the tenant and labels that queries see for each block, so that the compactor can preserve them.
 
 use super::{GatewaySettings, streams::Streams};
 use crate::block::BlockMeta;

@@ -53,7 +53,7 @@ pub(super) struct RemoteBlock {
     pub(super) visible: Labels,
     /// Sizes of its segments.
     pub(super) segments: Vec<u64>,
-    /// The level-1 blocks whose samples it holds, ascending; never empty.
+    /// The level-1 blocks whose samples this block holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
     /// The facts used to choose between this block and those of other resolutions.
     pub(super) lineage: Lineage,
@@ -68,11 +68,11 @@ pub(super) struct RemoteBlock {
 /// Mutable per-block state, updated by queries and syncs.
 #[derive(Default)]
 pub(super) struct BlockStatus {
-    /// The series that `deletions` leave no sample of, ascending.
+    /// IDs of the series whose samples are all removed by `deletions`, ascending.
     deleted_series: tokio::sync::OnceCell<Vec<u32>>,
     /// Set when a query could not get one of its files.
     pub(super) missing: AtomicBool,
-    /// Set once a sync has run because of that.
+    /// Set once `missing` has triggered a sync.
     pub(super) resynced: AtomicBool,
     /// Set once a sync has loaded its header.
     pub(super) prepared: AtomicBool,
@@ -90,7 +90,8 @@ pub(super) struct BlockStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
     On,
-    /// For a query with more of them than the cache holds. It would evict each before its next run could use it.
+    /// Skips the cache, for a query that needs more than it holds. Each item would be evicted before a repeat of the
+    /// query could use it.
     Bypass,
 }
 
@@ -458,7 +459,8 @@ impl RemoteBlock {
                 let ChunkWant { chunk, series, .. } = wants[want.number];
                 let offset = (want.begin - start) as usize;
                 match read_frame(&run, offset) {
-                    // The buffer has no gaps, so the chunks of a response share it.
+                    // Nothing is cached and the buffer holds only wanted bytes, so the chunks can share it without
+                    // copying.
                     Ok(frame) if caching == Caching::Bypass => {
                         needed += frame.len;
                         chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
@@ -480,7 +482,7 @@ impl RemoteBlock {
         }
         shared.metrics.needed_bytes.inc_by(needed as u64);
         if caching == Caching::Bypass && needed < bytes.len() / 8 * 7 {
-            // The lengths were overestimated.
+            // The lengths were overestimated, so copy the chunks to free the oversized buffer.
             for (_, chunk) in &mut chunks {
                 chunk.data = Bytes::copy_from_slice(&chunk.data);
             }

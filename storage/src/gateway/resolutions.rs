@@ -1,6 +1,8 @@
-//! Chooses the resolution for each time span of each stream. A pure function of the blocks' lineage.
+//! Chooses the resolution for each time span of each set of external labels. It is a pure function of the blocks'
+//! sources and time ranges.
 //!
-//! A querier applies it to the blocks of all its sources, and a gateway that is read on its own to its blocks.
+//! A querier applies it to the blocks of all its endpoints. A gateway applies it to its own blocks if no querier has
+//! chosen.
 
 use crate::{
     block::{add_interval, outside},
@@ -100,7 +102,8 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
             }
         };
         let (mut needed, mut held): (Vec<usize>, Vec<usize>) = indexes.iter().partition(is_needed);
-        // A block that is read in place of some windows may share their time with others that went into them.
+        // A finer block that replaces some windows may overlap other sources of those windows, which must then be read
+        // too.
         let mut next = 0;
         while let Some(block) = needed.get(next).map(|index| blocks[*index]) {
             next += 1;
@@ -121,10 +124,11 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
     found
 }
 
-/// The blocks to read for `range`, in the order of `blocks`.
+/// Chooses the blocks to read for `range`, in the order of `blocks`.
 ///
-/// A finer block covers its time span, less its gaps, in each coarser block with which it shares a source. Backfill is
-/// the exception: where a coarser block has added it to other windows, it takes finer blocks of both to cover that time.
+/// A finer block replaces its time span, less its gaps, in each coarser block with which it shares a source. Where a
+/// coarser block has added backfill to other windows, that time is replaced only if finer blocks exist for both the
+/// backfill and the original data.
 pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<Choice> {
     let coarsest = blocks.iter().map(|block| block.resolution).max().unwrap_or(0);
     let choice = |index| Choice {
@@ -149,7 +153,7 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
             for covered in held.flat_map(|held| outside(whole_windows(held, coarse.resolution), &uncovered)) {
                 add_interval(&mut choices[position].skipped, covered);
             }
-            // There the windows stand for the samples of the finer block too.
+            // In those spans the coarse windows already include the finer block's samples, so skip the finer block.
             if block(other).sources.iter().all(|source| has(coarse, source)) {
                 for backfill in uncovered.iter().filter(|backfill| backfill.overlaps(span)) {
                     add_interval(&mut choices[*other].skipped, *backfill);
@@ -283,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn skipped_times_travel_as_matchers_that_exclude_no_block() {
+    fn skip_matchers_round_trip_and_exclude_no_block() {
         let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
         let spans = [TimeRange::new(-9, -2), TimeRange::new(5, 7)];
         request.blocks = vec![

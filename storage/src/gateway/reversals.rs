@@ -1,4 +1,5 @@
-//! Remembers where a change to the served blocks was undone, so that a data version does not return to an earlier one.
+//! Records the time spans in which a change to the served blocks was undone. A data version (the value by which cached
+//! query results are validated) then never returns to an earlier value.
 
 use super::remote::RemoteBlock;
 use crate::chunk::windows::with_neighbours;
@@ -10,7 +11,7 @@ use std::{
 use ulid::Ulid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Beyond this, a tenant's entries become one, which only invalidates more than necessary.
+/// Maximum entries per tenant. Beyond it they are merged into one, which is safe but invalidates more cached results.
 const ENTRIES_MAX: usize = 256;
 
 /// The served blocks of each tenant, and those among them that are replaced.
@@ -33,7 +34,8 @@ impl Reversals {
         }
     }
 
-    /// With the changes of one sync. New blocks, compactions and new deletions only lead forward, and add nothing.
+    /// Adds the reversals in the change from `before` to `now`. New blocks, compactions and new deletions undo nothing,
+    /// so they add no entry.
     pub(super) fn after(mut self, (before, was_replaced): Served<'_>, (now, is_replaced): Served<'_>) -> Self {
         for (tenant, old_blocks) in before {
             let new_blocks = now.get(tenant).map_or(&[][..], Vec::as_slice);

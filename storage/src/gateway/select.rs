@@ -60,9 +60,9 @@ type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 enum Choice {
     /// This gateway.
     Own,
-    /// A querier, from catalogs that already reported all gaps.
+    /// A querier, which chose from catalogs and has already received their warnings.
     Assigned,
-    /// A caller that names blocks for reasons of its own.
+    /// A caller that selects blocks by ID without using catalogs.
     Named,
 }
 
@@ -239,7 +239,7 @@ impl TenantBlocks {
         }
     }
 
-    /// [`Self::resync`] with a timeout, after which no query waits for these blocks again.
+    /// Runs [`Self::resync`] with a timeout, and flags the blocks so that no later query waits for them.
     pub(super) async fn resync_briefly(&self, missing: &[Arc<RemoteBlock>]) {
         select(
             Box::pin(self.resync(missing)),
@@ -293,7 +293,7 @@ impl TenantBlocks {
                 }
                 Err(failure) if failure.kind == Failure::LOCAL => return Err(SelectError::Limit(failure.reason)),
                 Err(failure) => {
-                    // A bucket that does not respond cannot be listed either.
+                    // Do not trigger a sync if the bucket is unresponsive, since listing it would fail too.
                     block
                         .status
                         .missing
@@ -317,7 +317,7 @@ impl TenantBlocks {
     /// identities.
     async fn find(&self, mut request: SelectRequest, key: Option<u64>) -> Result<RemoteSet, SelectError> {
         let resolution = self.resolution_for(&request);
-        // As in Thanos, these match the label of a block and never that of a series.
+        // As in Thanos, tenant matchers among the block matchers apply to a block's external label, never to series.
         let on_tenant = Vec::from_iter(request.blocks.extract_if(.., |matcher| *matcher.name == *TENANT_LABEL));
         let has_tenant = |block: &Arc<RemoteBlock>| {
             (on_tenant.iter()).all(|matcher| matcher.matches(block.visible.get(TENANT_LABEL).unwrap_or("")))

@@ -38,7 +38,8 @@ pub struct GatewaySettings {
     pub tenant_label: String,
     /// The tenant of blocks without the tenant label, such as those uploaded by a sidecar.
     pub default_tenant: Tenant,
-    /// Copy labels: hidden in the blocks of receivers, so that the copies of a series become one.
+    /// External labels that distinguish the ring's copies. They are hidden in the blocks of receivers, so that the
+    /// copies of a series are merged.
     pub replica_labels: Vec<String>,
     /// Only blocks that end at or after this time are served, so that gateways can shard a bucket by time.
     pub min_time: Option<TimeBound>,
@@ -55,13 +56,13 @@ pub struct GatewaySettings {
     pub deletion_marks_delay: Duration,
     /// The cost of a request: a gap of up to this size between two parts is read too, and discarded.
     pub gap_bytes_max: u64,
-    /// Bytes of gaps read along for each byte that is needed, in percent; `u64::MAX` for no bound.
+    /// Maximum gap bytes read, as a percentage of the needed bytes; `u64::MAX` for no limit.
     pub waste_percent: u64,
     /// Maximum size of a range request, unless a single chunk is larger.
     pub fetch_bytes_max: u64,
     /// Maximum number of concurrent range requests over all queries; further ones wait.
     pub fetches_in_flight: usize,
-    /// Memory for the responses of all queries that are on their way; further requests wait.
+    /// Memory limit for in-flight bucket responses of all queries; further requests wait.
     pub in_flight_bytes_max: u64,
     /// Memory shared by all queries for entries and chunks not yet delivered to the client. Queries never wait for it:
     /// as it fills, they read smaller batches.

@@ -1,9 +1,9 @@
-//! Keeps the wanted runs of a response and discards the gaps between them.
+//! Extracts the wanted byte ranges (runs) from a response and discards the gaps between them.
 
 use bytes::Bytes;
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
-/// In a local file a system call costs about as much as this many bytes.
+/// Longest gap that is read through in a local file. A system call costs about as much as reading this many bytes.
 const FILE_GAP_BYTES: u64 = 8 << 10;
 
 /// Short runs of a file are read together up to this size.
@@ -20,9 +20,9 @@ pub(super) fn kept_bytes(runs: &[Range<u64>]) -> u64 {
     runs.iter().map(|run| run.end - run.start).sum()
 }
 
-/// Receives the [`span`] of some runs piece by piece.
+/// Receives the [`span`] of some runs piece by piece, and keeps only the bytes inside the runs.
 pub(super) struct Sieve<'a> {
-    /// Those that are not complete yet.
+    /// The runs that are not complete yet.
     runs: &'a [Range<u64>],
     /// The offset of the next byte.
     position: u64,

@@ -30,7 +30,8 @@ pub struct UnreadableBlock {
     pub transient: bool,
     /// The block's objects at the time of the failure.
     pub(super) listing: BlockListing,
-    /// Whether no request can name its tenant, so that no response lacks its data.
+    /// Whether the block's tenant ID is valid only in Thanos. No request can name such a tenant, so only reads of all
+    /// tenants warn about the block.
     pub(super) foreign: bool,
     /// Its visible labels and its sources, if only its index could not be fetched.
     pub(super) content: Option<(Labels, Vec<Ulid>)>,
@@ -103,11 +104,12 @@ pub(super) struct State {
     pub(super) stored_view: Option<Arc<StoredView>>,
     /// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
     pub(super) anchors: Vec<u64>,
-    /// The copy labels of the blocks that receivers cut in the last days, served or not.
+    /// For each block that a receiver wrote in the last three days, served or not, the label value that identifies that
+    /// receiver.
     pub(super) writers: HashMap<Ulid, String>,
     /// Served blocks that another one has replaced.
     pub(super) replaced: HashSet<Ulid>,
-    /// Where a change was undone since the start.
+    /// The time spans in which a change to the served blocks was undone since startup.
     pub(super) reversals: Reversals,
     /// Deletion requests that cannot be read.
     pub(super) unreadable_deletions: Vec<Ulid>,
@@ -209,7 +211,7 @@ impl State {
         self.is_unlisted.then_some(text)
     }
 
-    /// Which of the known blocks a response lacks, apart from those for which `is_needless` holds.
+    /// Returns warnings about the known blocks that a response lacks, except those for which `is_needless` holds.
     pub(super) fn block_warnings(
         &self,
         tenant: &Tenant,

@@ -1,4 +1,5 @@
-//! Applies the label model of [`model::external`] to blocks: which tenant owns one, and which labels its series show.
+//! Applies the label model of [`model::external`] to blocks: determines each block's tenant and the external labels
+//! that queries see.
 
 use super::{GatewaySettings, failure::Failure};
 use crate::block::{BlockMeta, META_FILE, ThanosMeta};
@@ -9,7 +10,8 @@ use std::collections::{BTreeMap, HashSet};
 pub(super) struct Streams<'a> {
     settings: &'a GatewaySettings,
     ha_labels: &'a [String],
-    /// External labels of streams that a sidecar or ruler uploads. Compaction keeps them but overwrites the source.
+    /// The external label sets of blocks from sidecars and rulers. They identify compacted blocks of the same origin,
+    /// whose `source` has been overwritten.
     scraped: HashSet<&'a BTreeMap<String, String>>,
 }
 
@@ -65,9 +67,10 @@ impl<'a> Streams<'a> {
         self.settings.replica_labels.contains(name)
             && match &*thanos.source {
                 "receive" => true,
-                // An import that was given a name is one Prometheus, and may be half of a pair.
+                // An import with its own replica name comes from one Prometheus, which may be half of an HA pair, so
+                // the label stays visible.
                 "import" => !self.ha_labels.contains(name) || thanos.labels[name] == "import",
-                // Every receiver sets the tenant label.
+                // Other blocks count as a receiver's if they have the tenant label, which every receiver sets.
                 _ => thanos.labels.contains_key(&self.settings.tenant_label) && !self.scraped.contains(&thanos.labels),
             }
     }
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_is_hidden_only_in_streams_of_receivers() {
+    fn replica_label_is_hidden_only_in_blocks_from_receivers_and_unnamed_imports() {
         let cases = [
             ("receive", "replica=1,tenant_id=t,zone=z", "t {zone=\"z\"}"),
             ("receive", "receive_replica=1", "main {}"),

@@ -113,7 +113,8 @@ impl Shared {
         let (started, started_at) = (self.env.clock.monotonic(), self.env.clock.now());
         let listing = async {
             let listed = list_blocks(&*self.bucket).await?;
-            // An empty bucket may be an unmounted one, whose requests still apply to the blocks that are known.
+            // Keep the known deletion requests if the bucket is empty: it may be unmounted, and they still apply to the
+            // known blocks.
             if !listed.is_empty() {
                 self.sync_deletions(&mut ledger).await?;
             }

@@ -47,7 +47,7 @@ impl Spawn for Inline {
         block_on(task);
     }
 
-    /// A read whose task never starts is run by its consumer.
+    /// Drops the task. A read-ahead whose task never starts is run by its consumer.
     fn question(&self, _: &str, _: BoxFuture<'static, ()>) {}
 
     fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {

@@ -1,4 +1,4 @@
-//! Data versions: what the query result cache validates its entries with.
+//! Data versions: hashes of the served blocks, with which the query result cache validates its entries.
 
 use super::{Gateway, remote::RemoteBlock, reversals::reach};
 use model::{tenant::Tenant, time::TimeRange};

@@ -13,7 +13,8 @@ const LITERALS_MAX: usize = 256;
 /// Maximum length of an extracted literal. A longer one is truncated, which still gives a prefix.
 const LITERAL_BYTES_MAX: usize = 1024;
 
-/// A longer expression is not parsed again for each block: its tree is hundreds of times as large.
+/// Maximum length of an expression from which a prefix is extracted. It is parsed again for each block, and its syntax
+/// tree is hundreds of times as large.
 const EXPRESSION_BYTES_MAX: usize = 4096;
 
 /// The values that a matcher's value or expression can match, ignoring negation.

@@ -1,4 +1,5 @@
-//! Describes the labels of consecutive series, which in a head or block mostly differ in one or two.
+//! Computes the `Description` (identity hashes and label size) of consecutive series incrementally, since they mostly
+//! differ in one or two labels.
 
 use model::{
     identity::{Description, Identifier},
@@ -15,7 +16,7 @@ pub struct Describer {
 }
 
 impl Describer {
-    /// Describes series as `listing` asks.
+    /// Creates a describer with the key and label settings of `listing`.
     pub fn new(listing: &Listing) -> Self {
         Self {
             identifier: listing.identifier(),
@@ -25,13 +26,13 @@ impl Describer {
         }
     }
 
-    /// Symbols stand for other texts from now on.
+    /// Clears the cached state. Call it when symbol IDs start to refer to different strings.
     pub fn forget(&mut self) {
         self.identifier.forget();
         (self.previous, self.description) = Default::default();
     }
 
-    /// Equal to [`Identifier::describe`].
+    /// Returns the same result as [`Identifier::describe`].
     #[inline]
     pub fn describe<'t, E>(
         &mut self,
@@ -69,7 +70,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn earlier_series_and_errors_change_no_description(
+        fn incremental_description_equals_a_fresh_one_even_after_errors(
             all in proptest::collection::vec(proptest::collection::btree_map(0u32..4, 0u32..6, 0..4), 1..20),
             key: u64,
         ) {

@@ -73,8 +73,8 @@ impl<'a> Plan<'a> {
         !value.is_empty() && (self.always || pace.matches(self.matcher, value) != self.excludes)
     }
 
-    /// The lists of the values that are wanted, and how many series they name together. With `among`, only values of
-    /// those series are tried.
+    /// Returns the postings lists of the wanted values, and their total number of series. With `among`, only the values
+    /// of those series are tried.
     async fn lists<'i>(
         &self,
         index: &'i Index,
@@ -161,7 +161,7 @@ impl Index {
         let mut rest = Vec::new();
         for plan in expensive {
             let few = found.ids.as_deref().filter(|ids| ids.len() <= plan.cost);
-            // Scans try the remaining matchers without yielding.
+            // Defer only cheap matchers, because scans apply the remaining matchers without yielding.
             if defer && few.is_some_and(|ids| Pace::is_brief(plan.matcher, ids.len() * (rest.len() + 1))) {
                 rest.push(plan.matcher.clone());
                 continue;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 /// match.
 const POSTINGS_SCAN_RATIO: usize = 64;
 
-/// Series that are read between two chances to yield.
+/// Number of series read between two chances to yield.
 const STEP_SERIES: usize = 4096;
 
 impl Index {

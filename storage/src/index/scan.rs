@@ -10,7 +10,7 @@ use model::{
 };
 use std::ops::Range;
 
-/// How many series ahead entries are prefetched.
+/// Prefetch distance, in series entries.
 const PREFETCH_AHEAD: usize = 8;
 
 /// A matching series with a chunk that overlaps the query range.
@@ -107,8 +107,8 @@ impl Scan {
         (self.ids, self.rest, self.position) = (ids.collect(), Vec::new(), 0);
     }
 
-    /// Examines up to `count` further candidates without building their labels. `visit` gets the id, description and
-    /// chunks of each that [`Self::next_batch`] would return.
+    /// Examines up to `count` further candidates without building their labels. `visit` gets the ID, label summary and
+    /// chunks of each series that [`Self::next_batch`] would return.
     pub(crate) fn describe(
         &mut self,
         index: &Index,

@@ -57,7 +57,7 @@ impl WithExternalLabels {
         if !self.may_collide(&request).await? {
             return Ok(Regroup::adding(self.external.clone(), request.sorted).apply(set, &request));
         }
-        // Series may become equal, which only sorted input with all labels reveals.
+        // Series may become equal, which can be detected only in sorted input with all labels.
         let set = if request.sorted {
             set
         } else {
@@ -66,7 +66,7 @@ impl WithExternalLabels {
             self.inner.select(unlimited).await?
         };
         let change = Regroup::overriding(self.external.clone(), self.external.pair(0).0);
-        // Conflicts are resolved as in the bucket, so a cut changes no result.
+        // Resolve conflicts as the bucket does, so that writing the head to a block changes no result.
         let merge = |parts| MergedSamples::of(parts, Conflict::Majority);
         Ok(change.joining(merge).apply(set, &request))
     }

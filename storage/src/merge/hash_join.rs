@@ -1,7 +1,7 @@
-//! Joins the series of several sources by identity, whichever of their labels they show.
+//! Joins the series of several sources by identity hash, even if they return only some of their labels.
 //!
-//! All sources but one are loaded into a table, and the last streams past it. Unmatched entries follow at the end. The
-//! order is deterministic.
+//! All sources but one are loaded into a table, and the last is streamed and looked up in it. Unmatched entries follow
+//! at the end. The order is deterministic.
 
 use hashbrown::HashTable;
 use model::{

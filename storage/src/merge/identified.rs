@@ -1,4 +1,4 @@
-//! Gives identities to the series of a source that has none, or whose labels are changed on the way.
+//! Computes identity hashes for the series of a source that provides none, or whose labels are changed afterwards.
 
 use futures::future::BoxFuture;
 use model::{
@@ -10,7 +10,8 @@ use model::{
     },
 };
 
-/// [`Select::select_identified`] for any source. One without identities is read with all labels.
+/// Like [`Select::select_identified`], for any source. A source that cannot compute identities is read with all labels,
+/// which are then hashed.
 pub async fn select_identified(
     source: &dyn Select,
     request: &SelectRequest,
@@ -90,7 +91,7 @@ impl WithLabels {
 #[derive(Clone)]
 struct Added {
     labels: Labels,
-    /// The labels of the previous series, before and after. Projected labels mostly repeat.
+    /// The previous series' labels before and after the addition, cached because projected labels mostly repeat.
     last: (Labels, Labels),
 }
 

@@ -183,7 +183,7 @@ fn fill_stale(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> b
     differ
 }
 
-/// Takes the starts that only their copy of a float has: a replica may store none.
+/// Copies start timestamps from `theirs` to equal floats that have none, since a replica may not store them.
 fn fill_starts(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) {
     buffer.starts.resize(buffer.timestamps.len(), 0);
     let ours = buffer.values[mark.floats..]

@@ -71,7 +71,8 @@ impl MergedSamples {
         Self::of(parts, Conflict::First)
     }
 
-    /// Merges several processes by [`Conflict::Majority`]. The first `local` parts belong to one process and share a vote.
+    /// Merges the parts from several processes by [`Conflict::Majority`]. The first `local` parts belong to one process
+    /// and share a vote.
     pub fn join_processes(mut parts: Vec<Box<dyn Samples>>, local: usize) -> Box<dyn Samples> {
         if local >= parts.len() {
             return Self::join(parts);

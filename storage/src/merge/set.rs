@@ -54,7 +54,8 @@ pub struct MergedSet<F: OnFailure> {
     inputs: Vec<Input>,
     /// The number of leading inputs that belong to one process and share a vote.
     local_count: usize,
-    /// The first input that is a share of the bucket, and the number of processes that can read the bucket.
+    /// The index of the first input that reads a part of the bucket, and the number of processes that can read the
+    /// bucket.
     shares: Option<(usize, usize)>,
     merge: SeriesMerge<Part>,
     /// The last merged series. It is held back because an input may continue it in its next batch.
@@ -82,7 +83,8 @@ struct Input {
 }
 
 impl Input {
-    /// Takes the next series of the current batch. An input that goes back before `previous` is dropped and reported.
+    /// Takes the next series of the current batch. If it sorts before `previous`, the input is dropped and reported as
+    /// failed.
     fn advance(
         &mut self,
         index: usize,
@@ -141,8 +143,8 @@ impl<F: OnFailure> MergedSet<F> {
         self
     }
 
-    /// Declares that the inputs from `first` on are shares of a bucket that `gateways` processes can read. Each earlier
-    /// input is the local data of one process, unless [`Self::of_processes`] groups some. See [`VotedSamples`].
+    /// Declares that the inputs from `first` on each read a part of a bucket that `gateways` processes can read. Each
+    /// earlier input is the local data of one process, unless [`Self::of_processes`] groups some. See [`VotedSamples`].
     pub fn with_bucket_shares(mut self, first: usize, gateways: usize) -> Self {
         self.shares = Some((first, gateways));
         if self.local_count == self.inputs.len() {

@@ -1,5 +1,5 @@
-//! Merges a series whose copies were each transferred once, so that conflicts are decided as if every process had sent
-//! all that it can read.
+//! Merges a series of which each distinct copy was transferred only once. Conflicts are resolved as if every process
+//! had sent all the data that it can read.
 
 use super::{Conflict, distinct, overlap::Run, read_merged, vote::elect};
 use model::{
@@ -12,7 +12,7 @@ use model::{
 ///
 /// Each process has one vote: for its local sample if it has one at that timestamp, otherwise for the bucket's.
 pub struct VotedSamples {
-    /// Each with the number of processes that hold exactly this.
+    /// The distinct local copies, each with the number of processes that hold it.
     local: Vec<(Box<dyn Samples>, usize)>,
     bucket: Option<Box<dyn Samples>>,
     /// The number of processes that can read the bucket.

@@ -1,6 +1,6 @@
-//! Replays the head of a Prometheus in one pass, by the rules that it applies at a restart: head chunks, the WAL's
-//! checkpoint and segments, then the out-of-order log. One rule differs: Prometheus discards all that follows a damaged
-//! record, and this goes on with the next page.
+//! Replays the head of a Prometheus in one pass, as Prometheus does at a restart: head chunks, the WAL's checkpoint and
+//! segments, then the out-of-order log. Unlike Prometheus, which discards everything after a damaged record, it
+//! continues with the next page.
 
 use super::{
     frames::{Decompress, WalCompression, read_segment},
@@ -165,7 +165,7 @@ impl Replay {
     fn load_chunks(&mut self, fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         let mut is_whole = true;
         for (_, path) in numbered(&list(fs, dir)?, dir, "") {
-            // In-order chunks behind a gap would hide the WAL's samples in that gap.
+            // After a damaged file, skip in-order chunks: they would hide the WAL's samples for the lost time.
             let trusts_order = is_whole;
             let is_readable = head_chunks::read_file(&fs.map(&path)?, |chunk| {
                 if trusts_order || chunk.is_out_of_order {
@@ -263,7 +263,8 @@ impl Replay {
         }
     }
 
-    /// A second record for the same labels means that the series had left the head, so its earlier samples go.
+    /// Handles a series record. A second record for the same labels means that the series had left the head, so its
+    /// earlier samples are dropped.
     fn create(&mut self, reference: u64, labels: Labels) {
         let (all, mapped) = (&mut self.series, self.mapped.remove(&reference));
         let index = *self.by_labels.entry(labels).or_insert_with_key(|labels| {

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_reported_and_invents_no_chunk() {
+    fn corrupt_file_is_reported_and_yields_only_intact_chunks() {
         let mut file = [&HEADER[..], &[0; 3]].concat();
         for (reference, encoding) in [(1u64, 1), (2, 0x81)] {
             let times = [reference, 10, 20].map(u64::to_be_bytes).concat();

@@ -236,7 +236,8 @@ impl Import<'_> {
         let mut symbols = BTreeSet::new();
         series.keys().for_each(|labels| add_symbols(&mut symbols, labels));
         let series: Vec<_> = series.into_iter().collect();
-        // The whole window would overlap the next block of these labels, and Thanos's compactor halts on that.
+        // Limit the block to its samples' time range. The whole window would overlap the next block with these labels,
+        // which halts Thanos's compactor.
         let chunks = || series.iter().flat_map(|(_, chunks)| chunks);
         let oldest = chunks().map(|chunk| chunk.min_time).min().unwrap_or(range.min);
         let newest = chunks().map(|chunk| chunk.max_time).max().unwrap_or(range.max);
@@ -253,7 +254,7 @@ impl Import<'_> {
     }
 }
 
-/// The block range around a time, cut off at the ends of the number range.
+/// Returns the two-hour block range that contains `at`, saturating at the limits of `i64`.
 fn window_of(at: Timestamp) -> TimeRange {
     let offset = at.rem_euclid(BLOCK_RANGE_MS);
     TimeRange::new(

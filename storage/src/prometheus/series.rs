@@ -54,13 +54,13 @@ pub(super) struct HeadSeries {
     pub(super) labels: Labels,
     /// The reference of its latest series record.
     pub(super) reference: u64,
-    /// They also cover samples that arrive later.
+    /// Deleted time ranges, which also apply to samples that arrive later.
     pub(super) tombstones: Vec<TimeRange>,
     /// Whether it has left the head for good.
     pub(super) is_evicted: bool,
     chunks: Mapped,
     open: Open,
-    /// Of the open chunk.
+    /// Start timestamps of the open chunk's samples.
     starts: StartRuns,
     /// The end of the head chunks.
     mapped_until: Option<Timestamp>,

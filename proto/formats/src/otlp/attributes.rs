@@ -1,4 +1,4 @@
-//! Attributes as text.
+//! Decodes OTLP attributes into names and text values.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value::Value};
@@ -6,10 +6,10 @@ use prost::Message;
 use proto::protobuf::{Fault, Reader, wire};
 use std::collections::BTreeMap;
 
-/// Attributes of one resource, scope, data point or exemplar.
+/// Maximum number of attributes of one resource, scope, data point or exemplar.
 const ATTRIBUTES_MAX: usize = 4_096;
 
-/// Their encoded bytes together. The generated decoder needs many times as much memory.
+/// Maximum total encoded size of one set of attributes. Decoding needs many times as much memory.
 pub(super) const BYTES_MAX: usize = 512 << 10;
 
 /// Names and values.

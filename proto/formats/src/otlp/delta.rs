@@ -1,7 +1,8 @@
 //! Converts delta temporality to running totals in memory, for programs that use
-//! [`Document::new`](super::Document::new). The receiver keeps its totals in the ring instead.
+//! [`Document::new`](super::Document::new). The receiver keeps its totals in the ring instead. A stream is the sequence
+//! of deltas of one series.
 //!
-//! A delta is added once: a point with the timestamp of the one before it is a retry, and yields the same total.
+//! Each delta is added once: a point with the same timestamp as the previous one is a retry, and yields the same total.
 
 use super::point::{BUCKETS_MAX, Buckets, Kind, Point};
 use crate::sink::Key;
@@ -18,7 +19,7 @@ const IDLE_MS: Timestamp = 3_600_000;
 /// How often idle streams are looked for.
 const SWEEP_MS: Timestamp = 60_000;
 
-/// Memory of all streams together, in a process without a memory limit.
+/// Memory limit for all totals together, used if the process has no memory limit.
 const BYTES_MAX: usize = 256 << 20;
 
 /// The totals of all delta streams of a process.
@@ -38,7 +39,8 @@ struct Streams {
 }
 
 impl Accumulator {
-    /// An accumulator whose totals count as series in `budget`, and may take half of their share.
+    /// Creates an accumulator that charges its totals to `budget` as series memory. They may use half of the memory
+    /// allowed for series.
     pub fn within(budget: &Arc<Budget>) -> Self {
         Self {
             streams: Mutex::default(),
@@ -46,8 +48,8 @@ impl Accumulator {
         }
     }
 
-    /// Accounts for the totals changing from `before` to `after` bytes, of which the tenant will hold `own`. It may
-    /// hold seven times what stays free.
+    /// Updates the memory charge when the size of all totals changes from `before` to `after` bytes. `own` is the
+    /// tenant's part afterwards. Growth fails if `own` would exceed seven times the memory that remains free.
     fn resize(&self, before: usize, after: usize, own: usize) -> Result<(), String> {
         let budget = self.charge.as_ref().map(Charge::budget);
         let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);
@@ -147,7 +149,8 @@ fn add(kind: Kind, point: &mut Point, total: &Point) {
     point.start_nanos = total.start_nanos;
 }
 
-/// The sum of two sides after each is scaled down by its shift; `None` if it needs too many buckets.
+/// Lowers the scale of two bucket lists by their `shifts` and adds them. Returns `None` if the sum needs too many
+/// buckets.
 fn merged(sides: [&Buckets; 2], shifts: [i64; 2]) -> Option<Buckets> {
     let buckets = sides.into_iter().zip(shifts).flat_map(|(side, shift)| {
         let indices = (i64::from(side.offset)..).map(move |index| index >> shift);

@@ -9,10 +9,10 @@ use model::{
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
 
-/// The zero bucket of a histogram that states none, as in Prometheus.
+/// Zero threshold for a histogram that specifies none, as in Prometheus.
 const ZERO_THRESHOLD: f64 = 1e-128;
 
-/// An exponential histogram. Buckets of a scale above 8 are merged.
+/// Converts an exponential histogram to a native one. A scale above 8 is reduced by merging buckets.
 pub(super) fn exponential(point: &Point) -> Result<Histogram, String> {
     if point.scale < SCALE_MIN {
         return Err(format!("scale {} is below the minimum of {SCALE_MIN}", point.scale));

@@ -8,7 +8,7 @@ use super::{
 };
 use proto::protobuf::{Fault, Reader, WireError};
 
-/// Metrics of one request that have data points.
+/// Maximum number of metrics with data points in one request.
 pub(super) const METRICS_MAX: usize = 1 << 19;
 
 pub(super) const DELTA: u8 = 1;
@@ -82,7 +82,8 @@ pub(super) fn is_other_message(body: &[u8]) -> bool {
     read.is_ok() && !body.is_empty() && !has_own
 }
 
-/// Protobuf merges the occurrences of a singular message. No encoder writes several, and keeping one would lose data.
+/// Sets a singular message field, and fails if it occurs twice. Protobuf would merge the occurrences, but no encoder
+/// writes several, and keeping only one would lose data.
 fn set_once(span: &mut Option<Span>, field: u32, value: Span) -> Result<(), Fault> {
     match span.replace(value) {
         None => Ok(()),

@@ -310,7 +310,8 @@ impl<'de> Visitor<'de> for Field<'_> {
         }
         let len = self.out.len() - start;
         if self.number == 0 {
-            // Such as traces sent to the wrong URL: success would claim that they are stored.
+            // Reject a body with only unknown fields, such as traces sent to the wrong URL. Success would imply that
+            // they were stored.
             if has_unknown && !has_known {
                 return Err(de::Error::missing_field("resourceMetrics"));
             }

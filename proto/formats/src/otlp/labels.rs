@@ -14,7 +14,7 @@ use model::{
 };
 use std::collections::BTreeMap;
 
-/// The series of a data point, as they are numbered in `Locator::detail`.
+/// Values of `Locator::detail`, which select one of the series that a data point produces.
 pub(super) const PLAIN: u32 = 0;
 pub(super) const SUM: u32 = 1;
 pub(super) const COUNT: u32 = 2;
@@ -30,7 +30,7 @@ const SERVICE_INSTANCE: &str = "service.instance.id";
 pub(super) const HOST_NAME: &str = "host.name";
 pub(super) const IDENTIFYING: [&str; 3] = [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE];
 
-/// Bytes of a metric's name or unit.
+/// Maximum length of a metric's name or unit.
 const NAME_BYTES_MAX: usize = 64 << 10;
 
 /// The latest result of a computation. Consecutive series mostly share their resource, scope and metric.
@@ -54,7 +54,7 @@ impl<K: PartialEq, V> Memo<K, V> {
 struct Resource {
     /// `job` and `instance`, which replace attributes of the same name.
     identity: Attributes,
-    /// These yield to attributes of the same name.
+    /// Promoted resource attributes. A data point's attribute of the same name takes precedence.
     promoted: Attributes,
 }
 

@@ -1,4 +1,4 @@
-//! Metric names, label names and units.
+//! Translates OTLP metric names, attribute names and units to their Prometheus form.
 
 use super::options::Options;
 use crate::sink::quoted;
@@ -80,7 +80,7 @@ fn escaped_unit_words(unit: &str) -> [String; 2] {
     unit_words(unit).map(|word| collapse(&word, is_metric_char).trim_start_matches('_').to_owned())
 }
 
-/// The unit in a metric's metadata.
+/// Translates an OTLP unit to the unit in Prometheus metadata.
 pub(super) fn unit(unit: &str) -> String {
     let words = escaped_unit_words(unit);
     let words: Vec<&str> = words
@@ -91,7 +91,7 @@ pub(super) fn unit(unit: &str) -> String {
     words.join("_").trim_end_matches('_').to_owned()
 }
 
-/// The name of a metric. `type_suffix` is `total` for a counter and `ratio` for a gauge of unit 1.
+/// Translates an OTLP metric name. `type_suffix` is `total` for a counter and `ratio` for a gauge of unit 1.
 pub(super) fn metric(name: &str, unit: &str, type_suffix: Option<&str>, options: &Options) -> Result<String, String> {
     let mut translated = match (options.escape_names, options.add_suffixes) {
         (true, true) => escaped_with_suffixes(name, unit, type_suffix),

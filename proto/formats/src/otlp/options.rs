@@ -26,7 +26,8 @@ pub struct Options {
     pub delta: Delta,
     /// Use `host.name` as `instance` where `service.instance.id` is missing.
     pub host_as_instance: bool,
-    /// The lookback delta of queries, within which every point finds a sample of `target_info`.
+    /// The lookback delta of queries. `target_info` gets enough samples that one is within this time of every data
+    /// point.
     pub lookback: Duration,
 }
 
@@ -51,9 +52,9 @@ impl Default for Options {
 /// A selection of resource attributes.
 #[derive(Debug, Clone)]
 pub enum Promoted {
-    /// These.
+    /// Only the named attributes.
     Only(BTreeSet<String>),
-    /// All but these.
+    /// All attributes except the named ones.
     AllExcept(BTreeSet<String>),
 }
 

@@ -3,7 +3,7 @@
 use model::time::Timestamp;
 use proto::protobuf::{Fault, Reader, Tag, unzigzag, wire};
 
-/// Buckets, bounds or quantiles of one data point.
+/// Maximum number of buckets, bounds or quantiles in one data point.
 pub(super) const BUCKETS_MAX: usize = 16_384;
 
 /// The kind of a metric, numbered by its field in `Metric`.
@@ -38,7 +38,8 @@ impl Kind {
         }
     }
 
-    /// The same for `exemplars`, if they are stored. Prometheus stores none of gauges.
+    /// Returns the field number of `exemplars` in a data point of this kind, if they are stored. Prometheus stores none
+    /// for gauges.
     #[inline]
     pub(super) fn exemplars_field(self) -> Option<u32> {
         match self {
@@ -50,7 +51,7 @@ impl Kind {
     }
 }
 
-/// One side of an exponential histogram.
+/// The positive or negative buckets of an exponential histogram.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Buckets {
     pub(super) offset: i32,

@@ -1,4 +1,5 @@
-//! Tells apart the senders of data points. The hashes cross the network, so they have no key and must not change.
+//! Hashes that identify a data point and its resource. They are compared between nodes, so they are unkeyed and must
+//! not change.
 
 use super::attributes;
 use xxhash_rust::xxh3::xxh3_64;

@@ -26,23 +26,24 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// `target_info` gets a sample at least this often over the time of its resource's points, and twice per lookback
-/// delta.
+/// Maximum interval between generated `target_info` samples. It is lowered to half the lookback delta if that is
+/// shorter.
 const TARGET_INFO_STEP_MS: Timestamp = 150_000;
 
-/// It gets none between two points that are further apart than this.
+/// No `target_info` samples are generated between two points that are further apart than this.
 const TARGET_INFO_GAP_MS_MAX: Timestamp = 600_000;
 
-/// Timestamps of a resource's points that are collected before `target_info` is added for them.
+/// Number of point timestamps collected for a resource before its `target_info` samples are generated.
 const TIMES_MAX: usize = 8_192;
 
-/// A point further ahead than this is probably rejected, so it moves neither `target_info` nor a delta's total.
+/// How far in the future a point may be. A later one will probably be rejected, so it affects neither `target_info` nor
+/// a delta's total.
 const AHEAD_MS_MAX: Timestamp = 600_000;
 
-/// The same for a point without a plausible timestamp: 2001-09-09.
+/// Earliest plausible timestamp (2001-09-09). An earlier point affects neither `target_info` nor a delta's total.
 const TIME_MIN: Timestamp = 1_000_000_000_000;
 
-/// Exemplars of one data point that are kept.
+/// Maximum number of exemplars kept per data point.
 const EXEMPLARS_MAX: usize = 1_024;
 
 /// The labels of an exemplar may have this many characters.
@@ -52,7 +53,7 @@ const EXEMPLAR_CHARS_MAX: usize = 128;
 pub struct Document<'a> {
     body: &'a [u8],
     options: &'a Options,
-    /// Without one, deltas are left for the caller to add.
+    /// Converts deltas to totals. If `None`, the caller does that.
     accumulator: Option<(&'a Accumulator, Tenant)>,
     has_deltas: bool,
     points_read: AtomicU64,
@@ -67,12 +68,12 @@ pub(crate) struct Cursor {
     metric: usize,
     /// The bytes of its data that were read.
     offset: usize,
-    /// The key of the current resource, and of it with the current scope.
+    /// Hashes of the current resource, and of the resource combined with the current scope.
     resource_key: Key,
     scope_key: Key,
     /// The timestamps of the current resource's points, without immediate repetitions.
     times: Vec<Timestamp>,
-    /// Whether the current resource has a `target_info`, once that was needed.
+    /// Whether the current resource gets a `target_info`; `None` until first needed.
     has_target_info: Option<bool>,
     point: Point,
     points_read: u64,
@@ -121,7 +122,7 @@ impl<'a> Document<'a> {
         self.has_deltas
     }
 
-    /// The fingerprint of each series that is such a delta.
+    /// Returns a fingerprint for each locator that refers to a delta, and `None` for the others.
     pub fn fingerprints(&self, locators: impl Iterator<Item = Locator>) -> Vec<Option<Fingerprint>> {
         let (mut metric, mut latest) = (&self.metrics[..0], None);
         let fingerprint = |Locator { offset, detail }| {
@@ -147,7 +148,8 @@ impl<'a> Document<'a> {
         locators.map(fingerprint).collect()
     }
 
-    /// A hash of the resource of a series, and whether the series is such a delta; `None` for `target_info`.
+    /// Returns the hash of a series' resource, and whether the series is a delta that the caller must add up. `None`
+    /// for `target_info`.
     pub fn resource_of(&self, locator: Locator) -> Option<(u32, bool)> {
         let metric = &self.metrics[self.metric_at(locator.offset)];
         (locator.detail != TARGET_INFO)
@@ -204,7 +206,7 @@ impl<'a> Document<'a> {
         Ok(false)
     }
 
-    /// Renews the keys of resource and scope where they differ from those of the metric before.
+    /// Recomputes the cursor's resource and scope keys if they differ from the previous metric's.
     fn enter(&self, metric: &Metric, cursor: &mut Cursor, sink: &impl Sink) {
         let add = |key, span: Span| sink.combine(key, sink.hash(span.get(self.body)));
         let before = cursor.metric.checked_sub(1).map(|index| &self.metrics[index]);
@@ -455,7 +457,8 @@ fn classic<S: Sink>(
     emit(sink, INFINITE_BUCKET, 0.0, point.count as f64);
 }
 
-/// Whether a resource has an identity to join on, and further attributes to offer.
+/// Whether a resource gets a `target_info`: it needs an identifying attribute to join on, and at least one other
+/// attribute.
 fn has_target_info(resource: &[u8], options: &Options) -> bool {
     let (mut has_identity, mut has_others) = (false, false);
     let result = attributes::for_each_field(resource, 1, |attribute| {

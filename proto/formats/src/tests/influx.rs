@@ -37,7 +37,7 @@ fn parameters_set_the_precision_and_the_database() {
 }
 
 #[test]
-fn unusual_lines_with_one_meaning_are_stored() {
+fn unescaped_equals_signs_escaped_commas_and_trailing_nuls_are_accepted() {
     assert!(read("m,url=/?a=b f=1", "").unwrap()[0].contains("/?a=b"));
     assert!(read(r"m,dn=a\,b\=c f=1", "").unwrap()[0].contains("a,b=c"));
     assert!(read("m f=1\n\0\0", "").unwrap()[0].starts_with("m_f"));
@@ -52,7 +52,7 @@ fn a_body_without_samples_is_an_error_unless_it_is_empty() {
 }
 
 #[test]
-fn a_bad_line_names_its_cause_and_costs_no_other() {
+fn invalid_line_is_rejected_with_its_cause_and_other_lines_are_kept() {
     for (line, cause) in [
         ("a", "line 2: the fields are missing"),
         ("a 1", "line 2: invalid field \"1\""),
@@ -91,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_costs_no_intact_line(body in damaged(BODY.into())) {
+    fn corruption_does_not_affect_surrounding_lines(body in damaged(BODY.into())) {
         let lines = read([b"first v=1\n", &body[..], b"\nlast v=3"].concat(), "").unwrap();
         prop_assert_eq!([&lines[0], &lines[lines.len() - 1]], ["first_v{} 1", "last_v{} 3"]);
     }

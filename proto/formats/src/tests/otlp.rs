@@ -93,7 +93,7 @@ fn every_kind_of_metric_is_translated() {
 }
 
 #[test]
-fn names_follow_the_strategy() {
+fn metric_names_follow_the_escape_and_suffix_options() {
     for (kind, name, unit, expected) in [
         (
             "sum",
@@ -156,7 +156,7 @@ fn resource_and_scope_can_be_promoted() {
 }
 
 #[test]
-fn a_bad_point_names_its_cause_and_costs_no_other() {
+fn invalid_point_is_rejected_with_its_cause_and_other_points_are_kept() {
     let buckets = |count: usize| json!({"bucketCounts": vec![0; count]});
     for (kind, temporality, point, cause) in [
         ("sum", 1, json!({"asInt": 1}), "otlp-deltatocumulative"),
@@ -270,7 +270,7 @@ proptest! {
         prop_assert!(bounds[0] < exponent.exp2() && exponent.exp2() <= bounds[1], "{}", line);
     }
 
-    /// `decode` checks keys, histograms and pausing.
+    /// `decode` asserts that keys are consistent, histograms are valid and pausing does not change the result.
     #[test]
     fn damaged_protobuf_is_read_consistently(
         body in damaged(encode(&[("service.name", "api"), ("a", "b")], &every_kind())),

@@ -44,7 +44,7 @@ fn open_metrics_has_timestamps_in_seconds() {
 }
 
 #[test]
-fn a_body_in_another_protocol_names_its_route() {
+fn body_in_another_protocol_is_rejected_with_the_correct_url() {
     assert!(read("cpu,host=a idle=1", "", "").unwrap()[0].ends_with("send it to /write"));
     assert!(
         read("\n\x12\n\x0e\n\x08__name__", "", "")
@@ -93,7 +93,7 @@ fn parameters_add_labels_and_a_timestamp() {
 }
 
 #[test]
-fn a_bad_line_names_its_cause_and_costs_no_other() {
+fn invalid_line_is_rejected_with_its_cause_and_other_lines_are_kept() {
     for (line, cause) in [
         ("a", "line 2: the value is missing"),
         ("a 1,5", "line 2: invalid value \"1,5\""),
@@ -146,7 +146,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_costs_no_intact_line(body in damaged(BODY.into())) {
+    fn corruption_does_not_affect_surrounding_lines(body in damaged(BODY.into())) {
         let lines = read([b"first 1\n", &body[..], b"\nlast 3"].concat(), "", "").unwrap();
         prop_assert_eq!([&lines[0], &lines[lines.len() - 1]], ["first{} 1", "last{} 3"]);
     }

@@ -13,16 +13,16 @@ use std::{borrow::Cow, ops::Range};
 /// The label that the parameter `db` or `bucket` becomes.
 const DATABASE_LABEL: &[u8] = b"db";
 
-/// Bytes of a measurement with its tags, as in InfluxDB.
+/// Maximum length of a measurement with its tags, as in InfluxDB.
 const SERIES_BYTES_MAX: usize = 65_535;
 
-/// Fields of one line.
+/// Maximum number of fields in one line.
 const FIELDS_MAX: usize = 10_000;
 
-/// How often, on average, the bytes of a body may be read again after errors.
+/// Limit on the bytes that are parsed again after errors, as a multiple of the body's length.
 const REREADS_MAX: usize = 2;
 
-/// Without `precision`, a timestamp below this (March 1973 in nanoseconds) is taken to have another unit.
+/// Without `precision`, a timestamp below this (March 1973 in nanoseconds) is rejected as probably having another unit.
 const NANOSECONDS_MIN: i64 = 100_000_000_000_000_000;
 
 /// A body of line protocol.
@@ -40,7 +40,7 @@ pub struct Document<'a> {
 #[derive(Default)]
 pub(crate) struct Cursor {
     offset: usize,
-    /// The fields of the current line: where the name stands, and the value unless it is a string.
+    /// The fields of the current line: the byte range of the name, and the value unless it is a string.
     fields: Vec<(Range<usize>, Option<f64>)>,
     /// Bytes of invalid multi-line entries that were read a second time.
     reread: usize,
@@ -65,7 +65,7 @@ impl<'a> Document<'a> {
                 "extra_label" => document.extra.add(&value)?,
                 "precision" => document.precision = Some(precision(&value)?),
                 "db" | "bucket" => document.database = value.into_owned(),
-                // Clients send these by themselves; they address parts of InfluxDB that have no counterpart here.
+                // Ignored: clients send these automatically, for InfluxDB features that have no counterpart here.
                 "org" | "orgID" | "rp" | "consistency" | "u" | "p" => {}
                 _ => {
                     let shown = quoted(name.as_bytes());
@@ -115,7 +115,7 @@ impl<'a> Document<'a> {
                     sink.reject(|| format!("line {}: {cause}{hint}", line_number(body, start)));
                     // Only this physical line is dropped, so that a stray quote does not cost the lines after it.
                     cursor.offset = line_end(body, start) + 1;
-                    // A body that makes this quadratic loses the whole entry instead.
+                    // To avoid quadratic time, skip the whole multi-line entry once too much has been parsed twice.
                     let reached = cursor.fields.last().map_or(0, |(name, _)| name.end);
                     cursor.reread += reached.saturating_sub(cursor.offset);
                     if cursor.reread > REREADS_MAX * body.len() && reached > cursor.offset {
@@ -251,8 +251,8 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Whether a tag value has an unescaped `=` after an escaped comma. It is then probably a value that ends in a
-/// backslash, and the next tag.
+/// Whether a tag value has an unescaped `=` after an escaped comma. It is then probably two tags, of which the first
+/// ends in a backslash.
 fn hides_a_tag(value: &[u8]) -> bool {
     let comma = memchr::memchr(b',', value);
     comma.is_some_and(|comma| !token(&value[comma..], |byte| byte == b'=').1.is_empty())

@@ -21,10 +21,11 @@ use model::{
 use parking_lot::Mutex;
 use std::borrow::Cow;
 
-/// [`Locator::detail`] is the offset of the metadata comments before a sample, or this.
+/// The value of [`Locator::detail`] for a sample without metadata. Otherwise that field is the offset of the metadata
+/// comments.
 const NO_FAMILY: u32 = u32::MAX;
 
-/// Bounds the memory for parsing one line. The receiver's label limit is far lower.
+/// Maximum labels in one line, which bounds parsing memory. The receiver's label limit is far lower.
 const LABELS_MAX: usize = 65_536;
 
 const EOF: &[u8] = b"# EOF";
@@ -210,7 +211,7 @@ impl<'a> Document<'a> {
     pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
         let start = locator.offset as usize;
         let line = skip_blanks(&self.body[start..line_end(self.body, start)]);
-        // Exactly the bytes that the key was made of.
+        // Parse exactly the bytes from which the series key was computed.
         let (labels, rest) = labels(split(line, line.contains(&b'#'))?.series)?;
         if !rest.is_empty() {
             return Err(format!("unexpected {} after the labels", quoted(rest)));
@@ -254,7 +255,7 @@ impl<'a> Document<'a> {
 /// Describes why `line`, at the offset `start`, is invalid.
 fn line_error(body: &[u8], start: usize, line: &[u8], cause: String) -> String {
     let is_sample = line.first().is_some_and(|first| *first != b'#');
-    // A fault in the labels also displaces the value, so it is reported first.
+    // An error in the labels also makes the value unparsable, so it is reported first.
     let cause = is_sample.then(|| labels(line).err()).flatten().unwrap_or(cause);
     let hint = match is_sample && !line.contains(&b'{') && word(word(line).1).0.contains(&b'=') {
         true => "; if this is Influx line protocol, send it to /write",
@@ -441,7 +442,7 @@ fn comment(line: &[u8]) -> Result<Option<Comment<'_>>, String> {
     comment_with(line, |known, given| known == given)
 }
 
-/// The same, with a comparison for the names of types.
+/// Like `comment`, but compares type names with `is_same`.
 fn comment_with(line: &[u8], is_same: fn(&[u8], &[u8]) -> bool) -> Result<Option<Comment<'_>>, String> {
     let (keyword, rest) = word(&line[1..]);
     let mut rest = skip_blanks(rest);

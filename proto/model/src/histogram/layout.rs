@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn halving_the_resolution_merges_pairs() {
+    fn reducing_the_schema_by_one_merges_pairs_of_buckets() {
         // (0.5,1] falls into (0.25,1]; (1,2] and (2,4] merge into (1,4].
         let mut histogram = sample(0, 0, &[1.0, 2.0, 4.0, 8.0]);
         histogram.reduce(-1);

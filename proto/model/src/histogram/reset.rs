@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_buckets_may_widen_but_not_narrow() {
+    fn narrower_zero_bucket_is_a_reset_but_a_wider_one_need_not_be() {
         let zero = |threshold, zero_count| Histogram {
             zero_threshold: threshold,
             zero_count,

@@ -18,7 +18,7 @@ impl fmt::Display for Histogram {
     }
 }
 
-/// `(1,2]:3`
+/// Formats a bucket as `(1,2]:3`.
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let open = if self.lower_inclusive { '[' } else { '(' };

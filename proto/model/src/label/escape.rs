@@ -35,7 +35,7 @@ fn escape(bytes: &[u8], valid_len: usize) -> String {
     text
 }
 
-/// Binary search over the characters below U+10FFFF.
+/// Finds the greatest character below U+10FFFF whose UTF-8 encoding sorts before `bytes`, by binary search.
 fn greatest_char_before(bytes: &[u8]) -> char {
     // Surrogates count as the last character before them.
     let character = |code| char::from_u32(code).unwrap_or('\u{D7FF}');
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn order_and_identity_are_kept() {
+    fn escaping_preserves_order_and_distinctness() {
         /// Visits all strings of up to four boundary bytes in ascending order.
         fn visit(bytes: &mut Vec<u8>, previous: &mut String) {
             for &byte in b"\0}~\x7f\x80\x90\x9f\xa0\xbf\xc0\xc2\xe0\xed\xef\xf0\xf4\xff" {

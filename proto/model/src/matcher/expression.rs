@@ -39,7 +39,8 @@ const SIZE_MAX: usize = 32 << 20;
 /// Maximum total size in bytes of all automata in the process, since one request can contain many matchers.
 const TOTAL_SIZE_MAX: usize = 512 << 20;
 
-/// The most work of one match, in bytes of automaton times bytes of text. A match cannot be interrupted.
+/// Maximum cost of one match, measured as automaton bytes times text bytes. It is limited because a match cannot be
+/// interrupted.
 const MATCH_COST_MAX: u64 = 1 << 35;
 
 /// Total size in bytes of all live automata.
@@ -68,9 +69,9 @@ pub(super) enum Expression {
 pub(super) struct Automaton {
     regex: regex::Regex,
     pub(super) size: usize,
-    /// Longer values are too costly to try.
+    /// Maximum length of a value that may be matched within the cost limit.
     value_bytes_max: usize,
-    /// No longer value can match, which the engine sees without reading it.
+    /// Length of the longest possible match. The engine rejects longer values without reading them.
     match_bytes_max: usize,
     _hold: Hold,
 }
@@ -169,7 +170,7 @@ impl Automaton {
         let mut hold = Hold::current();
         loop {
             check_not_cancelled()?;
-            // The forward and the reverse automaton, and their caches, which are seldom full.
+            // Charge for the forward and reverse automata, and for part of their caches, which are seldom full.
             hold.set(2 * size + cache_bytes(size) / 2).map_err(refused)?;
             let mut builder = regex::RegexBuilder::new(translated);
             match builder.size_limit(size).dfa_size_limit(cache_bytes(size)).build() {

@@ -6,13 +6,13 @@ use futures::FutureExt as _;
 /// Work between two yields, in bytes of automaton times bytes of text. At worst that takes tens of milliseconds.
 const WORK_PER_YIELD: usize = 1 << 29;
 
-/// The work of visiting a value, apart from its regular expression.
+/// The fixed cost of visiting a value, excluding the regex match.
 const VISIT: usize = WORK_PER_YIELD / 8192;
 
-/// The largest automaton that may be tried on values without a look at their length.
+/// Size of the largest automaton that may be run on values without checking their length.
 const BRIEF_BYTES_MAX: usize = 128 << 10;
 
-/// Counts the work of a scan. It uses no clock, so a simulation replays it.
+/// Counts the work of a scan to decide when it should yield. It uses no clock, so simulations are deterministic.
 #[derive(Debug, Default)]
 pub struct Pace {
     spent: usize,
@@ -22,8 +22,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The pace of a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan is
-    /// valid only if [`Self::check`] succeeds afterwards.
+    /// Creates a pace for a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan
+    /// is valid only if [`Self::check`] succeeds afterwards.
     pub fn bounded() -> Self {
         Self {
             is_bounded: true,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_and_classes_make_short_patterns_slow() {
+    fn compiles_quickly_is_false_for_large_repetitions_and_unicode_classes() {
         for quick in [
             "up{job=~\"a.*\"}",
             "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{12}",

@@ -7,7 +7,7 @@
 
 use super::RegexError;
 
-/// Size limit of a plain list of alternatives, which bypasses the parser: that of a query.
+/// Size limit of a plain list of alternatives, which bypasses the parser. It equals the size limit of a query.
 pub(super) const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum repetition count.
@@ -413,7 +413,7 @@ impl Translation<'_> {
             }
         }
         self.position += 1;
-        // Go lets a flag repeat, and clearing wins; the crate takes each flag once.
+        // Go allows a flag to repeat, and clearing it wins; the `regex` crate accepts each flag only once.
         let (mut set, mut cleared) = (String::new(), None::<String>);
         let end = loop {
             match self.advance() {
@@ -455,7 +455,8 @@ impl Translation<'_> {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return error("invalid named capture", &self.pattern[start..self.position]);
         }
-        // Go lets a name come again and begin with a digit; the crate does not, so such a name gets a unique prefix.
+        // Go allows group names that repeat or begin with a digit; the `regex` crate does not, so such a name gets a
+        // unique prefix.
         if !name.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(&name) {
             self.out.push_str(&format!("?P<{name}>"));
             self.names.push(name);

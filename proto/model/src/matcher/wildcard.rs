@@ -5,7 +5,7 @@ use crate::quota::{Hold, Refusal};
 use memchr::memmem::Finder;
 use std::fmt;
 
-/// Longer patterns get an automaton, which tries all alternatives in one pass.
+/// Maximum pattern length. Longer patterns are compiled to an automaton, which tries all alternatives in one pass.
 const PATTERN_BYTES_MAX: usize = 128;
 
 /// A pattern whose alternatives are matched without backtracking.
@@ -29,7 +29,7 @@ struct Alternative {
 }
 
 impl Wildcards {
-    /// `None` if the pattern has another form.
+    /// Parses `pattern`. Returns `None` if it is too long or uses other regex syntax.
     pub(super) fn new(pattern: &str, translated: &str) -> Option<Self> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return None;
@@ -59,7 +59,7 @@ impl Wildcards {
         })
     }
 
-    /// Charges the current read for its memory.
+    /// Charges the pattern's memory to the current read request.
     pub(super) fn charge(&mut self) -> Result<(), Refusal> {
         self.hold.set(self.translated.len() * size_of::<Finder<'_>>())
     }
@@ -76,7 +76,8 @@ impl fmt::Debug for Wildcards {
 }
 
 impl Alternative {
-    /// Takes the segments that `.*` separates. `None` if an inner one has a dot between two texts.
+    /// Builds an alternative from the segments that `.*` separates. Returns `None` if an inner segment has a dot
+    /// between two literals.
     fn new(mut segments: Vec<Vec<Token>>) -> Option<Self> {
         let (prefix, suffix) = (segments.remove(0), segments.pop());
         let mut infixes = Vec::new();

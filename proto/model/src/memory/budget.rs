@@ -15,7 +15,7 @@ use std::{
 
 const MIB: usize = 1 << 20;
 
-/// What holds memory.
+/// A category of memory use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consumer {
@@ -60,7 +60,8 @@ impl Consumer {
         }
     }
 
-    /// The shares exceed 100 in total, because consumers rarely peak together. The thresholds cover that case.
+    /// The consumer's default limit as a percentage of the budget. The shares add up to more than 100 because consumers
+    /// rarely peak together; if they do, the thresholds of `Demand` apply.
     const fn share_percent(self) -> usize {
         match self {
             Self::Series => 50,
@@ -117,7 +118,8 @@ impl Demand {
         }
     }
 
-    /// The rest is for the executable, socket buffers, block cuts and growth between two measurements.
+    /// The percentage of the budget above which this demand is refused. The remainder is left for the executable,
+    /// socket buffers, block cuts and growth between two measurements.
     const fn threshold_percent(self) -> usize {
         match self {
             Self::Cache => 60,
@@ -183,7 +185,7 @@ impl Budget {
         })
     }
 
-    /// The budget of environments that have none. All of them share it, and it refuses nothing.
+    /// Returns a shared budget that refuses nothing, for environments without one.
     pub(crate) fn unlimited() -> &'static Arc<Self> {
         static UNLIMITED: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(usize::MAX));
         &UNLIMITED
@@ -223,7 +225,7 @@ impl Budget {
         self.charged[consumer as usize].load(Relaxed)
     }
 
-    /// The bytes in use: all charges, plus the resident memory that they did not explain at the last measurement.
+    /// Returns the bytes in use: all charges, plus the resident memory beyond the charges at the last measurement.
     pub fn used(&self) -> usize {
         let uncharged = self.uncharged.load(Relaxed).max(0).unsigned_abs();
         self.charged_total().saturating_add(uncharged)
@@ -234,7 +236,7 @@ impl Budget {
         charged.fold(0, usize::saturating_add)
     }
 
-    /// The bytes that a demand could still get. Other demands may take what caches hold.
+    /// Returns the bytes still available to a demand. Memory held by caches counts as available to all other demands.
     pub fn available(&self, demand: Demand) -> usize {
         self.threshold(demand).saturating_sub(self.used_against(demand))
     }
@@ -256,7 +258,7 @@ impl Budget {
         Err(Exhausted { demand, used, limit })
     }
 
-    /// Counts a refusal that a consumer made at its [share](Self::share).
+    /// Counts a refusal by a consumer that has reached its [share](Self::share).
     pub fn count_refusal(&self, demand: Demand) {
         self.refusals[demand as usize].fetch_add(1, Relaxed);
     }
@@ -309,7 +311,7 @@ impl fmt::Debug for Budget {
     }
 }
 
-/// Bytes charged to a [`Budget`], returned when dropped. Threads may share it.
+/// Bytes charged to a [`Budget`], released on drop. Threads may share it.
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<Budget>,
@@ -342,7 +344,7 @@ impl Charge {
         self.bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Returns `bytes`, or all that are charged if they are fewer.
+    /// Releases `bytes`, or the whole charge if it is smaller.
     pub fn shrink(&self, bytes: usize) {
         let before = self.bytes.update(Relaxed, Relaxed, |own| own.saturating_sub(bytes));
         self.total().fetch_sub(before.min(bytes), Relaxed);
@@ -403,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn resident_memory_counts_once_and_never_hides_a_charge() {
+    fn used_is_the_charges_plus_any_resident_memory_beyond_them() {
         let budget = Budget::new(1000);
         let read = budget.charge(Consumer::Reads);
         read.grow(300);

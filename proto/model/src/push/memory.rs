@@ -280,7 +280,7 @@ fn ranges(starts: &mut [usize; 3], series: &BatchSeries) -> [Range<usize>; 3] {
     ranges
 }
 
-// Released names.
+// Aliases for names in the released API.
 #[doc(hidden)]
 pub use MemorySink as MemoryTaker;
 

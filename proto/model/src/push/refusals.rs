@@ -1,10 +1,11 @@
-//! Why new series were refused, in words. A verdict has no room for text, so the text is kept per tenant.
+//! Stores a per-tenant explanation of why new series were refused, since a verdict carries no text.
 
 use crate::tenant::Tenant;
 use parking_lot::Mutex;
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// The tenants of one generation. A note is read moments after it is written.
+/// Tenants per generation of notes; two generations are kept. That suffices because a note is read right after it is
+/// written.
 const TENANTS_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 600;
 

@@ -7,13 +7,13 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The block label that tells a bucket's blocks from a receiver's head and local blocks.
+/// The block label that distinguishes a bucket's blocks from a receiver's head and local blocks.
 const BLOCK_ORIGIN: &str = "__block_origin";
 
 /// The value of [`BLOCK_ORIGIN`] in the bucket. Local data has none.
 const BUCKET: &str = "bucket";
 
-/// Where a process has data from.
+/// Where a process reads data from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// The head and the blocks on a receiver's disk.
@@ -50,21 +50,22 @@ impl SelectRequest {
     }
 }
 
-/// What a source would read for a request.
+/// The local data and bucket blocks that a source would read for a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Catalog {
     /// Whether it has data of [`Origin::Local`].
     pub has_local: bool,
-    /// ULIDs of its local blocks that can stand in for their copies in the bucket.
+    /// ULIDs of the source's local blocks that can be read instead of their copies in the bucket.
     pub local_blocks: Vec<String>,
     /// The blocks that it would read from the bucket.
     pub bucket_blocks: Vec<CatalogBlock>,
     /// Why `bucket_blocks` may be incomplete.
     pub warnings: Vec<String>,
-    /// The state of the bucket that it reads. Released versions report none.
+    /// The state of the bucket that the source reads. Older versions do not report it.
     pub bucket: Option<BucketStatus>,
-    /// The blocks among which a querier may choose in place of `bucket_blocks`. Released versions report none.
+    /// The blocks of all resolutions from which a querier may choose instead of `bucket_blocks`. Older versions do not
+    /// report them.
     pub lineage: Vec<Lineage>,
 }
 
@@ -80,22 +81,22 @@ impl Catalog {
     }
 }
 
-/// How far a store gateway can vouch for its bucket in one read.
+/// Describes how complete and current a store gateway's view of its bucket is for one read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BucketStatus {
-    /// A hash of the bucket's name and of the settings that assign its blocks to tenants and streams.
+    /// A hash of the bucket's name and of the settings that determine its blocks' tenants and visible labels.
     pub name: u64,
-    /// The smallest hashes of its blocks' sources. Listings of one bucket have some in common, also across a
-    /// compaction, which tells apart buckets of the same name.
+    /// The smallest hashes of the blocks' source IDs. Listings of the same bucket share some of them, even across a
+    /// compaction, so they distinguish buckets that have the same name.
     pub anchors: Vec<u64>,
     /// Whether it serves all blocks, not only a time range or a shard.
     pub is_whole: bool,
     /// Whether the bucket responds and was listed recently.
     pub is_current: bool,
-    /// Whether its process holds on its disk all samples of the range that it was sent.
+    /// Whether the gateway's process still has on disk all samples of the range that it was sent.
     pub is_covered: bool,
-    /// Those of [`Catalog::bucket_blocks`] that current members of its ring have cut, if the range is covered.
+    /// The [`Catalog::bucket_blocks`] that current ring members wrote. Set only if `is_covered`.
     pub ring_blocks: Vec<String>,
     /// Those of [`Catalog::warnings`] that concern the bucket.
     pub warnings: Vec<String>,
@@ -112,7 +113,7 @@ pub struct CatalogBlock {
     pub range: TimeRange,
 }
 
-/// A block in the bucket with what it was made from, which tells what other blocks hold the same samples.
+/// A block in the bucket with its source blocks, from which a querier determines which blocks hold the same samples.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lineage {
@@ -122,7 +123,8 @@ pub struct Lineage {
     pub resolution: i64,
     /// Hashes of the ULIDs of its source blocks, ascending.
     pub sources: Vec<u64>,
-    /// The times in which the windows of some of its sources were added to those of others, each with those sources.
+    /// Time ranges in which backfill was added to other windows, each with the backfill's sources. An entry without
+    /// sources marks a gap in the block's data.
     pub backfill: Vec<(TimeRange, Vec<u64>)>,
 }
 
@@ -157,10 +159,11 @@ pub trait Session: Send {
 /// The catalog of a source if it has one, and an open session if the source is remote.
 pub type Offered = (Option<Catalog>, Option<Box<dyn Session>>);
 
-/// A source that takes part in a planned read. See [`Select::distributed`].
+/// A source that supports dividing a read among processes. See [`Select::distributed`].
 pub trait DistributedSource: Send + Sync {
-    /// What [`Select::select`] would read, with the session that carried it; continuing that one saves a call. A source
-    /// with a catalog honours [`SelectRequest::origin`], and knows [`super::SeriesSet::blocks`] by its first batch.
+    /// Returns a catalog of what [`Select::select`] would read, and the session used to fetch it, which can be reused
+    /// to save a call. A source with a catalog honours [`SelectRequest::origin`], and knows
+    /// [`super::SeriesSet::blocks`] by its first batch.
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
 
     /// The part of a bucket that this source serves, as last known.
@@ -171,8 +174,8 @@ pub trait DistributedSource: Send + Sync {
         None
     }
 
-    /// Like [`LabelQuery::run`], but leaves out the items if they have the [digest](LabelQuery::digest) `known`.
-    /// `None` if that would save nothing.
+    /// Like [`LabelQuery::run`], but omits the items if their [digest](LabelQuery::digest) equals `known`. Returns
+    /// `None` if this source would gain nothing from that.
     fn labels_unless(
         &self,
         _query: &LabelQuery,
@@ -197,7 +200,7 @@ pub struct LabelQuery {
 }
 
 impl LabelQuery {
-    /// The values of the label `name`, or else label names.
+    /// Creates a lookup of the values of the label `name`, or of label names if it is `None`.
     pub fn new(name: Option<String>, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Self {
         Self {
             name,
@@ -220,7 +223,7 @@ impl LabelQuery {
         let mut hasher = Xxh3::new();
         for item in items {
             hasher.update(item.as_bytes());
-            // No UTF-8 text has this byte.
+            // A separator that never occurs in UTF-8.
             hasher.update(&[0xff]);
         }
         hasher.digest128()
@@ -238,7 +241,7 @@ pub trait Aggregation: Send + Sync {
         None
     }
 
-    /// Adds a partial result. The series that went into it are not returned.
+    /// Adds a partial result from another process. The read does not return the series that it summarises.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
 }
 
@@ -252,7 +255,7 @@ pub struct Deduplication {
     pub labels: Arc<[String]>,
     /// The name of the algorithm, for other processes.
     pub algorithm: &'static str,
-    /// The algorithm, for this one.
+    /// The implementation of the algorithm, for this process.
     pub join: JoinReplicas,
 }
 
@@ -262,11 +265,11 @@ pub struct Deduplication {
 pub struct PushDown {
     /// Applied to every series.
     pub deduplication: Option<Deduplication>,
-    /// Applied to as many series as pays off; the others are returned.
+    /// Applied remotely to the series for which that is cheaper. The read returns the other series.
     pub aggregation: Option<Arc<dyn Aggregation>>,
 }
 
-// Released names.
+// Aliases for names in the released API.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

@@ -1,4 +1,4 @@
-//! Collects the first label names or values of many, in order.
+//! Collects the lexicographically first label names or values, up to a limit.
 
 use super::{LabelList, SelectError};
 use crate::quota::Hold;
@@ -10,7 +10,7 @@ const TEXT_BYTES: usize = 80;
 /// Memory is charged in steps of this size.
 const STEP_BYTES: usize = 8 << 10;
 
-/// The smallest texts of those that were added, each once. They are charged to the current read.
+/// Keeps the smallest distinct strings that were added. Their memory is charged to the current read.
 #[derive(Debug)]
 pub struct FirstTexts {
     items: BTreeSet<String>,

@@ -1,4 +1,5 @@
-//! Selected series that are listed first and loaded on demand. Most replicas in a distributed read only list theirs.
+//! Inventories: selected series that are first listed as summaries and then loaded on demand. In a distributed read,
+//! most replicas only list their series.
 
 use super::{SelectError, Series};
 use crate::{
@@ -14,7 +15,7 @@ pub struct Listing {
     pub key: u64,
     /// The labels in which HA replicas differ.
     pub replica_labels: Arc<[String]>,
-    /// The labels that loaded series show; `None` for all.
+    /// The labels to include in loaded series; `None` for all.
     pub shown: Option<Arc<[String]>>,
 }
 
@@ -24,7 +25,7 @@ impl Listing {
         Identifier::describing(self.key, self.replica_labels.clone(), self.shown.clone())
     }
 
-    /// Describes labels that are all shown, and whose identity is known.
+    /// Summarises a label set whose identity is already known and whose labels are all returned.
     pub fn describe(&self, labels: &Labels, identity: Identity) -> Description {
         let is_replica = |(name, _): &(&str, &str)| self.replica_labels.iter().any(|label| label == name);
         let replica = match self.replica_labels.is_empty() {

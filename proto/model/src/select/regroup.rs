@@ -1,8 +1,8 @@
 //! Adds or removes labels in a stream of series, restoring order and joining series that become equal.
 //!
 //! Labels whose names sort before the first changed name (the pivot) form a prefix. Series can only become equal if
-//! their prefixes are, and sorted input leaves a prefix behind for good. So only the groups of the prefixes that the
-//! input is still inside are buffered. Buffered series are charged to the query's memory account.
+//! their prefixes are, and sorted input never returns to an earlier prefix. So only series whose prefix can still recur
+//! are buffered. They are charged to the query's memory account.
 
 use super::{Account, Samples, SelectError, SelectRequest, Series, SeriesSet};
 use crate::label::Labels;
@@ -24,7 +24,7 @@ type Join = Box<dyn Fn(Parts) -> Box<dyn Samples> + Send>;
 /// A label change to apply to a [`SeriesSet`].
 pub struct Regroup {
     relabel: Box<dyn Fn(Labels) -> Labels + Send>,
-    /// Empty if all series form one group.
+    /// The first changed label name; empty if all series form one group.
     pivot: String,
     /// Whether series of one group stay distinct and keep their order.
     keeps_order: bool,
@@ -111,7 +111,7 @@ struct Regrouped {
     change: Regroup,
     input: Box<dyn SeriesSet>,
     input_ended: bool,
-    /// Groups that may still grow. The prefix of each starts that of the next.
+    /// Groups that may still grow. Each group's prefix is a prefix of the next group's.
     open: Vec<Group>,
     ready: VecDeque<Charged>,
     /// Series that may still be returned.
@@ -153,7 +153,8 @@ impl Regrouped {
                 .take(group.prefix_len)
                 .eq(group.first.iter().take(group.prefix_len))
         });
-        // A series that is all prefix precedes longer prefixes in the input, but follows them in the output.
+        // A series with no labels beyond its prefix comes before longer prefixes in the input, but after them in the
+        // output.
         let is_final = self.change.keeps_order && prefix_len < own.len();
         match self.open.last_mut() {
             Some(group) if group.prefix_len == prefix_len => group.members.push((series, bytes)),

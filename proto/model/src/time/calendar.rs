@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_become_dates() {
+    fn unix_seconds_convert_to_calendar_dates_and_back() {
         let check = |seconds: i64, text: &str, day_of_year: u16, weekday: u8, days_in_month: u8| {
             let date = Date::of(seconds);
             assert_eq!(Moment(seconds * 1000).to_string(), text);

@@ -1,7 +1,7 @@
-//! The pushes to one peer that have no response yet.
+//! The queue of pushes to one peer that have no response yet.
 //!
-//! A session is one ordered stream, so whatever is sent delays all that follows. Each tenant may therefore have only a
-//! window of bytes on the stream. Its further messages wait here, and those of other tenants pass them.
+//! A session is one ordered stream, so each message delays all later ones. Each tenant may therefore have only a window
+//! of bytes in flight. Its further messages wait here while those of other tenants are sent.
 
 use bytes::Bytes;
 use futures::channel::{mpsc::UnboundedSender, oneshot};
@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// A tenant's next message is sent while less than this is on the stream: some 200,000 samples of known series.
+/// A tenant's next message is sent while it has fewer bytes than this in flight: about 200,000 samples of known series.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// A push without a response. It stays queued after its caller gives up, because its message still uses memory and its
@@ -33,7 +33,7 @@ pub(super) struct Waiting {
 
 #[derive(Default)]
 struct TenantQueue {
-    /// The bytes of all its pushes, and of those on the stream.
+    /// The bytes of all the tenant's pushes, and of those already sent.
     bytes: usize,
     sent_bytes: usize,
     held: VecDeque<(u64, Bytes, UnboundedSender<Bytes>)>,
@@ -56,7 +56,8 @@ impl Queue {
         }
     }
 
-    /// Sends a message on `stream` now or later, or says why it does not.
+    /// Queues a message and sends it on `stream` once the tenant's window has room. Fails if the session has ended or
+    /// the queue is full.
     pub(super) fn push(
         &mut self,
         id: u64,
@@ -70,12 +71,12 @@ impl Queue {
         let before = self.tenants.get(&push.tenant).map_or(0, |queue| queue.bytes);
         let (own, all) = (before + push.bytes, self.charge.bytes() + push.bytes);
         let (budget, others) = (self.charge.budget(), all - own);
-        // One message may be larger than a small budget's part.
+        // An empty queue accepts a message even if it exceeds the limit derived from a small memory budget.
         let max = match others == 0 && before == 0 {
             true => self.bytes_max,
             false => self.bytes_max.min(budget.share(Consumer::Writes) / 4),
         };
-        // A tenant with a backlog leaves the last quarter to the others.
+        // A tenant with a backlog may not use the last quarter, which is kept for other tenants.
         let max = if before > max / 16 { max - max / 4 } else { max };
         if all > max {
             return Err(format!("{all} bytes are queued for it, the limit is {max}"));
@@ -105,7 +106,7 @@ impl Queue {
             };
             queue.sent_bytes += push.bytes;
             push.since = now;
-            // A session that has ended fails all its pushes.
+            // A send error can be ignored: when the session ends, all its pushes are failed.
             let _ = stream.unbounded_send(message);
         }
         if queue.bytes == 0 {
@@ -125,7 +126,7 @@ impl Queue {
         Some(push)
     }
 
-    /// When the first push was sent.
+    /// Returns when the oldest pending push was sent or queued.
     pub(super) fn oldest(&self) -> Option<Duration> {
         self.waiting.first_key_value().map(|(_, push)| push.since)
     }
@@ -143,7 +144,7 @@ mod tests {
     use futures::{FutureExt, StreamExt, channel::mpsc::unbounded};
 
     #[test]
-    fn a_quiet_tenant_passes_a_backlog_and_finds_room() {
+    fn one_tenants_backlog_neither_delays_nor_rejects_another_tenant() {
         let memory = Budget::new(512 << 20);
         let (mut queue, (stream, mut sent)) = (Queue::new(64 << 20, &memory), unbounded());
         let push = |queue: &mut Queue, id: u8, tenant: &str, bytes: usize| {

@@ -94,7 +94,8 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         };
         let response = response.map_err(refused)?;
         let identity = response.metadata().get(IDENTITY_KEY).map(|value| value.as_bytes());
-        // Older versions check the ring themselves.
+        // A response without an identity needs no confirmation here, because older versions check the ring ID
+        // themselves.
         let check = shared
             .verifier
             .as_ref()

@@ -7,14 +7,14 @@ use model::{
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
 
-/// What a push costs at least, for its future and the spare capacity of its batch.
+/// Minimum memory charged per push, for its future and the spare capacity of its batch.
 const PUSH_BYTES_MIN: usize = 4 << 10;
 
 pub(super) struct Intake {
     charge: Charge,
     /// The bytes and the number of each tenant's pushes in progress.
     tenants: Mutex<HashMap<Tenant, (usize, usize)>>,
-    /// The most pushes of one tenant.
+    /// Maximum number of concurrent pushes per tenant.
     pushes_max: usize,
 }
 
@@ -38,7 +38,8 @@ impl Intake {
         self.charge.budget()
     }
 
-    /// A tenant gets at most half of the writes' share, but always one push that the budget has room for.
+    /// Admits a push and charges its memory. A tenant may use half of the write memory that other tenants leave free.
+    /// Its first push is limited only by the budget.
     pub(super) fn admit(self: &Arc<Self>, tenant: Tenant, bytes: usize) -> Result<Admitted, String> {
         let (bytes, budget) = (bytes.max(PUSH_BYTES_MIN), self.budget());
         let mut tenants = self.tenants.lock();
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_leaves_room_for_other_tenants() {
+    fn one_tenants_pushes_cannot_exhaust_the_write_memory() {
         let memory = Budget::new(100 << 20);
         let intake = Intake::new(&memory, 1000);
         let [noisy, quiet] = ["noisy", "quiet"].map(|id| Tenant::new(id).unwrap());

@@ -1,7 +1,7 @@
 //! The numbers by which the client of a push session refers to series.
 //!
-//! A number is forgotten after two generations, so that ended series do not accumulate, and is never given again. A
-//! client that still uses it is told to send the labels.
+//! Numbers are assigned in generations of four hours. A number is forgotten after two generations, so that ended series
+//! do not accumulate, and is never reused. A client that still uses it is told to send the labels.
 
 use model::{
     memory::{Budget, Charge, Consumer},
@@ -11,17 +11,17 @@ use model::{
 };
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// A generation numbers one series for so many bytes of the budget, which is more than the head accepts in that time.
-/// Then the session ends, and the next one begins anew.
+/// A generation may number one series per this many bytes of the memory budget, which is more than the head accepts in
+/// that time. At that limit the session ends, and the client opens a new one.
 const BUDGET_BYTES_PER_NUMBER: usize = 256;
 
-/// An entry of [`SeriesNumbers::numbers`] with the table's spare room.
+/// Memory per entry of [`SeriesNumbers::numbers`], including the hash table's spare capacity.
 const INDEX_BYTES: usize = 40;
 
 /// Numbers have 31 bits.
 const NUMBERS_END: usize = 1 << 31;
 
-/// A replicator sends the labels of every series again within this time anyway.
+/// Length of a generation. A replicator resends the labels of every series within this time anyway.
 const GENERATION_MS: u64 = 4 * 3_600_000;
 
 /// A tenant's index and the ingester's reference of a series.
@@ -30,12 +30,12 @@ type Series = (u32, SeriesRef);
 /// Series by their number in the session.
 #[derive(Default)]
 pub(super) struct SeriesNumbers {
-    /// Most numbers that a generation gives.
+    /// Maximum number of series numbered in one generation.
     max: usize,
     tenants: HashMap<Tenant, u32>,
-    /// The series from number `first` on.
+    /// The series of the current generation, numbered from `first`.
     young: Vec<Series>,
-    /// The series just before `first`.
+    /// The series of the previous generation, whose numbers end just before `first`.
     old: Vec<Series>,
     first: usize,
     /// The numbers of `young`, so that a series which comes with labels again keeps its number.

@@ -21,7 +21,7 @@ impl StoreClient {
     /// Opens a session with its first request; `None` if the endpoint serves no sessions.
     pub async fn session(&self, tenant: &Tenant, first: Bytes) -> Result<Option<SessionStream>, SelectError> {
         let (requests, queued) = mpsc::unbounded();
-        // The receiver is alive.
+        // Cannot fail: the receiving half is still in scope.
         let _ = requests.unbounded_send(SessionFrame { payload: first });
         let (path, codec) = (PathAndQuery::from_static(SESSION_PATH), ProstCodec::default());
         let mut grpc = self.ready().await?;

@@ -14,7 +14,7 @@ use prost::Message;
 use std::time::Duration;
 use tonic::Status;
 
-/// Go's zero time, which stands for "never".
+/// Go's zero time, which means "never".
 const NEVER: Timestamp = -62_135_596_800_000;
 
 /// `RulesRequest` and `TargetsRequest`.
@@ -408,7 +408,7 @@ mod tests {
     use super::*;
     use prost_reflect::{DescriptorPool, DynamicMessage};
 
-    /// Passes a message through its interface description, dropping the fields that it lacks.
+    /// Round-trips a message through its `.proto` schema, and asserts that the schema has all its fields.
     fn described<M: Message + Default>(name: &str, message: &M) -> M {
         let pool = DescriptorPool::decode(crate::protobuf::SCHEMAS).unwrap();
         let descriptor = pool.get_message_by_name(name).unwrap();

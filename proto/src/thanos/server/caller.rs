@@ -1,4 +1,4 @@
-//! The tenant of a StoreAPI call, and what its matchers mean.
+//! Determines the tenant of a StoreAPI call, and removes matchers that only select the tenant or store.
 
 use super::super::{NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY};
 use model::{
@@ -16,7 +16,8 @@ pub(super) struct Caller {
     pub(super) sees_all_tenants: bool,
 }
 
-/// The first release sends no marker, but the default user agent of its gRPC library.
+/// Whether the caller is a Narthex process. The first release sends no marker and is recognised by its gRPC library's
+/// user agent.
 fn is_native(metadata: &MetadataMap) -> bool {
     let agent = metadata.get("user-agent");
     metadata.contains_key(NATIVE_KEY) || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_thanos_selects_its_tenant_by_a_matcher() {
+    fn matcher_on_own_tenant_is_removed_only_for_thanos_callers() {
         let left = |headers: &[(&'static str, &str)], matcher: Matcher| {
             let mut metadata = MetadataMap::new();
             for (name, value) in headers {

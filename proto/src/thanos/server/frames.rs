@@ -148,7 +148,8 @@ impl Frames {
         }
     }
 
-    /// Also names the blocks before the first series, so that the caller can turn to another source in time.
+    /// Also sends the block list before the first series, so that the caller can fetch missing blocks from another
+    /// source early.
     pub(super) fn with_blocks_first(mut self) -> Self {
         self.blocks = self.set.as_ref().map(|set| set.blocks());
         self
@@ -246,8 +247,9 @@ impl Frames {
     }
 }
 
-/// The chunks of a series that hold something of the range. Aggregate chunks next to it are kept too, because a
-/// selector narrower than their resolution needs them.
+/// Returns the chunks to send for a series. Raw chunks must overlap `range`, and are re-encoded if needed. Aggregate
+/// chunks are reduced to `aggregates` but not filtered by time, because a selector narrower than their resolution needs
+/// the neighbouring windows.
 fn wanted(
     samples: &dyn Samples,
     range: TimeRange,
@@ -259,7 +261,8 @@ fn wanted(
         .extract_if(.., |chunk| chunk.encoding == aggregate::ENCODING)
         .collect();
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
-    // Beside windows, a Narthex querier compares the chunks as they are stored.
+    // If the series also has aggregate chunks, a Narthex querier gets the raw ones as stored, because it compares the
+    // two.
     if let Some(encode) = encode.filter(|(_, reader)| *reader == Reader::Thanos || downsampled.is_empty()) {
         chunks = portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error))?;
     }

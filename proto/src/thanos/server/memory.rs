@@ -23,10 +23,10 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tonic::{Status, metadata::MetadataMap};
 
-/// Memory for each byte of a request. An empty matcher has two bytes on the wire.
+/// Memory charged per byte of a request. It is high because an empty matcher takes only two bytes on the wire.
 const DECODED_BYTES_PER_BYTE: usize = 32;
 
-/// What a streamed response holds between its source and the socket.
+/// Maximum bytes charged for a streamed response's buffers between its source and the socket.
 const BUFFERED_BYTES_MAX: usize = 512 << 10;
 
 impl StoreService {
@@ -36,7 +36,7 @@ impl StoreService {
         self
     }
 
-    /// Runs `parse`, off this thread unless it `is_quick`.
+    /// Runs `parse` inline if `is_quick`, and otherwise on a blocking thread.
     pub(super) async fn parse<T: Send + 'static>(
         &self,
         is_quick: bool,
@@ -75,7 +75,7 @@ pub(super) async fn lease(State(service): State<StoreService>, request: Request,
         return next.run(request).await;
     };
     let lease = quota.lease(&caller.tenant);
-    // A request is charged until its response begins. A session has many.
+    // Request bytes stay charged until the next response frame, since a session sends many requests in one call.
     let received = Arc::new(Mutex::new(Hold::on(&lease)));
     let receiving = received.clone();
     let charge = move |bytes| receiving.lock().grow(bytes * DECODED_BYTES_PER_BYTE);
@@ -90,7 +90,8 @@ pub(super) async fn lease(State(service): State<StoreService>, request: Request,
         let frames = stream::unfold(state, |(mut body, mut buffered, lease, received)| async move {
             let frame = lease.clone().scope(body.frame()).await?.map(|frame| {
                 frame.map_data(|bytes| {
-                    // These bytes exist already. Without room for them, the source's next charge fails.
+                    // Ignore a refusal: these bytes are already allocated, and the source's next charge will fail
+                    // instead.
                     let _ = buffered.set(BUFFERED_BYTES_MAX.min(buffered.bytes() + bytes.len()));
                     let _lease = lease.clone();
                     Bytes::from_owner(Sent { bytes, _lease })

@@ -18,7 +18,7 @@ impl SeriesGate {
     pub(super) fn new(count: usize) -> Self {
         let bounds = Bounds {
             running: count,
-            // Streams of one tenant may stall for minutes.
+            // Keep an eighth of the slots for other tenants, because one tenant's streams may stall for minutes.
             tenant_running: count - count / 8,
             waiting: count.max(1) * WAITING_PER_SLOT,
         };

@@ -1,8 +1,8 @@
-//! Chunks that a querier reads as this process does.
+//! Re-encodes chunks that a querier would read differently from this process.
 //!
 //! StoreAPI defines three encodings, while imported blocks may hold others. Thanos also skips the samples of a chunk
-//! that precede the end of the previous one, so overlapping chunks would hide late samples. A Narthex querier
-//! merges overlapping chunks, but cannot tell which of two conflicting values this process prefers.
+//! that precede the end of the previous one, so overlapping chunks would hide late samples. A Narthex querier merges
+//! overlapping chunks, but cannot tell which of two conflicting values this process prefers.
 
 use model::{
     sample::SampleBuffer,
@@ -24,7 +24,7 @@ const GROUP_CHUNKS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reader {
     Thanos,
-    /// It knows all encodings.
+    /// A Narthex querier, which reads all encodings.
     Narthex,
 }
 
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narthex_querier_gets_only_overlaps_resolved() {
+    fn only_overlapping_chunks_are_reencoded_for_a_narthex_querier() {
         let kept = [chunk(0, 5, 1), chunk(6, 7, 4), chunk(7, 8, 1)];
         let stored = Ends([&kept[..], &[chunk(10, 12, 1), chunk(10, 11, 1)]].concat());
         let encode: EncodeChunks = |buffer| vec![chunk(buffer.timestamps[0], buffer.timestamps[2], 2)];

@@ -14,7 +14,7 @@ pub(super) struct CreateContainer {
     pub(super) credentials: AzureCredentialProvider,
     pub(super) account: String,
     pub(super) url: String,
-    /// A container that disappears later is an error, not a new empty bucket.
+    /// Whether the container has been seen. If it disappears afterwards, that is an error and it is not created again.
     pub(super) existed: AtomicBool,
 }
 

@@ -79,7 +79,8 @@ impl Account {
         }
     }
 
-    /// Read for every exchange, because the platform rotates it. Empty for an authorized user.
+    /// Reads the token to exchange for an access token; empty for an authorized user. It is read each time because the
+    /// platform rotates it.
     async fn subject_token(&self) -> anyhow::Result<String> {
         let source = &self.json["credential_source"];
         let content = match (source["file"].as_str(), source["url"].as_str()) {

@@ -9,7 +9,7 @@ pub(super) struct Address {
     pub(super) endpoint: Url,
     pub(super) bucket: String,
     pub(super) style: Style,
-    /// `None` follows the endpoint's spelling.
+    /// Whether to use Amazon's dual-stack host name. With `None`, the configured endpoint decides.
     pub(super) dualstack: Option<bool>,
 }
 

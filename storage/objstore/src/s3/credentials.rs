@@ -51,7 +51,8 @@ pub(super) struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    /// With `sdk_order`, a web identity precedes the default profile. `None` means that no source is available.
+    /// Selects a credential provider, or returns `None` if there is none. With `sdk_order`, a web identity takes
+    /// precedence over the default profile.
     pub(super) fn select(&self, sdk_order: bool) -> anyhow::Result<Option<AwsCredentialProvider>> {
         let get = |name| self.variables.get(name);
         let id = get("AWS_ACCESS_KEY_ID").or(get("AWS_ACCESS_KEY"));

@@ -44,7 +44,7 @@ impl HttpService for Requests {
             (response, Some(unquoted)) if response.status() == StatusCode::PRECONDITION_FAILED => {
                 drop(response);
                 match self.dispatch(unquoted).await? {
-                    // A service that insists on the quotes meant its first response.
+                    // This service requires the quotes, so its first response (412) was the real answer.
                     mut second if second.status() == StatusCode::BAD_REQUEST => {
                         *second.status_mut() = StatusCode::PRECONDITION_FAILED;
                         Ok(second)
@@ -57,7 +57,8 @@ impl HttpService for Requests {
     }
 }
 
-/// A conditional put in the only form that Ceph's gateway and its derivatives accept. The condition is the same.
+/// Copies a conditional put with the quotes removed from `If-Match`, the only form that Ceph's gateway and its
+/// derivatives accept.
 fn with_unquoted_etag(request: &HttpRequest) -> Option<HttpRequest> {
     let etag = request
         .headers()
@@ -78,7 +79,7 @@ impl Requests {
         }
     }
 
-    /// Removes the signature if a change invalidates it.
+    /// Adds the missing headers and parameters to a request, and removes its signature if that invalidates it.
     async fn amend(&self, request: &mut HttpRequest) -> anyhow::Result<()> {
         let is_put = request.method() == Method::PUT;
         if is_put && self.content_md5 && !request.headers().contains_key("x-amz-copy-source") {
@@ -149,7 +150,8 @@ impl Requests {
         response
     }
 
-    /// Tries the assumed region first, so a correct guess needs neither another request nor another permission.
+    /// Sends a request while the region is unknown, and repeats it if the response reveals another region. The assumed
+    /// region is tried first, so a correct guess needs no extra request or permission.
     async fn send_and_discover(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let mut region = self.assumed_region.clone();
         let (mut result, found) = match self.send(request.clone(), &region).await {
@@ -175,7 +177,8 @@ impl Requests {
         result
     }
 
-    /// GetBucketLocation. If it fails, the caller reports the original request's error.
+    /// Queries the region with GetBucketLocation. On failure returns `None`, and the caller reports the original
+    /// request's error.
     async fn location(&self) -> Option<String> {
         let url = format!("{}?location=", self.address.url(&self.assumed_region));
         let request = http::Request::get(url).body(HttpRequestBody::empty()).ok()?;

@@ -1,4 +1,4 @@
-//! The container of both files: checksummed pages, a directory and a trailer.
+//! The container format of the exemplars and metadata files: checksummed pages, a directory and a trailer.
 
 use crate::{
     cursor::{Cursor, put_uvarint, put_varint},
@@ -13,12 +13,12 @@ use model::{
 use std::{io, ops::Range, path::Path};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// A page ends with the record that takes it to this size.
+/// Target page size. A page ends with the record that reaches it.
 const PAGE_BYTES: usize = 32 << 10;
 const FILTER_BYTES: usize = 256;
 const MAGIC: [u8; 4] = *b"NXE1";
 
-/// The length and checksum of the directory, and the magic number.
+/// Size of the trailer: the length and checksum of the directory, and the magic number.
 pub(crate) const TRAILER_BYTES: usize = 12;
 
 /// A page's entry in the directory.
@@ -65,7 +65,7 @@ impl Page {
         family.is_none_or(|family| self.may_have(METRIC_NAME, family))
     }
 
-    /// Its part of the whole file, which its directory was read from.
+    /// Returns this page's bytes from the whole `file`.
     pub(crate) fn within<'a>(&self, file: &'a [u8]) -> &'a [u8] {
         &file[self.bytes.start as usize..self.bytes.end as usize]
     }

@@ -1,4 +1,4 @@
-//! The records in the pages of both files.
+//! Encodes and decodes the records in the pages of the exemplars and metadata files.
 
 use super::pages::{Page, PageWriter};
 use crate::cursor::{Cursor, put_uvarint, put_varint};

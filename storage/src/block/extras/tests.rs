@@ -32,7 +32,7 @@ fn read(file: &[u8]) -> Result<Vec<ExemplarSeries>, String> {
 }
 
 #[test]
-fn a_narrow_query_needs_few_pages_and_copies_merge() {
+fn duplicate_exemplars_merge_and_narrow_queries_read_few_pages() {
     let copies = (0..1000).chain(0..500).map(|number| series(number, 4));
     let all = merge_exemplars(copies.collect());
     assert_eq!((all.len(), all[0].exemplars.len()), (1000, 16));

@@ -99,7 +99,7 @@ impl Inventory for BlockInventory {
         };
         let described = (self.scan).describe(&block.index, BATCH_SERIES, &mut self.describer, visit);
         described.map_err(|error| block.corrupt(error))?;
-        // The lengths are in the cache by now, and tell where the checksums are.
+        // The chunk lengths have been prefetched by now, so use them to prefetch the checksums.
         for chunk in &chunks {
             let end = Cursor::at(block.segment(chunk), chunk.offset().into()).and_then(|mut frame| {
                 frame.counted()?;

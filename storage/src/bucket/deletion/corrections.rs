@@ -1,7 +1,8 @@
-//! Samples that were written into the range of a deletion before it was cancelled.
+//! Corrections: samples written into the range of a deletion before it was cancelled.
 //!
-//! Where such a sample differs from the deleted one at its timestamp, the deleted one is not restored. Values are
-//! compared, not only timestamps, because a source that has not applied the deletion yet still shows the deleted samples.
+//! Where a correction differs from the deleted sample at its timestamp, the deleted one is not restored. Values are
+//! compared, not only timestamps, because a source that has not applied the deletion yet still returns the deleted
+//! samples.
 
 use model::{
     label::Labels,
@@ -14,8 +15,8 @@ use model::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// For this long after a cancellation, replaced samples may be deleted from its blocks. Meanwhile the compactor does not
-/// merge these with the blocks that hold the corrections.
+/// How long after a cancellation the samples that corrections replace may still be deleted from the restored blocks.
+/// Meanwhile the compactor does not merge those blocks with the ones that hold the corrections.
 pub(crate) const CORRECTION_TIME_MS: i64 = 10 * 60_000;
 
 /// The size of a sample in JSON.
@@ -76,7 +77,8 @@ impl Corrections {
         !self.is_empty() && self.0.contains_key(&labels.to_string())
     }
 
-    /// Ascending intervals that contain those of the `deleted` samples that were corrected, and no others.
+    /// Returns ascending intervals that contain exactly those `deleted` samples for which there is a different
+    /// correction.
     pub fn replaced(&self, labels: &Labels, deleted: &SampleBuffer) -> Vec<TimeRange> {
         let Some(corrections) = self.0.get(&labels.to_string()) else {
             return Vec::new();
@@ -93,7 +95,8 @@ impl Corrections {
     }
 }
 
-/// A histogram is represented by its sum and count, which do not depend on its encoding.
+/// Returns each sample's timestamp and a digest of its value, sorted. A histogram's digest uses its sum and count,
+/// which do not depend on its encoding.
 fn digests(samples: &SampleBuffer) -> Vec<(Timestamp, u64)> {
     let floats = samples.timestamps.iter().zip(&samples.values);
     let mut digests: Vec<_> = floats.map(|(at, value)| (*at, value.to_bits())).collect();

@@ -26,7 +26,8 @@ const DECISION: &str = "decision";
 const CANCELLED: &str = "cancelled";
 pub(super) const UNDO: &str = "undo";
 
-/// How often a decision is put with a condition before it is put without. A put also fails while a rival one is running.
+/// Number of conditional puts to try before a decision is written unconditionally. Retries are needed because a put
+/// also fails while a competing one is running.
 const CONDITIONAL_PUTS: usize = 3;
 
 pub(super) fn path_of(id: Ulid, extension: &str) -> Path {
@@ -75,7 +76,7 @@ impl DeletionRequest {
     }
 }
 
-/// How the cancellable time of a deletion ended.
+/// The record that a deletion was finalized or cancelled.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Decision {
@@ -193,7 +194,8 @@ impl StoredDeletion {
         }))
     }
 
-    /// Takes a cancelled request out of the view of readers, if it is still there.
+    /// Renames a cancelled request from `<id>.json` to `<id>.cancelled`, so that readers stop applying it. Does nothing
+    /// if it is already gone.
     pub(crate) async fn withdraw(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
         if !self.is_listed {
             return Ok(());
@@ -273,9 +275,9 @@ pub async fn read_decision(store: &dyn ObjectStore, id: Ulid) -> Result<Option<D
     read_object(store, &path_of(id, DECISION)).await
 }
 
-/// Stores `decision` unless the deletion `id` has one already. Returns the one that holds.
+/// Stores `decision` unless the deletion `id` already has one. Returns the decision that is in effect.
 ///
-/// In a bucket without conditional puts, two decisions that are made within one request's time may both succeed.
+/// In a bucket without conditional puts, two concurrent decisions may both succeed.
 pub async fn decide_deletion(store: &dyn ObjectStore, id: Ulid, decision: &Decision) -> Result<Decision, BucketError> {
     if let Some(earlier) = read_decision(store, id).await? {
         return Ok(earlier);
@@ -284,7 +286,8 @@ pub async fn decide_deletion(store: &dyn ObjectStore, id: Ulid, decision: &Decis
     let payload = encode(&path, decision)?;
     let missing = || BucketError::invalid(&path, "the object is missing after it was written");
     for _ in 0..CONDITIONAL_PUTS {
-        // The error does not tell a lost race from a service that refuses the condition; the object does.
+        // Read the object back, because the error does not distinguish a lost race from a service without conditional
+        // puts.
         let put = store.put_opts(&path, payload.clone(), PutMode::Create.into()).await;
         match read_decision(store, id).await? {
             Some(stored) => return Ok(stored),

@@ -22,7 +22,7 @@ fn request(selector: &[(&str, &str)], range: TimeRange, covered: &BlockMeta) -> 
 }
 
 #[test]
-fn a_request_follows_its_blocks_through_compaction_and_spares_later_ones() {
+fn request_applies_to_blocks_compacted_from_its_blocks_but_not_to_later_uploads() {
     let requests = [request(&[("job", "x")], TimeRange::ALL, &block(3, &[1, 2]))];
     assert!(requests[0].is_pending_for(&block(3, &[1, 2])));
     assert!(!requests[0].is_pending_for(&block(4, &[4])));
@@ -108,7 +108,7 @@ impl Injector for WithoutConditions {
 }
 
 #[test]
-fn the_first_decision_holds_in_a_bucket_that_refuses_conditions() {
+fn first_decision_wins_even_without_conditional_puts() {
     let store = FaultyBucket::new(&Arc::default(), WithoutConditions);
     for decision in [Decision::cancel(1, Corrections::default()), Decision::finalize(2)] {
         let stored = block_on(decide_deletion(&*store, Ulid(7), &decision)).unwrap();

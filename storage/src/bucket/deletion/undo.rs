@@ -25,22 +25,22 @@ pub struct UndoBlocks {
     pub tenant: String,
     /// The ids of the blocks.
     pub blocks: BTreeSet<Ulid>,
-    /// Whether they have all such samples.
+    /// Whether the blocks contain all the removed samples.
     pub is_complete: bool,
 }
 
 impl UndoBlocks {
-    /// Where a restore records those of the deletion `id`.
+    /// Returns the path at which a restore records the undo blocks of the deletion `id`.
     pub fn path(id: Ulid) -> Path {
         path_of(id, UNDO)
     }
 
-    /// Those that a restore has recorded for the deletion `id`.
+    /// Reads the undo blocks that a restore has recorded for the deletion `id`.
     pub async fn read(store: &dyn ObjectStore, id: Ulid) -> Result<Option<Self>, BucketError> {
         read_object(store, &Self::path(id)).await
     }
 
-    /// Records them for the deletion `id`.
+    /// Writes this record for the deletion `id`.
     pub async fn write(&self, store: &dyn ObjectStore, id: Ulid) -> Result<(), BucketError> {
         let path = Self::path(id);
         let bytes = serde_json::to_vec(self).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
@@ -55,7 +55,8 @@ pub fn undo_staging(store: &Arc<dyn ObjectStore>, tenant: &str, id: Ulid) -> imp
     PrefixStore::new(Arc::clone(store), prefix)
 }
 
-/// Removes the staged undo blocks below `scope`: nothing for all, a tenant, or a tenant and the id of a deletion.
+/// Removes staged undo blocks. `scope` is empty for all of them, `[tenant]` for one tenant's, or `[tenant, id]` for one
+/// deletion's.
 pub async fn clear_undo_staging(store: &dyn ObjectStore, scope: &[&str]) -> Result<(), BucketError> {
     let prefix = Path::from_iter([STAGING_DIR].iter().chain(scope).copied());
     let listed: Result<Vec<_>, _> = store.list(Some(&prefix)).try_collect().await;

@@ -15,9 +15,10 @@ pub(in crate::compact) struct Candidate {
     /// Exclusive.
     pub(in crate::compact) max_time: Timestamp,
     pub(in crate::compact) level: u32,
-    /// Uploads and revisions: sorted, distinct and not empty.
+    /// The IDs of the block's level-1 uploads and of its revisions (see `revision`): sorted, distinct and not empty.
     pub(in crate::compact) sources: Vec<Ulid>,
-    /// Revisions that it lists only to replace the blocks that had them. Its samples do not reflect them.
+    /// Revisions that the block lists only so that it supersedes the blocks that had them. Their changes are not
+    /// applied to its samples.
     pub(in crate::compact) nominal: Vec<Ulid>,
     /// The sections that a downsampled block was merged from; empty if unknown.
     pub(in crate::compact) sections: Vec<Section>,
@@ -33,8 +34,8 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) incomplete: bool,
     /// A deletion request or a series retention rule has not been applied to it.
     pub(in crate::compact) needs_rewrite: bool,
-    /// A deletion request that can still be cancelled is pending for a part of its time range. One for all of it
-    /// removes whole series, which needs no raw data.
+    /// Whether a cancellable deletion is pending for part of the block's time range. A deletion of the whole range does
+    /// not count: it removes whole series, which needs no raw data.
     pub(in crate::compact) has_undecided_deletion: bool,
     pub(in crate::compact) coverage: Coverage,
 }
@@ -76,7 +77,7 @@ impl Candidate {
         self.sources.binary_search(source).is_ok()
     }
 
-    /// Whether its samples reflect this upload or revision.
+    /// Whether the block's samples include this upload or the change of this revision.
     pub(super) fn reflects(&self, source: &Ulid) -> bool {
         self.lists(source) && !self.nominal.contains(source)
     }
@@ -98,7 +99,8 @@ impl Candidate {
         }
     }
 
-    /// Whether some of its windows were combined from others, which is less exact than downsampling their samples.
+    /// Whether some of the block's windows were merged from overlapping windows, which is less exact than downsampling
+    /// raw samples.
     pub(super) fn has_combined_windows(&self) -> bool {
         self.has_combined_windows_in(Timestamp::MIN, Timestamp::MAX)
     }

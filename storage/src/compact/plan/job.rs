@@ -9,7 +9,7 @@ use ulid::Ulid;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::compact) enum Kind {
     Merge,
-    /// To this resolution.
+    /// Downsamples to this resolution.
     Downsample(i64),
     /// Applies deletion requests and series retention.
     Rewrite,
@@ -25,24 +25,24 @@ impl Kind {
     }
 }
 
-/// Writes one block from others.
+/// A planned job, which writes one block from its inputs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(in crate::compact) struct Job {
     pub(in crate::compact) kind: Kind,
     pub(in crate::compact) inputs: Vec<Ulid>,
     pub(in crate::compact) min_time: Timestamp,
     pub(in crate::compact) max_time: Timestamp,
-    /// Of the inputs.
+    /// Total size of the inputs.
     pub(in crate::compact) bytes: u64,
-    /// It brings downsampled data up to date that exists already.
+    /// Whether the job updates existing downsampled data.
     pub(in crate::compact) is_rebuild: bool,
-    /// Downsampled blocks that have no samples but those of the input.
+    /// Downsampled blocks that the result replaces, because they were made from the input alone.
     pub(in crate::compact) replaces: Vec<Ulid>,
     /// If not empty, the job is needed only if one of these downsampled blocks has something to remove.
     pub(in crate::compact) checks: Vec<Ulid>,
     /// Time ranges dropped from the first input, because other inputs hold rebuilt data for them.
     pub(in crate::compact) cuts: Vec<(Timestamp, Timestamp)>,
-    /// The result needs a revision to differ from an existing block.
+    /// Whether the result needs a revision in its sources to be distinguishable from an existing block.
     pub(in crate::compact) revises: bool,
 }
 
@@ -70,7 +70,7 @@ impl Job {
         }
     }
 
-    /// The block that the job writes. `is_manual` is whether an operator chose the change.
+    /// Predicts the block that the job writes. `is_manual` is whether an operator requested the change.
     pub(in crate::compact) fn result<'a>(
         &self,
         block_of: impl Fn(&Ulid) -> &'a Candidate,

@@ -1,4 +1,4 @@
-//! Which blocks hold the same uploads, and whether the downsampled ones are up to date.
+//! Determines which blocks share level-1 source blocks (uploads), and whether the downsampled ones are up to date.
 
 use super::{
     candidate::{Candidate, Section},
@@ -12,9 +12,10 @@ use ulid::Ulid;
 /// Why a block has to be downsampled.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Need {
-    /// The coarser resolution lacks it, or has an earlier state of it.
+    /// The coarser resolution lacks the block's data, or has an outdated version of it.
     Missing,
-    /// These coarser blocks may have something to remove. Removing it from them would cost whole windows.
+    /// These coarser blocks have pending deletions. They are rebuilt, because deleting from them directly would drop
+    /// whole windows.
     Pending(Vec<Ulid>),
 }
 
@@ -90,7 +91,7 @@ impl<'a> Lineage<'a> {
         (!coarse.is_empty()).then(|| Need::Pending(coarse.iter().map(|part| part.ulid).collect()))
     }
 
-    /// The revisions in `coarse` that `block` would have if it were the block that `coarse` was made from.
+    /// Returns the revisions, made at `block`'s resolution or finer, that are applied to `coarse` but not to `block`.
     fn other_revisions<'c>(coarse: &'c Candidate, block: &'c Candidate) -> impl Iterator<Item = &'c Ulid> {
         let is_other = |id: &&Ulid| is_revision_up_to(id, block.resolution) && !block.reflects(id);
         coarse.reflected().filter(is_other)

@@ -12,10 +12,11 @@ use model::time::Timestamp;
 use std::collections::{BTreeMap, HashSet};
 use ulid::Ulid;
 
-/// Bounds the memory and open mappings of a job. Larger groups are merged through the smaller ranges first.
+/// Maximum inputs of a merge, which bounds its memory and mappings. Larger groups are first merged in smaller time
+/// ranges.
 const INPUTS_MAX: usize = 96;
 
-/// The index format ends at 64 GiB.
+/// Limit on the total index size of a merge's inputs, below the format's maximum of 64 GiB.
 pub(super) const INDEX_BYTES_MAX: u64 = 48 << 30;
 
 /// Overlapping blocks are merged across the aligned ranges up to this span: two of Prometheus's longest blocks. Without
@@ -23,7 +24,7 @@ pub(super) const INDEX_BYTES_MAX: u64 = 48 << 30;
 const SPAN_MAX: i64 = 62 * 86_400_000;
 
 impl<'a> Planner<'a> {
-    /// The merges of `blocks`, which have one resolution and are sorted by time.
+    /// Plans the merges of `blocks`, which have the same resolution and are sorted by time.
     pub(super) fn merges(&self, blocks: &[&'a Candidate], plan: &mut Plan) -> Vec<Job> {
         let mut left: Vec<&Candidate> = blocks.iter().copied().filter(|block| block.is_mergeable()).collect();
         let mut jobs = self.splices(&left, plan);
@@ -41,7 +42,7 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// Puts rebuilt windows into a downsampled block that spans more than the raw block that they come from.
+    /// Plans merges that replace part of a long downsampled block with windows rebuilt from a shorter raw block.
     fn splices(&self, blocks: &[&'a Candidate], plan: &mut Plan) -> Vec<Job> {
         let mut widest: Vec<&Candidate> = blocks.iter().copied().filter(|block| block.resolution > 0).collect();
         widest.retain(|block| self.lineage.at(block, block.resolution).next().is_some());
@@ -105,8 +106,9 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// Where raw data has expired, reduces a group of raw blocks to some that overlap, and returns the others. Merged
-    /// with raw data of another time, backfill would seem to cover its span, and hide the older windows there.
+    /// If `group` reaches into a time whose raw data has expired, reduces it to blocks that overlap each other, and
+    /// returns the rest. Backfill merged with raw data of another time would appear to cover the whole span, and hide
+    /// the older downsampled windows in it.
     fn keep_backfill_apart(&self, group: &mut Vec<&'a Candidate>) -> Vec<&'a Candidate> {
         let is_in_expired_time = |block: &&Candidate| {
             let mut windows = self.without_raw.iter();
@@ -133,8 +135,8 @@ impl<'a> Planner<'a> {
         runs.concat()
     }
 
-    /// Whether merged raw blocks would hold all samples of the windows that they replace in queries and rebuilds. A raw
-    /// block stands for the windows that were made from it, so it must not grow into those whose raw data has expired.
+    /// Whether merging `group` hides no downsampled data. Queries and rebuilds use a raw block instead of the windows
+    /// derived from it, so it must not grow over windows whose raw data has expired.
     fn hides_no_windows(&self, group: &[&Candidate]) -> bool {
         let job = Job::new(Kind::Merge, group);
         let is_safe = |block: &Candidate, windows: &Candidate| {
@@ -153,7 +155,7 @@ impl<'a> Planner<'a> {
         self.has_mergeable_span(group) && self.hides_no_windows(group)
     }
 
-    /// Merges a block that no range holds, such as an imported one, with those that overlap it.
+    /// Plans merges of blocks that fit no aligned range, such as imported ones, with the blocks that overlap them.
     fn overlap_merges(&self, blocks: &[&'a Candidate], planned: &[Job], plan: &mut Plan) -> Vec<Job> {
         let (mut jobs, mut taken) = (Vec::new(), HashSet::new());
         let is_long = |block: &&Candidate| !is_aligned(block, self.longest_range(block.resolution));
@@ -182,7 +184,8 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// A block expires as a whole, so its length is how much longer than the retention it keeps samples.
+    /// Returns half the retention period, which limits a block's length. A block expires as a whole, so its oldest
+    /// samples outlive the retention by that length.
     fn half_retention(&self, resolution: i64) -> i64 {
         let period = self.policy.retention.of(resolution);
         if period.is_zero() { i64::MAX } else { millis(period) / 2 }
@@ -206,8 +209,9 @@ impl<'a> Planner<'a> {
         job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).max(longest)
     }
 
-    /// Downsampled blocks are merged only if they come from the same finer block, or from none that still exists. Each
-    /// can then be replaced as a whole when its origin changes.
+    /// Whether all blocks of `group` derive from the same finer blocks, or from none that still exists, and none awaits
+    /// a rebuild. Only then are downsampled blocks merged, so that each can be replaced as a whole when its origin
+    /// changes.
     fn keeps_origins_apart(&self, group: &[&Candidate]) -> bool {
         let origins = |block| self.lineage.origins(block).map(|origin| origin.ulid);
         group
@@ -215,7 +219,7 @@ impl<'a> Planner<'a> {
             .all(|block| origins(block).eq(origins(group[0])) && !self.awaits_rebuild(block))
     }
 
-    /// Whether a merge that is due can be done now. If not, the plan says so.
+    /// Whether a merge that is due can run now. If not, adds the reason to the plan's obstacles.
     fn is_feasible(&self, group: &[&Candidate], plan: &mut Plan) -> bool {
         let bytes = group.iter().map(|block| block.bytes).sum();
         let why = if group.iter().map(|block| block.index_bytes).sum::<u64>() > INDEX_BYTES_MAX {

@@ -9,7 +9,7 @@ pub(in crate::compact) enum Why {
     /// The merge that starts with this block needs more disk space. Its inputs have this many bytes.
     DiskSpace(u64),
     IndexSize,
-    /// It overlaps this block.
+    /// The block must first be merged with this overlapping block.
     AwaitsMerge(Ulid),
     /// It overlaps this block, and together they span too long a time.
     OverlapTooLong(Ulid),
@@ -20,11 +20,11 @@ pub(in crate::compact) enum Why {
     /// Its downsampled blocks are outdated, and downsampling is turned off.
     DownsamplingDisabled,
     NotDownsampled,
-    /// This block overlaps it, and has not been downsampled.
+    /// This overlapping block has not been downsampled yet.
     LateSamples(Ulid),
     /// A deletion that can still be cancelled covers it.
     UndecidedDeletion,
-    /// Such a deletion covers only some inputs of the merge that starts with this block.
+    /// A cancellable deletion covers only some inputs of the merge that starts with this block.
     MergeAfterDeletion,
 }
 
@@ -37,7 +37,7 @@ pub(in crate::compact) struct Obstacle {
 }
 
 impl Obstacle {
-    /// Whether it stays until an operator removes a fault. The others pass, or were asked for.
+    /// Whether the obstacle persists until an operator fixes a fault. The other kinds are temporary or intended.
     pub(in crate::compact) fn is_failure(&self) -> bool {
         matches!(self.why, Why::Quarantined | Why::DiskSpace(_))
     }

@@ -74,7 +74,7 @@ fn blocks_grow_to_the_largest_complete_range() {
 }
 
 #[test]
-fn a_fresh_copy_defers_only_the_ranges_around_it() {
+fn block_within_consistency_delay_defers_only_the_merges_that_include_it() {
     let mut blocks = history(2, 2);
     blocks[0].fresh = true;
     let (_, blocks) = forecast(blocks, &policy(20 * DAY, [0; 3]));
@@ -132,7 +132,7 @@ fn short_retention_and_a_small_disk_keep_blocks_small() {
 }
 
 #[test]
-fn of_two_results_of_one_job_exactly_one_stays() {
+fn duplicate_results_of_one_job_leave_only_the_older_intact_block() {
     let mut blocks = history(1, 2)[..2].to_vec();
     let job = plan(&blocks, &policy(HOUR, [0; 3])).jobs.remove(0);
     let results =
@@ -152,7 +152,7 @@ fn of_two_results_of_one_job_exactly_one_stays() {
 }
 
 #[test]
-fn a_long_imported_block_takes_in_what_overlaps_it() {
+fn long_imported_block_is_merged_with_overlapping_blocks_up_to_span_limit() {
     let long = |number, start: i64| Candidate {
         min_time: start * HOUR,
         max_time: (start + 486) * HOUR,
@@ -177,7 +177,7 @@ fn a_long_imported_block_takes_in_what_overlaps_it() {
 }
 
 #[test]
-fn backfill_is_never_taken_for_all_the_data_of_its_time() {
+fn downsampled_blocks_with_partly_shared_sources_merge_without_dropping_windows() {
     let coarse = |number, sources: &[u128]| Candidate {
         resolution: RESOLUTION_5M,
         sources: sources.iter().map(|number| Ulid::from_parts(1, *number)).collect(),
@@ -225,7 +225,7 @@ fn raw_blocks_do_not_grow_into_windows_whose_raw_data_has_expired() {
 }
 
 #[test]
-fn raw_data_waits_for_a_deletion_that_can_still_be_cancelled() {
+fn raw_block_does_not_expire_while_a_cancellable_deletion_is_pending() {
     let covered = Candidate {
         has_undecided_deletion: true,
         ..block(0, 0)

@@ -74,7 +74,7 @@ fn without(data: &Data, value: &str) -> Data {
 }
 
 #[test]
-fn compaction_goes_on_and_a_cancellation_restores_everything() {
+fn cancellable_deletion_allows_merges_and_cancelling_restores_all_samples() {
     let world = world();
     // It has no matching series, and must not hold up the merge.
     world.upload(2, "receive tenant_id=t replica=2", &["m=c"], 0..3, |_| 1.0);
@@ -94,7 +94,7 @@ fn compaction_goes_on_and_a_cancellation_restores_everything() {
     }
     let path = format!("{DELETIONS_DIR}/{}.json", deletion.id()).into();
     assert!(block_on(world.bucket.head(&path)).is_err(), "earlier releases read it");
-    // As a restore of an older backup does.
+    // Write the request again, as restoring an older backup would.
     block_on(write_deletion(&*world.bucket, &stored)).unwrap();
     assert_eq!(world.query("t"), all);
     world.clock.set(30 * DAY);
@@ -103,7 +103,7 @@ fn compaction_goes_on_and_a_cancellation_restores_everything() {
 }
 
 #[test]
-fn the_compactor_applies_a_request_after_its_own_delay() {
+fn deletion_becomes_final_after_the_compactors_delete_delay() {
     let mut world = world();
     let all = world.query("t");
     let deletion = store(&world, request(&world, "a"));
@@ -118,7 +118,7 @@ fn the_compactor_applies_a_request_after_its_own_delay() {
 }
 
 #[test]
-fn a_corrected_value_stays_whether_the_deletion_is_cancelled_or_not() {
+fn sample_uploaded_after_a_deletion_survives_both_cancelling_and_finalizing() {
     let world = world();
     world.upload(0, "receive tenant_id=t replica=2", &["m=a x=1"], 20..21, |_| 7.0);
     let mut all = world.query("t");
@@ -142,7 +142,7 @@ fn a_corrected_value_stays_whether_the_deletion_is_cancelled_or_not() {
 }
 
 #[test]
-fn a_failed_cancellation_is_either_undecided_or_completed_by_the_compactor() {
+fn interrupted_cancellation_ends_fully_cancelled_or_fully_applied() {
     let base = world();
     let all = base.query("t");
     let deletion = store(&base, request(&base, "a"));
@@ -182,7 +182,7 @@ fn a_cancellation_is_refused_after_an_earlier_release_applied_the_request() {
 }
 
 #[test]
-fn a_purge_waits_for_no_delay_and_leaves_no_old_block() {
+fn purge_ignores_delays_and_deletes_all_old_blocks() {
     let mut world = world();
     world.compact();
     world.upload_copy(2, 2);
@@ -199,7 +199,7 @@ fn a_purge_waits_for_no_delay_and_leaves_no_old_block() {
     assert_eq!(cancel(&world, &cancellable), DONE);
     assert_eq!(world.query("t"), without(&all, "a"));
 
-    // A reader must not take the emptied bucket for an unmounted one.
+    // A reader must not mistake the emptied bucket for an unmounted one.
     let reader = gateway(&world);
     world.clock.set(world.clock.now() + 1);
     store(&world, request(&world, "b").with_purge());
@@ -209,7 +209,7 @@ fn a_purge_waits_for_no_delay_and_leaves_no_old_block() {
 }
 
 #[test]
-fn a_member_that_missed_a_deletion_covers_only_its_own_upload() {
+fn extending_a_deletion_covers_only_the_given_late_upload() {
     let world = world();
     let all = world.query("t");
     let deletion = store(&world, request(&world, "a"));

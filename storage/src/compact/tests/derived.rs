@@ -1,4 +1,4 @@
-//! Downsampled blocks follow the raw data.
+//! Tests that downsampled blocks are kept consistent with the raw data.
 
 use super::{
     days, editor,
@@ -61,7 +61,7 @@ impl World {
         windows
     }
 
-    /// Checks that both coarser resolutions are those of `raw`, and that no work is left.
+    /// Asserts that both coarser resolutions match `raw`, and that no work is left.
     #[track_caller]
     pub(super) fn assert_derived_from(&self, raw: &Data) {
         for resolution in [RESOLUTION_5M, RESOLUTION_1H] {
@@ -106,7 +106,7 @@ fn windows_of(raw: &Data, resolution: i64) -> Windows {
 }
 
 #[test]
-fn a_deletion_takes_no_other_sample_of_its_window_even_if_raw_data_expires_at_once() {
+fn deletion_keeps_other_samples_of_the_window_even_if_raw_data_expires_in_same_pass() {
     let mut world = World::new();
     world.upload_minutes(0);
     world.compact();
@@ -132,11 +132,11 @@ fn windows_are_rebuilt_although_the_raw_block_had_nothing_to_delete() {
 }
 
 #[test]
-fn raw_data_does_not_expire_before_late_samples_have_joined_it() {
+fn raw_block_does_not_expire_until_late_samples_are_merged_into_it() {
     let mut world = World::new();
     world.upload_minutes(0);
     world.compact();
-    // It repeats a sample and adds others, which windows cannot tell apart.
+    // This upload repeats one sample and adds others. Only raw data can distinguish the two cases.
     world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
     let raw = world.query("t");
     (world.settings.retention.default.raw, world.settings.consistency_delay) = (days(1), days(1));
@@ -148,7 +148,7 @@ fn raw_data_does_not_expire_before_late_samples_have_joined_it() {
 }
 
 #[test]
-fn the_retention_tool_rebuilds_too() {
+fn retention_scope_rebuilds_downsampled_blocks_after_a_deletion() {
     let mut world = World::new();
     world.upload_minutes(0);
     world.compact();
@@ -159,7 +159,7 @@ fn the_retention_tool_rebuilds_too() {
 }
 
 #[test]
-fn a_rewrite_reaches_every_resolution_and_so_does_its_undoing() {
+fn rewrite_and_its_undoing_propagate_to_every_resolution() {
     let mut world = World::new();
     world.settings.delete_delay = days(2);
     let original = world.upload_minutes(0);
@@ -179,7 +179,7 @@ fn a_rewrite_reaches_every_resolution_and_so_does_its_undoing() {
 }
 
 #[test]
-fn a_rewrite_reaches_existing_windows_although_downsampling_is_disabled() {
+fn rewrite_updates_existing_downsampled_blocks_even_if_downsampling_is_disabled() {
     let mut world = World::new();
     let block = world.upload_minutes(0);
     world.compact();
@@ -191,7 +191,7 @@ fn a_rewrite_reaches_existing_windows_although_downsampling_is_disabled() {
 }
 
 #[test]
-fn a_rewrite_by_the_first_release_reaches_every_resolution() {
+fn rewrite_without_a_revision_source_propagates_to_every_resolution() {
     let world = World::new();
     let original = world.upload_minutes(0);
     world.compact();
@@ -206,7 +206,7 @@ fn a_rewrite_by_the_first_release_reaches_every_resolution() {
 }
 
 #[test]
-fn a_rewrite_knows_the_blocks_that_it_does_not_reach() {
+fn copies_lists_overlapping_and_finer_blocks_that_a_rewrite_leaves_unchanged() {
     let world = World::new();
     let blocks = [
         world.upload_copy(0, 0),
@@ -229,7 +229,7 @@ fn a_rewrite_knows_the_blocks_that_it_does_not_reach() {
 }
 
 #[test]
-fn a_rewrite_that_leaves_nothing_takes_the_downsampled_blocks_along() {
+fn rewrite_that_empties_a_block_also_deletes_its_downsampled_blocks() {
     let world = World::new();
     let block = world.upload(0, RING, &["m=a"], 0..3, |_| 1.0);
     world.compact();
@@ -289,7 +289,7 @@ fn windows_with_backfill_are_rebuilt_when_their_raw_data_returns() {
     (world.settings.delete_delay, world.settings.retention.default.raw) = (days(2), days(1));
     world.upload_minutes(0);
     world.compact();
-    // It repeats some samples and adds others, which windows cannot tell apart.
+    // This upload repeats one sample and adds others. Only raw data can distinguish the two cases.
     world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
     world.compact();
     world.settings.retention.default.raw = days(0);

@@ -1,4 +1,5 @@
-//! A fault at every step: queries stay the same, and a later pass ends with the same blocks.
+//! Injects a fault at every step of a pass, and checks that query results are unchanged and that a later pass completes
+//! the work.
 
 use super::{
     bucket::{Fault, faulty_bucket},
@@ -126,7 +127,7 @@ fn retention_continues_on_a_full_disk() {
 
 /// The first compactor stalls after some requests, its lease expires, and it resumes after or beside the second.
 #[test]
-fn a_compactor_that_outlives_its_lease_does_no_harm() {
+fn compactor_that_resumes_after_its_lease_expired_loses_no_data() {
     let scenario = Scenario::new();
     for stall in 0..scenario.steps().0 {
         let (world, fs) = (scenario.world.fork(), MemoryFs::new());

@@ -1,4 +1,4 @@
-//! Nothing is deleted on trust, and mistakes can be undone.
+//! Tests that blocks are deleted only after their replacement is verified, and that wrong deletion marks are removed.
 
 use super::{
     bucket::{Fault, faulty_bucket},
@@ -50,7 +50,7 @@ fn dry_run(world: &World) -> String {
 }
 
 #[test]
-fn inputs_return_if_their_successor_is_missing_or_damaged() {
+fn inputs_are_restored_if_the_merged_block_is_missing_or_damaged() {
     let faults: [fn(&World, Ulid); 4] = [
         |world, ulid| block_on(delete_block(&*world.bucket, ulid)).unwrap(),
         |world, ulid| world.put(ulid, "chunks/000001", vec![0]),
@@ -73,7 +73,7 @@ fn inputs_return_if_their_successor_is_missing_or_damaged() {
                 (2, 0, 1),
                 "fault {number}"
             );
-            // Without a readable meta.json nothing tells which samples the block had.
+            // With an unreadable `meta.json` the block's contents are unknown, so it stays quarantined.
             assert_eq!(report.is_success(), number != 3);
             block_on(delete_block(&*world.bucket, result)).unwrap();
             assert_eq!(world.query("t"), before);
@@ -82,7 +82,7 @@ fn inputs_return_if_their_successor_is_missing_or_damaged() {
 }
 
 #[test]
-fn inputs_return_if_their_successor_fails_its_checksums() {
+fn inputs_are_restored_if_the_merged_block_fails_its_checksums() {
     let (world, _, result) = merged();
     let before = world.query("t");
     world.damage(result);
@@ -93,7 +93,7 @@ fn inputs_return_if_their_successor_fails_its_checksums() {
 }
 
 #[test]
-fn an_expired_block_returns_until_it_is_downsampled() {
+fn expired_block_is_restored_if_its_downsampled_blocks_are_missing() {
     for (has_lost_windows, five_minutes) in [(false, 180), (false, 5), (true, 180)] {
         let mut world = World::new();
         world.settings.delete_delay = days(2);
@@ -128,7 +128,7 @@ fn an_expired_block_returns_until_it_is_downsampled() {
 }
 
 #[test]
-fn a_block_that_a_rewrite_emptied_stays_empty() {
+fn lifting_a_series_rule_does_not_restore_a_block_emptied_by_a_rewrite() {
     let mut world = World::new();
     world.settings.delete_delay = days(2);
     world.upload_copy(0, 12);
@@ -149,7 +149,7 @@ fn a_block_that_a_rewrite_emptied_stays_empty() {
 }
 
 #[test]
-fn a_bucket_that_hides_or_keeps_objects_fails_the_pass() {
+fn pass_fails_if_listed_meta_is_not_found_or_deletes_have_no_effect() {
     for fault in [Fault::MetaNotFound, Fault::DeletionIgnored] {
         let (world, ..) = merged();
         world.clock.set(30 * DAY);
@@ -160,11 +160,11 @@ fn a_bucket_that_hides_or_keeps_objects_fails_the_pass() {
 }
 
 #[test]
-fn inputs_do_not_return_if_their_successor_was_given_up() {
+fn inputs_are_not_restored_if_the_merged_block_was_deleted_on_purpose() {
     for details in ["", "retention", "block exceeding retention of 24h0m0s"] {
         let (mut world, inputs, result) = merged();
         world.settings.scope = Scope::Cleanup;
-        // The successor is due first, but has to wait for them.
+        // The merged block is due first, but must not be deleted before its inputs.
         block_on(mark_for_deletion(&*world.bucket, result, details, 0)).unwrap();
         assert_eq!(world.compact(), Report::default());
         world.clock.set(30 * DAY);
@@ -174,7 +174,7 @@ fn inputs_do_not_return_if_their_successor_was_given_up() {
 }
 
 #[test]
-fn a_block_that_thanos_rewrote_is_a_successor() {
+fn block_replaced_by_a_thanos_rewrite_is_not_restored() {
     let world = World::new();
     let original = world.upload_copy(0, 0);
     world.compact();
@@ -282,7 +282,7 @@ fn a_clock_that_is_ahead_of_the_bucket_expires_and_deletes_nothing() {
 }
 
 #[test]
-fn blocked_work_is_a_failure_and_says_why() {
+fn damaged_block_is_reported_as_blocked_with_the_reason() {
     let mut world = World::new();
     world.settings.retention.default.raw = days(1);
     let block = world.upload_copy(0, 0);

@@ -1,4 +1,4 @@
-//! A bucket with blocks, compactors on it, and a store gateway as the oracle.
+//! Test fixture: an in-memory bucket, compactors for it, and a store gateway to check query results.
 
 use crate::{
     block::{BlockMeta, BlockWriter},
@@ -58,7 +58,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// It is day 20, and the compactor has no delays.
+    /// Creates a fixture whose clock is at day 20, with no consistency or delete delay.
     pub(super) fn new() -> Self {
         let mut settings = CompactorSettings::new("/work");
         (settings.consistency_delay, settings.delete_delay) = (Duration::ZERO, Duration::ZERO);
@@ -144,7 +144,7 @@ impl World {
         Compactor::new(self.env(fs), store, self.settings.clone(), &mut Registry::default())
     }
 
-    /// A pass of a new compactor, in which nothing may fail.
+    /// Runs one pass of a new compactor, and asserts that nothing failed.
     pub(super) fn compact(&self) -> Report {
         let report = block_on(self.compactor(self.bucket.clone(), &MemoryFs::new()).run_once(&|_| {})).unwrap();
         assert_eq!(report.failed, 0);

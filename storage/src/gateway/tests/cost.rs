@@ -59,7 +59,7 @@ async fn select(gateway: &Gateway, matcher: Matcher, range: TimeRange) -> Box<dy
     select.select(SelectRequest::new(vec![matcher], range)).await.unwrap()
 }
 
-/// The number of series, which must be in order and have all their samples.
+/// Counts the series, and asserts that they are sorted and have all their samples.
 async fn count(mut set: Box<dyn SeriesSet>, range: TimeRange) -> usize {
     let (mut count, mut last, mut samples) = (0, None, SampleBuffer::default());
     while let Some(batch) = set.next().await {

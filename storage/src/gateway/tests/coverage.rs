@@ -58,7 +58,7 @@ fn read_from(world: &World, hour: f64) -> (usize, bool) {
 }
 
 #[test]
-fn an_overdue_listing_matters_only_before_the_local_data() {
+fn overdue_listing_warns_only_for_times_before_the_local_data() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
     world.upload(
@@ -90,7 +90,7 @@ fn a_block_of_a_receiver_outside_the_ring_is_still_read() {
 }
 
 #[test]
-fn a_bucket_that_is_suddenly_empty_does_not_matter_for_local_blocks() {
+fn emptied_bucket_causes_no_warning_for_times_held_locally() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     let (old, held) = (
         world.upload(1, 0, &OWN, &[up("x", &[1])]),
@@ -107,7 +107,7 @@ fn a_bucket_that_is_suddenly_empty_does_not_matter_for_local_blocks() {
 }
 
 #[test]
-fn blocks_of_other_writers_are_still_read_and_shorten_what_is_covered() {
+fn other_writers_blocks_are_read_and_overdue_listing_warns_beyond_the_last_hour() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 3, &[OWN[0], ("site", "other")], &[up("x", &[4 * HOUR + HOUR / 2])]);
     let node = start(&world, world.bucket.clone(), &clock, 0, &[]);
@@ -126,7 +126,7 @@ fn a_restart_without_the_bucket_recalls_the_last_listing() {
         assert!(block_on(node.gateway.sync()).is_err());
         node
     };
-    // An earlier disk may have uploaded anything.
+    // Without any listing, times before the first start warn, because an earlier disk may have uploaded data for them.
     let fresh = restart();
     assert_eq!(
         (read_from(&fresh, 9.9), read_from(&fresh, 10.0)),
@@ -138,7 +138,7 @@ fn a_restart_without_the_bucket_recalls_the_last_listing() {
         (read_from(&listed, 8.9), read_from(&listed, 9.0)),
         ((0, true), (0, false))
     );
-    // A recalled block is not served.
+    // A block known only from the saved listing is not served, so its time range warns.
     world.upload(1, 8, &OWN, &[up("x", &[9 * HOUR])]);
     let node = start(&world, world.bucket.clone(), &clock, i64::MIN, &[]);
     while node.sync().from_manifest {}

@@ -67,7 +67,7 @@ impl Weeks {
         &self.world.gateway.shared.metrics
     }
 
-    /// The weeks that have files, whose total size must be what the metric says.
+    /// Returns the weeks whose headers are on disk, and asserts that their total size matches the metric.
     fn on_disk(&self) -> Vec<u128> {
         let (dirs, mut found, mut bytes) = (self.fs.list(Path::new("/cache")), Vec::new(), 0);
         for dir in dirs.unwrap_or_default() {
@@ -94,7 +94,7 @@ impl Weeks {
 }
 
 #[test]
-fn only_the_newest_and_the_queried_are_loaded() {
+fn only_headers_of_newest_and_queried_blocks_are_loaded() {
     let world = Weeks::new(100);
     assert_eq!(world.on_disk(), [5]);
     world.read(1..=2);
@@ -116,7 +116,7 @@ fn only_the_newest_and_the_queried_are_loaded() {
 }
 
 #[test]
-fn the_least_recently_used_are_evicted_unless_a_query_has_them() {
+fn least_recently_used_headers_are_evicted_unless_in_use() {
     let mut world = Weeks::new(3);
     let mut running = block_on(world.select(0));
     [1, 2, 1, 3].into_iter().for_each(|week| world.read(week..=week));
@@ -134,7 +134,7 @@ fn the_least_recently_used_are_evicted_unless_a_query_has_them() {
 }
 
 #[test]
-fn a_full_or_failing_disk_costs_no_result() {
+fn queries_succeed_when_the_header_disk_is_full_or_failing() {
     let mut world = Weeks::new(100);
     world.fs.fail_writes(1);
     world.read(0..=0);

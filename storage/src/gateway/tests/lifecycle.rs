@@ -135,7 +135,7 @@ fn each_source_is_read_once_at_the_best_resolution() {
 }
 
 #[test]
-fn a_compacted_block_that_was_given_up_yields_to_its_sources() {
+fn sources_are_read_instead_of_a_compacted_block_marked_for_deletion() {
     let world = World::with(|settings| settings.deletion_marks_delay = Duration::from_secs(u32::MAX.into()));
     for number in [1, 2] {
         world.upload(number, 0, &TENANT, &[up("x", &[number as i64])]);
@@ -235,7 +235,7 @@ fn an_unreadable_request_causes_a_warning() {
 }
 
 #[test]
-fn a_scan_larger_than_the_cache_leaves_it_alone() {
+fn scan_larger_than_the_cache_bypasses_it() {
     let world = World::with(|settings| (settings.cache_memory_bytes, settings.cache_disk_bytes) = (64 << 10, 0));
     let times: Vec<i64> = (0..1000).collect();
     let chunks = times.iter().flat_map(|time| at(&[*time])).collect();
@@ -263,7 +263,7 @@ fn a_rewritten_block_does_not_wait_for_the_consistency_delay() {
 }
 
 #[test]
-fn gateways_leave_a_manifest_alone_that_another_one_has_written() {
+fn up_to_date_manifest_from_another_gateway_is_not_rewritten() {
     let world = World::with(|settings| settings.writes_manifest = true);
     world.upload(1, 0, &TENANT, &[up("x", &[1])]);
     let other = world.restarted();

@@ -23,7 +23,7 @@ use storage::{
     gateway::{Gateway, GatewaySettings},
 };
 
-/// A fixed random number.
+/// A random number generator that always returns the same number.
 struct Fixed;
 
 impl Rng for Fixed {
@@ -278,7 +278,7 @@ fn gateway_results_match_recorded_thanos_responses() {
         settings.deletion_marks_delay = Duration::ZERO;
         settings.replica_labels.clear();
         let env = Env {
-            // After the marks in the buckets: 2026-11-01T00:00:00Z.
+            // 2026-11-01T00:00:00Z, which is later than the deletion marks in the fixture buckets.
             clock: TestClock::with(1_793_491_200_000, Sleep::Skip),
             rng: Arc::new(Fixed),
             fs: Arc::new(Disk),

@@ -4,7 +4,7 @@ use super::{Comment, Content, Document, comment, labels, split, value_and_time};
 use crate::text::{line_end, skip_blanks};
 use model::{label::METRIC_NAME, metadata::MetricType, time::Timestamp};
 
-/// What a `_created` line of a counter, histogram or summary becomes.
+/// How a `_created` line of a counter, histogram or summary is stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Created {
@@ -13,7 +13,7 @@ pub enum Created {
     Sample,
     /// The start timestamp of the samples before it.
     Start,
-    /// Both.
+    /// Both a sample and a start timestamp.
     SampleAndStart,
 }
 
@@ -60,13 +60,14 @@ impl Lookahead {
         Some((identity, is_created?))
     }
 
-    /// The start of the sample line at `offset`, 0 if unknown; `None` if the line is not a sample.
+    /// Returns the start timestamp for the line at `offset`, or 0 if unknown. Returns `None` for a `_created` line that
+    /// is not stored as a sample.
     pub(super) fn start(&mut self, document: &Document<'_>, offset: usize, line: &[u8]) -> Option<Timestamp> {
         let Some((identity, is_created)) = self.identify(line) else {
             return Some(0);
         };
         if is_created {
-            // An invalid line goes on to be rejected.
+            // Treat an invalid `_created` line as a sample, so that it is rejected with an error.
             return (document.created != Created::Start || start_in(line).is_none()).then_some(0);
         }
         if offset >= self.searched {
@@ -94,7 +95,7 @@ impl Lookahead {
     }
 }
 
-/// Truncated to milliseconds, as in Prometheus.
+/// Parses the value of a `_created` line as a timestamp, truncated to milliseconds as in Prometheus.
 fn start_in(line: &[u8]) -> Option<Timestamp> {
     let (seconds, _) = value_and_time(split(line, line.contains(&b'#')).ok()?.numbers).ok()?;
     seconds.is_finite().then_some((seconds * 1000.0) as Timestamp)

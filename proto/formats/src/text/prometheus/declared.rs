@@ -1,4 +1,4 @@
-//! Reads a body as the Pushgateway does: metadata comments apply to their family wherever they stand.
+//! Reads a body as the Pushgateway does: metadata comments apply to their family wherever they appear.
 
 use super::{
     Comment, Content, Document, comment_with, is_member, labels, line_error, pairs, split, unescape, value_and_time,
@@ -13,7 +13,7 @@ use model::{
 };
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Families with metadata comments in one body.
+/// Maximum number of families with metadata comments in one body.
 pub(crate) const FAMILIES_MAX: usize = 65_536;
 
 type Families<'a> = BTreeMap<Cow<'a, [u8]>, Metadata>;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_applies_wherever_its_samples_stand() {
+    fn type_comment_applies_to_samples_anywhere_in_the_body() {
         let body =
             "# TYPE a GAUGE\r\n# TYPE c counter\n# TYPE h histogram\n\r\na 1\nc 1\nh_sum 1\nc_total 1\na{k=\"1\"} 1\n";
         let mut expected = ["a gauge", "c counter", "h histogram", "", "a gauge"];
