@@ -207,7 +207,7 @@ async fn a_huge_series_number_does_not_make_new_series_collide_with_old_ones() {
     push(&ingester, &batch_of("old", &[(series(1), &[(NOW, 1.0)])])).await;
     let mut log = records(&fs, FileKind::Segment);
     ingester.shutdown().await;
-    // An out-of-order float of series 0 - 1, at time 0.
+    // An out-of-order float at time 0, whose delta-encoded series number wraps around to `u64::MAX`.
     log.push((RecordKind::OutOfOrder, [&[1, 0, 0][..], &[0; 8]].concat()));
     let fs = MemoryFs::new();
     fs.create_dir(Path::new(WAL)).unwrap();

@@ -445,7 +445,7 @@ fn write_extras(core: &Core, writer: &mut CheckpointWriter<'_>) -> io::Result<()
             encode_metadata(&mut payload, &tenant, metadata.iter().rev());
             writer.record(RecordKind::Metadata, &payload)?;
         }
-        // A tenant's limit may allow more than one record can hold.
+        // Exemplars are split across records, because a tenant may have more than fit in one.
         for part in exemplars.chunks(16_384) {
             payload.clear();
             part.iter()

@@ -116,7 +116,8 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     committed
 }
 
-/// The outcome of a batch whose tenant has no room.
+/// Builds the outcome for a new tenant that is not admitted: series references are unknown, and all other samples are
+/// rejected.
 #[cold]
 fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
     let mut outcome = WriteOutcome::default();
@@ -185,15 +186,15 @@ pub(crate) fn commit_undecided(
     wal.submit(&mut log);
 }
 
-/// Appends samples of known series that were copied from other replicas, and returns how many. It leaves out those that
-/// a write has overtaken, which would go to the out-of-order buffers.
+/// Appends samples of known series that were copied from other replicas, and returns the number stored. Samples older
+/// than the newest of their series are skipped, because they would go to the out-of-order buffers.
 pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     let Some(wal) = core.wal() else { return 0 };
     let (durable, now, mut committed) = (wal.durable(), core.env.clock.now(), Committed::default());
     if core.starts.prepare_for(batch).is_err() {
         return 0;
     }
-    // The other replicas have added the zeros, which are among these samples.
+    // The other replicas already added zero samples at start timestamps, and this batch includes them.
     let starts = StartUse {
         adds_zeros: false,
         ..core.starts.use_for(batch)
@@ -346,8 +347,8 @@ impl Step<'_> {
         committed.written += ooo.encoder.samples();
     }
 
-    /// Whether a zero belongs at `start`, before a sample at `at` of a series whose newest sample is at `newest`. It is
-    /// added only in order, so a retry adds none.
+    /// Returns whether to insert a zero sample at the start timestamp `start` of a sample at `at`. The zero must be
+    /// newer than the series' `newest` sample, so a retry does not add it again.
     fn needs_zero(&self, newest: Timestamp, start: Timestamp, at: Timestamp) -> bool {
         self.starts.adds_zeros
             && start != 0

@@ -1,8 +1,8 @@
-//! Fills the holes that missed writes left in the head, from the heads of the other replicas.
+//! Fills holes, the gaps that missed writes left in the head, from the heads of the other replicas.
 //!
-//! Series are compared a page at a time, by the digests of their chunks, and peers return the chunks that differ. A
-//! sample is taken only if a write quorum of the peers hold it with the same value, so it is durable without this
-//! replica and cannot change a vote. No series is created.
+//! Series are compared a page at a time by the digests of their chunks, and peers return the chunks that differ. A
+//! sample is inserted only if a write quorum of the peers have it with the same value. It is then durable without this
+//! replica, and inserting it cannot change which value has the majority. No series is created.
 
 pub(crate) mod messages;
 
@@ -35,13 +35,13 @@ use storage::chunk::{Chunks, is_histogram, sample_count};
 const PAGE_SERIES: usize = 1024;
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Samples that are newer than their series are committed in batches of about this size.
+/// Missed samples that are newer than the newest of their series are committed in batches of about this size.
 const BATCH_SAMPLES: usize = 1024;
 
 /// Decoding makes a chunk of histograms at most this many times larger.
 const HISTOGRAM_GROWTH: usize = 64;
 
-/// The other replicas of an ingester's series. Peers are known by number.
+/// Access to the other replicas of an ingester's series. Peers are identified by index.
 pub trait Replicas: Send + Sync {
     /// How many replicas make a write quorum; `None` once fewer peers than that are left.
     fn quorum(&self) -> Option<usize>;
@@ -75,7 +75,7 @@ struct Compared {
 
 /// The result of filling a page.
 pub(crate) struct Filled {
-    /// How many of its slots are done. The others did not fit into a response.
+    /// Number of the page's slots that were processed. The rest did not fit into a response.
     pub(crate) slots: usize,
     pub(crate) samples: u64,
 }
@@ -161,7 +161,7 @@ impl Page {
         })
     }
 
-    /// The outcome if the responses have too few chunks to fill anything.
+    /// Returns an outcome with no samples if no series got chunks from a quorum of peers. Otherwise returns `None`.
     pub(crate) fn unchanged(&self, responses: &BTreeMap<usize, Bytes>) -> Option<Filled> {
         let mut is_unchanged = true;
         let slots = self.walk(responses, |_, _| {
@@ -172,7 +172,8 @@ impl Page {
         Some(Filled { slots, samples: 0 })
     }
 
-    /// Visits the series for which a quorum sent chunks. Returns how many slots the responses cover.
+    /// Calls `visit` for each series for which a quorum of peers sent chunks. Returns how many slots the responses
+    /// cover.
     fn walk<'a>(
         &self,
         responses: &'a BTreeMap<usize, Bytes>,
@@ -196,7 +197,8 @@ impl Page {
         Ok(self.slots)
     }
 
-    /// Inserts what the responses agree on. No cut, checkpoint or deletion may run meanwhile.
+    /// Inserts the missed samples on which a quorum of the responses agree. No cut, checkpoint or deletion may run
+    /// concurrently.
     pub(crate) fn fill(&self, core: &Core, responses: &BTreeMap<usize, Bytes>) -> Result<Filled, String> {
         let from = oldest_fillable(core, &self.tenant).unwrap_or(Timestamp::MAX);
         let deletions = deletions(core, &self.tenant, from)?;
@@ -261,7 +263,8 @@ fn decoded_bytes(&(encoding, data): &ChunkData<'_>) -> usize {
     }
 }
 
-/// The samples, ascending, that `quorum` copies hold and none contradicts. A damaged copy holds nothing.
+/// Returns, in time order, the samples that at least `quorum` copies have and for which no copy has another value.
+/// Copies that fail to decode are ignored.
 fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
     let mut all = Vec::new();
     for chunks in copies {
@@ -280,7 +283,7 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
     };
     let votes = all.chunk_by(|(one, _), (other, _)| one == other);
     let agreed = votes.filter(|votes| votes.len() >= quorum && votes.windows(2).all(is_same));
-    // A replica may store no start timestamps.
+    // Prefer a sample with a start timestamp, because some replicas may not store them.
     agreed
         .map(|votes| {
             votes
@@ -294,8 +297,9 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
 
 /// Inserts the missed samples of one tenant.
 ///
-/// Those before the newest sample of their series are not logged: replay would put them into out-of-order buffers,
-/// where they make the chunks differ. A restart fetches them again. Newer ones are committed like any write.
+/// Samples older than the newest of their series are not written to the WAL: replay would put them into out-of-order
+/// buffers, and the chunks would then differ from the peers'. They are fetched again after a restart. Newer samples are
+/// committed like any write.
 struct Filler<'a> {
     core: &'a Core,
     batch: WriteBatch,

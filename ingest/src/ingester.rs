@@ -183,7 +183,8 @@ impl Ingester {
             Some(name) => name.clone(),
             None => replica_label::name(&env, &dir),
         };
-        // The directory may exist without a durable name. Errors are ignored: an unreadable parent is not new.
+        // Sync the parent directories, so that a newly created data directory survives a crash. Errors are ignored: a
+        // parent that cannot be read was not created here.
         dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
             starts: Default::default(),
@@ -255,7 +256,7 @@ impl Ingester {
         visible.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
     }
 
-    /// The external labels that the series of `tenant` show in a read of [`Tenant::all`].
+    /// Returns the external labels added to the series of `tenant` in a query across all tenants ([`Tenant::all`]).
     pub fn labels_among_all(&self, tenant: &Tenant) -> Labels {
         if self.core.thanos.is_none() {
             return self.visible_labels(tenant).with(TENANT_LABEL, tenant.as_str());
@@ -316,7 +317,7 @@ impl Ingester {
     /// Returns the metadata of the tenant's local blocks, oldest first.
     pub fn blocks(&self, tenant: &Tenant) -> Vec<BlockMeta> {
         let blocks = self.core.blocks.of(tenant, TimeRange::ALL);
-        // One that cannot be read was deleted meanwhile.
+        // Skip blocks whose metadata cannot be read; they were deleted in the meantime.
         let meta = |local: &Arc<LocalBlock>| self.core.blocks.read_meta(local.ulid).ok();
         blocks.iter().filter_map(meta).collect()
     }

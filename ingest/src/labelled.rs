@@ -42,7 +42,8 @@ impl Administer for Labelled {
         let own = rewrite_selectors(&selectors, &self.0.visible_labels(tenant));
         Box::pin(async move {
             let series = self.0.delete_series(tenant, own, range).await?.series;
-            // The ingester reports only its uploaded blocks as unreached. A deletion request in the bucket covers them.
+            // Drop the ingester's warnings: they concern only uploaded blocks, which a deletion request in the bucket
+            // covers.
             Ok(Deleted {
                 series,
                 unreached: Vec::new(),

@@ -108,7 +108,7 @@ pub(crate) struct Maintenance {
     cancel: watch::Sender<()>,
     /// The tenant whose writes wait while a deletion copies its head.
     frozen: watch::Sender<Option<Tenant>>,
-    /// Tells running uploads that there may be new blocks.
+    /// Notifies the running upload task that there may be new blocks.
     more_blocks: Notify,
     /// Blocks whose local copies the next round deletes.
     confirmed: Mutex<Vec<Arc<LocalBlock>>>,
@@ -155,7 +155,7 @@ impl Maintenance {
         // An error also means that the loop has ended.
         let _ = self.running.subscribe().wait_for(|running| !running).await;
         let _guard = self.round_lock.lock().await;
-        // These end by themselves, after recording what was uploaded.
+        // Wait for the bucket check and the upload task. They stop on their own, after recording what was uploaded.
         drop(self.checking.lock().await);
         drop(self.uploading.lock().await);
     }
@@ -186,8 +186,8 @@ impl Maintenance {
         drop(self.uploading.lock().await);
     }
 
-    /// Moves chunks to files as fast as they come, also during a cut: a sender that catches up fills a small budget
-    /// between two rounds.
+    /// Moves sealed chunks to files whenever the WAL has grown by a step, even during a cut. A sender that is catching
+    /// up could otherwise fill a small memory budget between two rounds.
     async fn keep_spilling(self: Arc<Self>, wal: Arc<Wal>) {
         let step = (self.core.env.memory().limit() / 64) as u64;
         while self.unless_closed(wal.grown_by(step)).await.is_some() {
@@ -256,7 +256,7 @@ impl Maintenance {
         round.await.map_err(CutError::NotReady)?
     }
 
-    /// [`Self::cut_now`], and then deletes the local copies of all uploaded blocks.
+    /// Runs [`Self::cut_now`], then deletes the local copies of all uploaded blocks.
     pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<(), String> {
         let done = self.run_exclusive(async |this| {
             // This also confirms that the bucket has every block.
@@ -371,7 +371,8 @@ impl Maintenance {
         let uploads = async move {
             let is_due = |local: &LocalBlock| {
                 let state = local.state();
-                // The check may find that a compactor has replaced it.
+                // Do not upload a block from before the restart while the bucket check runs: a compactor may already
+                // have replaced it.
                 let is_in_doubt = state.inherited && this.checking.try_lock().is_err();
                 this.core.env.clock.monotonic() >= state.not_before && !is_in_doubt && !local.block.has_tombstones()
             };
@@ -713,7 +714,8 @@ impl Maintenance {
     }
 }
 
-/// Hides local blocks from queries that must be read from the bucket, once its readers have had time to find them.
+/// Hides from queries the local blocks that must be read from the bucket instead, once the bucket's readers have had
+/// time to discover them.
 fn leave_to_bucket(core: &Core) {
     let before = core.env.clock.now().saturating_sub(millis(FOUND_WITHIN));
     for local in core.blocks.all() {

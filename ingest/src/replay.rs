@@ -43,7 +43,7 @@ const BATCHES_PER_MAPPING: u32 = 16;
 /// The approximate maximum of head bytes produced by one WAL byte.
 const EXPANSION_MAX: usize = 64;
 
-/// Why a replay did not finish.
+/// The reason why a replay stopped early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Stopped {
     #[error("the head does not fit in memory")]
@@ -114,7 +114,8 @@ struct Replay<'a> {
     found: Replayed,
     /// The highest sequence number that a later record proves to have been synced.
     proven: u64,
-    /// Bytes of records that fit in memory whatever they hold. The head is measured when they are used up.
+    /// Bytes of records that can be replayed before the head's memory must be measured again. This many fit whatever
+    /// they contain.
     unmeasured: usize,
 }
 
@@ -197,7 +198,7 @@ impl<'a> Replay<'a> {
         self.rebuild.take(std::mem::take(&mut self.steps)).map(drop)
     }
 
-    /// Fails if the head has become too large after `bytes` more of records.
+    /// Accounts for `bytes` of replayed records, and fails if the head has exceeded its memory limit.
     fn check_memory(&mut self, bytes: usize) -> Result<(), Stopped> {
         self.unmeasured = self.unmeasured.saturating_sub(bytes);
         if self.unmeasured == 0 {

@@ -83,7 +83,8 @@ impl TenantSelect {
         }
     }
 
-    /// Also fails where the result could hold samples that are deleted, or lack restored ones.
+    /// Fails if the ingester is not ready, or if `range` overlaps a deletion or cancellation that this node has not
+    /// applied.
     fn check_range(&self, range: TimeRange) -> Result<(), SelectError> {
         self.check_ready()?;
         let unapplied = self.core.deletions.unapplied.lock();
@@ -296,7 +297,8 @@ impl Select for TenantSelect {
             self.check_range(request.range)?;
             let range = self.core.retained(&self.tenant, request.range);
             let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
-            // Where retention hides part of a local block, its copy in the bucket still shows all of it.
+            // Do not list a block that retention partly hides: the querier would skip its copy in the bucket, which
+            // still returns all of it.
             blocks.retain(|local| range.min <= request.range.min.max(local.block.meta().min_time));
             blocks.retain(|local| !local.block.is_damaged());
             let mut catalog = Catalog::default();

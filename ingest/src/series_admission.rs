@@ -1,8 +1,8 @@
 //! Decides which new series the head accepts.
 //!
 //! Series are limited per selector, per tenant, per process and by the memory budget. The last fifth of a limit is a
-//! reserve: there, the series of an explosion are refused and the others are accepted. Far from every limit, series are
-//! admitted in bulk and nothing is tracked per series or metric.
+//! reserve, in which series that belong to a cardinality explosion are refused and others are accepted. Far from every
+//! limit, series are admitted in bulk and nothing is tracked per series or metric.
 //!
 //! Locks are taken in this order: the commit lock, the ledger, then the index or a shard.
 
@@ -36,7 +36,7 @@ enum Limit {
     Tenant,
     /// The process's `active_series_max`.
     Process,
-    /// The series' share of the budget, or a threshold of the budget.
+    /// The share of the memory budget for series, or one of the budget's thresholds.
     Memory,
 }
 
@@ -77,8 +77,8 @@ impl SeriesAdmission {
         self.charge.budget()
     }
 
-    /// Whether the head may add this tenant, if it is new. Tenants stay until a restart, so they get at most a quarter
-    /// of the series' share.
+    /// Returns whether `tenant` is already in the head or may be added. Tenants stay until a restart, so their overhead
+    /// may use at most a quarter of the memory share for series.
     #[inline]
     pub(crate) fn admit_tenant(&self, head: &Head, tenants: usize, tenant: &Tenant) -> bool {
         let has_room = tenants * TENANT_BYTES < self.budget().share(Consumer::Series) / 4;

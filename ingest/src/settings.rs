@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 pub enum ThanosRole {
     /// Blocks have the configured labels and the tenant label.
     Receiver,
-    /// The blocks of this tenant have only the configured labels. None of those is a copy label.
+    /// A ruler. Blocks of this tenant have only the configured labels, none of which is treated as a replica label.
     Ruler(Tenant),
 }
 
@@ -35,7 +35,7 @@ pub struct OutOfOrderWindows {
     backfill: bool,
 }
 
-/// A duration that a tenant may have: its own window, or its retention.
+/// Looks up a per-tenant duration, such as the out-of-order window or the retention.
 pub(crate) type TenantWindow = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
 
 impl OutOfOrderWindows {
@@ -56,8 +56,8 @@ impl OutOfOrderWindows {
         }
     }
 
-    /// Also accepts samples of any age within retention, except from tenants with a window of their own. The window
-    /// then only says how long local blocks are kept to detect duplicates.
+    /// Enables backfill: samples of any age within retention are accepted, except from tenants with their own window.
+    /// The default window then only sets how long local blocks are kept to detect duplicates.
     pub fn with_backfill(self) -> Self {
         Self { backfill: true, ..self }
     }
@@ -127,7 +127,7 @@ impl SeriesLimits {
         }
     }
 
-    /// Also limits the series that match selectors. It is called for each batch with new series.
+    /// Adds limits on the series that match selectors. `of_tenant` is called for each batch with new series.
     pub fn with_selectors(self, of_tenant: impl Fn(&Tenant) -> Vec<SelectorLimit> + Send + Sync + 'static) -> Self {
         Self {
             of_selectors: Some(Arc::new(of_tenant)),
@@ -153,7 +153,7 @@ pub struct SelectorLimit {
 }
 
 impl SelectorLimit {
-    /// `text` is the selector as the operator wrote it. A `max` of 0 is no limit.
+    /// Creates a limit. `text` is the selector as the operator wrote it. A `max` of 0 means no limit.
     pub fn new(text: &str, matchers: Vec<Matcher>, max: u64) -> Self {
         Self {
             text: text.into(),

@@ -116,7 +116,7 @@ pub(crate) struct ReplayState {
     pub(crate) needs_checkpoint: AtomicBool,
     /// Whether reads and writes wait until the deletions that the node missed are applied.
     pub(crate) is_catching_up: AtomicBool,
-    /// What replay waits for before its next attempt.
+    /// The reason why replay is waiting to retry, if it is.
     pub(crate) obstacle: Mutex<Option<String>>,
     /// The reason why replay failed.
     pub(crate) failure: Mutex<Option<String>>,
@@ -134,8 +134,8 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    /// Keeps new series from getting `number` or a smaller one. Only a corrupt record holds a number that counting
-    /// cannot reach. It is ignored, because the counter would wrap around to the numbers of live series.
+    /// Ensures that new series get numbers above `number`. An impossibly large number can only come from a corrupt
+    /// record and is ignored, because the counter would wrap around to the numbers of live series.
     pub(crate) fn reserve_through(&mut self, number: u64) {
         if number < 1 << 62 {
             self.next_number = self.next_number.max(number + 1);
@@ -165,9 +165,10 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
-    /// The newest time that a deletion without a record may have reached, here or on another replica.
+    /// The newest timestamp that a deletion without a record may have affected on any replica. Missed samples up to
+    /// this time are not copied from peers.
     pub(crate) deleted_until: Timestamp,
-    /// Series created since the start, by replay too.
+    /// Number of series created since startup, including by replay.
     pub(crate) series_created: u64,
     /// The approximate bytes that replay has loaded for the tenant, excluding samples.
     pub(crate) replayed_bytes: usize,
@@ -200,7 +201,8 @@ pub(crate) struct Acceptable {
     pub(crate) ooo_window_ms: i64,
     /// The time for which the bounds were computed.
     pub(crate) now: Timestamp,
-    /// Samples from here on that the limits above reject are stored as backfill; `i64::MAX` if it is disabled.
+    /// Samples that are too old for the limits above are stored as backfill if they are at or after this time.
+    /// `i64::MAX` if backfill is disabled.
     pub(crate) backfill_from: Timestamp,
 }
 
@@ -265,7 +267,8 @@ impl TenantState {
         clamp_time(now) - self.lag_ms.unwrap_or(0)
     }
 
-    /// Ends a commit that began by taking `oldest` and leaving `i64::MAX`, so that it now is the commit's oldest sample.
+    /// Records the commit's oldest sample as a change for the query cache, and merges `oldest_before` back into
+    /// `oldest`. The commit must have begun by replacing `oldest` with `i64::MAX`.
     #[inline]
     pub(crate) fn end_commit(&mut self, oldest_before: Timestamp) {
         if self.oldest != i64::MAX {
@@ -337,7 +340,7 @@ impl TenantState {
     }
 }
 
-/// Which of a tenant's windows may share a block.
+/// The aligned time ranges within which a tenant's old windows may be cut into one block.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BlockRanges {
     history_before: Timestamp,
@@ -415,7 +418,8 @@ impl Core {
         labels
     }
 
-    /// What a ruler's `labels` become outside its disk, where it needs the tenant label; `None` for a receiver.
+    /// Converts the `labels` of a ruler's local block to those used in the bucket and in queries. For the ruler's own
+    /// tenant this removes the tenant label, which is only needed on disk. Returns `None` if this is not a ruler.
     pub(crate) fn ruler_labels(
         &self,
         tenant: &Tenant,

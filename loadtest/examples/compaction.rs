@@ -47,7 +47,7 @@ fn main() -> Result<()> {
             Ok(())
         }
         [thanos] => {
-            // Aligned, so that every run forms the same blocks.
+            // Align the start to the compaction ranges, so that every run forms the same blocks.
             let start = (now_ms() / (14 * DAY_MS) - 4) * 14 * DAY_MS;
             compare(Path::new(thanos), |series, interval| {
                 history(start, series, 30, interval)

@@ -21,8 +21,8 @@ use std::time::Duration;
 const STEP_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 
-/// Refreshes in a round, each one step after the last. They span a whole cache cell, so that its cheapest and its most
-/// expensive moment both count.
+/// Number of refreshes in a round, each one step after the last. Together they span a whole time slice of the result
+/// cache, so that both the cheapest and the most expensive refresh are included.
 const REFRESHES: i64 = 32;
 
 const PANELS: [&str; 6] = [
@@ -70,7 +70,7 @@ fn write(node: &Server, history: &History, from: i64, to: i64) -> Result<()> {
     Ok(())
 }
 
-/// The CPU seconds of a load without the frontend, of the first load, and of the average refresh.
+/// Runs one round. Returns the CPU seconds of an uncached load, of the first cached load, and of the average refresh.
 fn round(is_separate: bool) -> Result<[f64; 3]> {
     let history = History {
         start: block_start(now_ms()) - DAY_MS - 4 * 3_600_000,

@@ -50,13 +50,13 @@ const YEAR: History = History {
     ..MONTH
 };
 
-/// A third of each host's scrapes is 3 to 8 ms late.
+/// Returns how many milliseconds a scrape is late. A third of each host's scrapes are 3 to 8 ms late.
 fn jitter(series: usize, scrape: i64) -> i64 {
     let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((series / 2, scrape));
     i64::from(random.is_multiple_of(3)) * (3 + (random >> 32) % 6) as i64
 }
 
-/// Writes only the 1h level of a history, as retention leaves it.
+/// Writes a history as blocks of 1h resolution only, as if retention had deleted the finer ones.
 fn write_hourly(history: &History, bucket: &Path) -> Result<()> {
     let mut series: Vec<_> = (0..history.series)
         .map(|number| (history.labels(number), number))
@@ -122,8 +122,8 @@ fn wait_until_idle(server: &Server) -> Result<()> {
     }
 }
 
-/// The CPU seconds of a graph of all counters and one of all gauges, median of three after a first run, and the sum of
-/// their points.
+/// Runs a graph of all counters and one of all gauges. Returns their CPU seconds (median of three after a warm-up) and
+/// the sum of their points.
 fn measure(name: &str, server: &Server, history: &History, step_hours: i64, level: &'static str) -> Result<(f64, f64)> {
     let mut api = Api::new(&server.launch().url, &[], Duration::from_secs(600)).with("max_source_resolution", level);
     let (step, mut total, mut sum) = (step_hours * HOUR, 0.0, 0.0);

@@ -25,7 +25,7 @@ use loadtest::harness::{
 };
 use std::{io::Write, time::Duration};
 
-/// Each request is one scrape of one target.
+/// Number of scrape targets. Each request is one scrape of one target.
 const TARGETS: usize = 100;
 const SCRAPES: usize = 60;
 const INTERVAL_MS: i64 = 15_000;
@@ -38,7 +38,7 @@ const SAMPLES: usize = TARGETS * SCRAPES * METRICS * LABEL_SETS;
 
 struct Format {
     name: &'static str,
-    /// The paths of Narthex and of VictoriaMetrics.
+    /// The ingestion URL paths of Narthex and of VictoriaMetrics.
     paths: [&'static str; 2],
     headers: &'static str,
     body: fn(&Scrape) -> Result<Vec<u8>>,
@@ -116,7 +116,7 @@ fn prometheus(scrape: &Scrape) -> Result<Vec<u8>> {
     Ok(body)
 }
 
-/// Five fields to a line.
+/// Encodes a scrape in the InfluxDB line protocol, with five fields per line.
 fn influx(scrape: &Scrape) -> Result<Vec<u8>> {
     let (mut body, fields) = (Vec::new(), (0..METRICS).map(field).collect::<Vec<_>>());
     for (set, labels) in scrape.label_sets.iter().enumerate() {
@@ -139,7 +139,7 @@ fn otlp(scrape: &Scrape) -> Result<Vec<u8>> {
     Ok(export(scrape, None))
 }
 
-/// With a `temporality`, every metric is a sum that has it.
+/// Encodes a scrape as an OTLP request. If `temporality` is set, every metric is a sum with that temporality.
 fn export(scrape: &Scrape, temporality: Option<AggregationTemporality>) -> Vec<u8> {
     let is_delta = temporality == Some(AggregationTemporality::Delta);
     let start = scrape.at - if is_delta { 1 } else { scrape.number as i64 + 1 } * INTERVAL_MS;
@@ -232,7 +232,8 @@ fn scrapes(label_sets: &[LabelSet], end: i64) -> impl Iterator<Item = Scrape<'_>
     })
 }
 
-/// The CPU seconds of the same counters as deltas, as cumulative points, and as those on a node without the feature.
+/// Sends the same counters to three nodes and returns each one's CPU seconds: as deltas, as cumulative points, and as
+/// cumulative points with delta conversion disabled.
 fn delta_round() -> Result<[f64; 3]> {
     use AggregationTemporality::{Cumulative, Delta};
     let (label_sets, end, mut nodes) = (label_sets(), now_ms(), Vec::new());

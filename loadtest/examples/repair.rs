@@ -27,7 +27,7 @@ const SERIES: usize = 100_000;
 const ROUNDS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A ring file with three members, which share a bucket.
+/// Writes a ring file and returns the launch settings of its three members, which share a bucket.
 fn launches(dir: &Path) -> Result<Vec<Launch>> {
     let launch = |number| {
         let home = dir.join(format!("node{number}"));
@@ -75,7 +75,8 @@ fn cpu(servers: &[Server]) -> Result<f64> {
         .sum()
 }
 
-/// The CPU seconds used once background work, such as copies beyond the quorum and checkpoints, has ended.
+/// Waits until background work, such as copies beyond the quorum and checkpoints, has ended. Returns the total CPU
+/// seconds used.
 fn cpu_when_idle(servers: &[Server]) -> Result<f64> {
     let began = Instant::now();
     loop {
@@ -99,7 +100,8 @@ fn take_peaks(servers: &[Server]) -> Result<Vec<f64>> {
     servers.iter().map(take).collect()
 }
 
-/// CPU seconds of ingestion and of repair; then the peak MiB of each, for the surviving member that grew most.
+/// Runs one round. Returns the CPU seconds of ingestion and of repair, then the peak MiB during each for the surviving
+/// member that grew most.
 fn round() -> Result<[f64; 4]> {
     let dir = tempfile::tempdir()?;
     let launches = launches(dir.path())?;

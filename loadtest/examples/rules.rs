@@ -23,7 +23,8 @@ const HISTORY_SCRAPES: i64 = 20;
 const MEASURED_INTERVALS: i64 = 4;
 const ROUNDS: usize = 3;
 
-/// Six recording and four alerting rules for each metric. One in a hundred series has a firing alert.
+/// Returns the rule group of one metric, with six recording and four alerting rules. One in a hundred series has a
+/// firing alert.
 fn group(metric: usize) -> Value {
     let (m, rate) = (format!("m{metric}"), format!("rate(m{metric}[5m])"));
     let record = |name: &str, expr: String| json!({"record": format!("{m}:{name}"), "expr": expr});
@@ -85,7 +86,8 @@ fn counter(server: &Server, suffix: &str) -> Result<f64> {
         .sum()
 }
 
-/// CPU milliseconds per 1,000 evaluations, ingestion included, and peak MiB: Narthex's, then Prometheus's.
+/// Runs one round. Returns the CPU milliseconds per 1,000 evaluations (including ingestion) and the peak MiB, first for
+/// Narthex and then for Prometheus.
 fn round(prometheus: &Path) -> Result<[f64; 4]> {
     let (ours, theirs) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let file = ours.path().join("rules.yml");

@@ -27,7 +27,7 @@ const SENDER_SERIES: usize = 20;
 const SEND_INTERVAL: Duration = Duration::from_secs(5);
 const BATCH: usize = 2_000;
 
-/// One sample for each of a host's series.
+/// Returns a request body with one sample for each of a host's series.
 fn host(number: usize, series: usize) -> Body {
     let labels = |index: usize| {
         let labels = [
@@ -45,7 +45,7 @@ fn client(node: &Server) -> Client {
     Client::new(&node.launch().url, &[], Duration::from_secs(60))
 }
 
-/// Sends a sample of each host on its client, or all on the same one, from several threads.
+/// Sends one scrape of every host from several threads. Hosts without their own client share one per thread.
 fn scrape(hosts: &mut [(Body, Option<Client>)], node: &Server, threads: usize, at: i64) -> Result<()> {
     let send = |hosts: &mut [(Body, Option<Client>)]| {
         let mut shared = client(node);
@@ -71,7 +71,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
-/// The peak resident MiB of a node to which all senders stay connected.
+/// Keeps all senders connected to one node, and returns its peak resident MiB.
 fn senders() -> Result<f64> {
     let dir = tempfile::tempdir()?;
     let node = Launch::narthex(dir.path())?.start()?;
@@ -94,7 +94,8 @@ fn senders() -> Result<f64> {
     Ok(node.usage()?.resident_peak as f64 / f64::from(1 << 20))
 }
 
-/// The nanoseconds of CPU time per sample of known series, and the bytes per series.
+/// Writes `count` series to one node. Returns the CPU nanoseconds per sample of a known series, and the bytes of memory
+/// per series.
 fn series(count: usize) -> Result<(f64, u64)> {
     let dir = tempfile::tempdir()?;
     let node = Launch::narthex(dir.path())?.start()?;

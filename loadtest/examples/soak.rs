@@ -89,7 +89,7 @@ impl Clock {
     }
 }
 
-/// A fleet from one of its later scrapes on.
+/// A fleet whose scrape numbers are offset by the second field, so that it continues an earlier run.
 struct Continued<'a>(&'a Fleet, u64);
 
 impl Workload for Continued<'_> {
@@ -120,7 +120,7 @@ fn rules() -> String {
     json!({"groups": [{"name": "soak", "rules": rules}]}).to_string()
 }
 
-/// Three receivers, a store gateway, a compactor, a ruler and a querier, in this order.
+/// Starts three receivers, a store gateway, a compactor, a ruler and a querier, and returns them in this order.
 fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
     let launch = |name: &str| {
         fs::create_dir(dir.join(name))?;
@@ -148,7 +148,7 @@ fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
         "--store.cache-memory-bytes=2MiB",
         "--store.cache-disk-bytes=4MiB",
     ];
-    // A stalled driver may send samples before it has advanced the clock.
+    // Accept future samples: a stalled test driver may send them before it has advanced the servers' clock.
     let receiver = [
         &*join,
         "--cluster.replication-factor=3",
@@ -165,7 +165,8 @@ fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
         let flags = match &*launch.arguments[0] {
             "receive" => [&reader[..], &receiver].concat(),
             "store" => reader.to_vec(),
-            // The modification times of objects stay real, so no consistency delay would ever end.
+            // Disable the consistency delay. The modification times of objects are real and so ahead of the fake clock,
+            // and the delay would never end.
             "compact" => vec![
                 &*bucket,
                 RETENTION,
@@ -225,7 +226,7 @@ fn send(server: &Server, start: i64, workload: &impl Workload, observer: &dyn Ob
     Ok(())
 }
 
-/// Runs each query once during a cycle, graphs over the last twelve hours.
+/// Runs each query once during a cycle. Range queries cover the last twelve hours.
 fn query(querier: &Server, start: i64) -> Result<()> {
     let mut api = querier.api();
     for (number, query) in (1..).zip(QUERIES) {
@@ -294,7 +295,7 @@ fn check_activity(servers: &[Server], cycles: usize, end: i64) -> Result<()> {
     Ok(())
 }
 
-/// Compares the last third of the cycles with the one before.
+/// Fails if a process used clearly more resources in the last third of the cycles than in the third before.
 fn check_growth(servers: &[Server], history: &[Vec<[f64; 3]>]) -> Result<()> {
     let third = history.len() / 3;
     let (early, late) = history[history.len() - 2 * third..].split_at(third);
@@ -317,8 +318,8 @@ fn check_growth(servers: &[Server], history: &[Vec<[f64; 3]>]) -> Result<()> {
 }
 
 fn soak(dir: &Path, cycles: usize) -> Result<()> {
-    // The servers' clock stays in the past, so that no object in the bucket looks old to them.
-    // It starts with a two-day range, so that each compared third has one round of downsampling.
+    // The servers' clock stays in the past, so that no object in the bucket looks old to them. It starts at a two-day
+    // boundary, so that each compared third includes one round of downsampling.
     let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
     let clock = Clock(dir.join("clock"));
     clock.set(first)?;

@@ -14,7 +14,7 @@ pub mod driver;
 pub mod benchmark;
 pub mod command;
 
-// Released module paths.
+// Re-exports that keep the module paths of earlier releases working.
 #[doc(hidden)]
 pub use benchmark::{compare, floor, html as page, markdown, suite, target as contestant};
 #[doc(hidden)]

@@ -51,7 +51,7 @@ const KNOWN_WEIGHT: usize = 2;
 /// Maximum weight of one series in a request, since a series cannot be split across slices.
 const SERIES_WEIGHT_MAX: usize = 4 * SLICE_WEIGHT;
 
-/// The memory that one unit of weight stands for.
+/// Approximate bytes of memory per unit of a slice's weight.
 const WEIGHT_BYTES: usize = 48;
 
 /// A slice is split after this many bytes of labels and metadata of new series. Except in remote write 1.0, series
@@ -138,7 +138,7 @@ impl<'a> Request<'a> {
         Ok((rewritten, metadata))
     }
 
-    /// The size of the labels of a series that is not valid.
+    /// Returns the size of a series' labels, even if they are invalid.
     #[cold]
     fn label_bytes(&self, origin: &Origin) -> usize {
         match (self.document, self.version) {
@@ -193,8 +193,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Where a series of a batch came from, in case its labels are needed after all: a range of the body in remote
-/// write, and the decoder's locator otherwise.
+/// The location of a series in the request, kept so that its labels can be decoded later if needed. It is a byte range
+/// of the body for remote write, and the decoder's locator for other protocols.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Origin {
     start: u32,
@@ -237,7 +237,7 @@ pub(crate) struct Counts {
     pub(crate) seen: u64,
     pub(crate) dropped_exemplars: u64,
     pub(crate) dropped_metadata: u64,
-    /// Influx string fields.
+    /// Number of Influx string fields that were skipped.
     pub(crate) skipped_strings: u64,
     /// Top-level fields of the declared protocol version; `foreign_fields` counts those of the other version.
     pub(crate) own_fields: u64,
@@ -327,7 +327,7 @@ impl Slice {
         self.batch.floats.truncate(mark.floats);
         self.batch.histograms.truncate(mark.histograms);
         self.batch.exemplars.truncate(mark.exemplars);
-        // The weight stays, so that a run of rejected series ends the slice too.
+        // The series' weight is kept, so that a long run of rejected series also fills the slice.
         self.weight += 1;
     }
 
@@ -659,7 +659,8 @@ impl Slice {
         slice
     }
 
-    /// A slice of the `unknown` series, whose labels are all left for [`Self::admit_missing`] to decode.
+    /// Returns a slice of the series at the `unknown` positions, with their references removed so that
+    /// [`Self::admit_missing`] decodes their labels.
     pub(crate) fn without_references(&self, unknown: &[u32]) -> Slice {
         let mut slice = self.only(unknown.iter().copied(), |_| SeriesId::Known(PLACEHOLDER));
         slice.missing = (0..slice.batch.series.len() as u32).collect();

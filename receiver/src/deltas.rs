@@ -44,13 +44,13 @@ pub struct Totals {
     env: Env,
     push: Arc<dyn Push>,
     ring: OnceLock<Arc<dyn DeltaRing>>,
-    /// The tables, and when they were last swept.
+    /// Each tenant's totals, and the time when idle ones were last removed.
     tenants: Mutex<(HashMap<Tenant, Arc<TenantTotals>>, Timestamp)>,
     serial: AtomicU32,
     charge: Charge,
 }
 
-/// The table entries of a batch's deltas, held until it ends.
+/// Holds the table entries of a batch's deltas, and releases them when dropped.
 struct Held<'a> {
     totals: &'a Totals,
     tenant: Arc<TenantTotals>,
@@ -62,7 +62,8 @@ impl Drop for Held<'_> {
         let (charge, now) = (&self.totals.charge, self.totals.env.clock.now());
         let mut table = self.tenant.table.lock();
         let (budget, before) = (charge.budget(), table.bytes);
-        // Totals get half of the share of series, and a tenant seven times what stays free.
+        // Totals may use half of the memory share for series. One tenant may use up to seven times what then stays
+        // free.
         let free = (budget.share(Consumer::Series) / 2).saturating_sub(charge.bytes());
         let mut room = (free - free / 8).saturating_sub(before / 8);
         room = room.min(budget.available(Demand::NewSeries));
@@ -91,10 +92,11 @@ impl Totals {
         self.ring.get_or_init(|| ring);
     }
 
-    /// Gives up the cached totals of the series that another coordinator looks up, in the form of [`read_totals`].
+    /// Removes the cached totals of the series that another coordinator is looking up, and returns them in the format
+    /// of [`read_totals`].
     ///
-    /// `None` while this node adds to one of them. Each coordinator locks before it looks up, so two that reach each
-    /// other never add to the same total.
+    /// Returns `None` while this node is adding to one of them. Each coordinator locks its totals before it looks them
+    /// up, so two that can reach each other never add to the same total.
     pub fn hand_over(&self, wanted: &WriteBatch) -> Option<WriteBatch> {
         let mut found = WriteBatch {
             tenant: wanted.tenant.clone(),

@@ -73,7 +73,8 @@ impl View {
         self.peers.len() + usize::from(self.is_member)
     }
 
-    /// A majority, except in a pair that is meant to work with one member.
+    /// Returns the number of members that must store a change: a majority, or 1 in a ring of two that acknowledges
+    /// writes with one copy.
     fn quorum(&self) -> usize {
         if self.members() == 2 && self.accepts_one_copy {
             1
@@ -83,7 +84,8 @@ impl View {
     }
 }
 
-/// Gives the time of the latest series deletion that matches these labels of a tenant and reaches into the present.
+/// A function that returns the time of the latest series deletion that matches these labels of a tenant and whose range
+/// reaches the present.
 pub type Erasures = Box<dyn Fn(&Tenant, &Labels) -> Option<Timestamp> + Send>;
 
 /// What a [`Pushgateway`] needs from its ring.
@@ -110,15 +112,15 @@ pub struct Pushgateway {
     store: Arc<Store>,
     /// Identifies this process among the members.
     process: u64,
-    /// The latest interval whose samples any member may be writing.
+    /// Timestamp of the latest interval whose samples any member may be writing.
     claimed: AtomicI64,
     /// Whether this node has seen every change that was acknowledged before it became a member or started.
     is_caught_up: AtomicBool,
     /// Whether its last sync succeeded, so that it writes its share of the samples.
     is_writing: AtomicBool,
-    /// Order the changes of a group.
+    /// Locks that serialise the changes to each group.
     group_locks: store::Locks,
-    /// Make the checks against a tenant's other groups atomic.
+    /// Locks that make the checks against a tenant's other groups atomic.
     tenant_locks: store::Locks,
     refused: Family<[(&'static str, &'static str); 1], Counter>,
     write_failures: Counter,

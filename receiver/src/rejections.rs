@@ -71,7 +71,7 @@ impl Rejections {
         }
     }
 
-    /// Counts a line or a data point that gave no sample.
+    /// Counts a line or an OTLP data point that could not be converted to a sample.
     pub(crate) fn add_unreadable(&mut self, describe: impl FnOnce() -> String) {
         self.unreadable += 1;
         if self.unreadable <= UNREADABLE_SHOWN_MAX as u64 {

@@ -1,16 +1,17 @@
-//! Notices OTLP resources that write the same series at the same time.
+//! Detects distinct OTLP resources that write the same series at the same time.
 //!
-//! A series that a second resource starts to write is suspect: the first may just have restarted. It is confirmed when
-//! the first resource sends again.
+//! When a second resource starts to write a series, the first may just have restarted. The overlap is confirmed only
+//! when the first resource sends again.
 
 use model::{tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
 use std::{collections::HashMap, hash::BuildHasher as _};
 
-/// The reason on the Senders page.
+/// The rejection reason under which the Senders page lists this warning.
 pub const MERGED_RESOURCES: &str = "merged_resources";
 
-/// Recently created series that are remembered. One shared series per pair of resources is enough.
+/// Number of recently created series whose resource is remembered. Finding one shared series per pair of resources is
+/// enough.
 const WRITERS: usize = 1 << 16;
 const OVERLAPS_MAX: usize = 1_024;
 
@@ -26,7 +27,8 @@ pub(crate) struct Resources {
 
 #[derive(Default)]
 struct State {
-    /// A hash of a series and its latest new resource, at the position that the hash selects.
+    /// A hash table without collision handling: each position holds a series' hash tag and the resource that last began
+    /// to write it.
     writers: Vec<(u32, u32)>,
     overlaps: HashMap<(Tenant, u32), Overlap>,
     logged_at: Timestamp,

@@ -11,22 +11,22 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{collections::HashMap, hash::BuildHasher as _, net::IpAddr, sync::Arc};
 
-/// Senders that a node tracks, in all and of one tenant.
+/// Maximum number of senders that a node tracks, in total and per tenant.
 const SENDERS_MAX: usize = 10_000;
 const TENANT_SENDERS_MAX: usize = 2_000;
 
-/// The table takes at most this part of the memory budget. A smaller budget lowers both numbers above.
+/// The table may use the memory budget divided by this. A small budget therefore lowers both limits above.
 const BUDGET_DIVISOR: usize = 16;
 
-/// A sender with its names, and a rejection without its example.
+/// Estimated memory of a sender including its names, and of a rejection excluding its example.
 const SENDER_BYTES: usize = 640;
 const REJECTION_BYTES: usize = 96;
 const SENDER_BYTES_MAX: usize = SENDER_BYTES + REASONS_MAX * (REJECTION_BYTES + EXAMPLE_BYTES_MAX);
 
-/// A sender that is silent this long makes room for a new one.
+/// A sender that has been silent for this long may be evicted to make room for a new one.
 const IDLE_MS: i64 = 15 * 60_000;
 
-/// The most recent reasons that are kept of each sender.
+/// Number of recent rejection reasons kept per sender.
 const REASONS_MAX: usize = 4;
 
 const NAME_BYTES_MAX: usize = 120;
@@ -35,10 +35,10 @@ const EXAMPLE_BYTES_MAX: usize = 700;
 /// Rates are taken over the current period and the one before.
 const PERIOD_MS: i64 = 60_000;
 
-/// The reason of a request that was refused as a whole.
+/// The rejection reason recorded for a request that was refused as a whole.
 pub const REFUSED: &str = "request_refused";
 
-/// The reason of a request that may be sent again.
+/// The rejection reason recorded for a request that failed temporarily and may be retried.
 pub const UNAVAILABLE: &str = "unavailable";
 
 /// The rejections of one sender for one reason.
@@ -67,11 +67,11 @@ pub struct Sender {
     pub address: String,
     /// Its `User-Agent`.
     pub agent: String,
-    /// The label `version` of the request metrics.
+    /// The protocol, as in the `version` label of the request metrics.
     pub protocol: String,
     /// Samples stored per second, over the last one to two minutes.
     pub samples_per_second: f64,
-    /// The age on arrival of the last sample of its last request.
+    /// How old the last sample of the sender's last request was when it arrived.
     pub lag_ms: Option<i64>,
     /// When its last request ended.
     pub last_seen: Timestamp,
@@ -79,7 +79,7 @@ pub struct Sender {
     pub requests: u64,
     /// Samples stored since then.
     pub samples: u64,
-    /// Most recent first.
+    /// The sender's rejections by reason, most recent first.
     pub rejections: Vec<Rejection>,
 }
 
@@ -125,7 +125,7 @@ impl Tracked {
     }
 }
 
-/// What became of one request.
+/// The sender and the outcome of one request.
 pub(crate) struct Observation<'a> {
     pub(crate) tenant: Option<&'a Tenant>,
     pub(crate) peer: Option<IpAddr>,
@@ -141,7 +141,7 @@ pub(crate) struct Observation<'a> {
 
 pub(crate) enum Failure<'a> {
     Samples(&'a Rejections),
-    /// The reason and the response.
+    /// The whole request failed, with this reason and response text.
     Request(&'static str, &'a str),
 }
 
@@ -156,7 +156,7 @@ struct Table {
 }
 
 impl Table {
-    /// Whether a new sender of `tenant` has room, which is then taken.
+    /// Reserves room for a new sender of `tenant`, evicting idle senders if necessary. Returns false if there is none.
     #[cold]
     fn admit(&mut self, tenant: &str, now: Timestamp) -> bool {
         let limit = self
@@ -266,7 +266,7 @@ impl Senders {
         let mut table = self.table.lock();
         for tracked in table.by_hash.values_mut() {
             tracked.advance(now);
-            // The floor keeps a first request from looking like a burst.
+            // Use a minimum time span, so that a sender's first request does not look like a burst.
             let millis = (now - tracked.first_seen.max(tracked.period - PERIOD_MS)).max(PERIOD_MS / 4);
             tracked.sender.samples_per_second = (tracked.counts[0] + tracked.counts[1]) as f64 * 1000.0 / millis as f64;
             visit(&tracked.sender);

@@ -44,8 +44,8 @@ impl Default for ReceiverSettings {
     }
 }
 
-/// A value of [`ReceiverSettings::spellings_max`] with which the cache takes at most a sixth of the series' share of the
-/// budget. That is room for every series that the head can hold.
+/// Returns a value for [`ReceiverSettings::spellings_max`] at which the series cache uses at most a sixth of the memory
+/// share for series. That is enough for every series that the head can hold.
 pub fn spellings_max(memory: &Budget) -> usize {
     (memory.share(Consumer::Series) / 6 / CACHE_ENTRY_BYTES).min(u32::MAX as usize)
 }

@@ -206,13 +206,13 @@ impl Receiver {
         })
     }
 
-    /// Sets whether senders should write to another node. Their connections are then closed after each response.
+    /// Sets whether to close connections after each response, so that senders reconnect to another node.
     pub fn set_closes_connections(&self, closes: bool) {
         self.closes_connections
             .store(closes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// See [`Self::set_closes_connections`].
+    /// Returns whether connections are closed after each response; see [`Self::set_closes_connections`].
     pub fn closes_connections(&self) -> bool {
         self.closes_connections.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -333,7 +333,7 @@ impl Receiver {
         self.build_response(Err(self.out_of_memory(overload)), &Tally::default())
     }
 
-    /// An empty reservation for the body of a request with these headers and this tenant in its path.
+    /// Returns an empty memory reservation for a request body, accounted to the tenant in `headers` or `path_tenant`.
     pub(crate) fn reserve_body(&self, headers: &HeaderMap, path_tenant: Option<&str>) -> Reservation<'_> {
         self.budget.reserve(headers::tenant(headers, path_tenant).ok().as_ref())
     }

@@ -88,7 +88,7 @@ fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String
     let (index, span) = (block.index(), local.range());
     let range = deletion.range.intersect(content_span(block.meta()));
     if !span.overlaps(deletion.range) {
-        // Only exemplars can precede the block.
+        // The range misses the block's samples, but may still match exemplars, which can be older than the block.
         let found = futures::executor::block_on(block.find_exemplars(&deletion.selectors, range));
         if found.map_err(|error| error.to_string())?.items.is_empty() {
             return Ok(0);
@@ -97,7 +97,8 @@ fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String
     let mut tombstones = (*block.tombstones()).clone();
     let mut tombstoned = HashSet::new();
     for selector in &deletion.selectors {
-        // A series can have exemplars where it has no chunk.
+        // Scan the whole block if it has exemplars, because a series can have them at times that none of its chunks
+        // cover.
         let scan_range = if block.has_exemplars() { span } else { range };
         let mut scan = Scan::new(index, selector, scan_range, true).map_err(|error| error.to_string())?;
         loop {

@@ -48,7 +48,7 @@ impl Step<'_> {
         self.each_float::<true>(committer, log, committed, ooo);
     }
 
-    /// With `STARTS` it looks at start timestamps, and takes no fast path.
+    /// Checks and stores each float. With `STARTS`, it also handles start timestamps and skips the fast path.
     #[inline(always)]
     fn each_float<const STARTS: bool>(
         &self,
@@ -306,7 +306,7 @@ impl Step<'_> {
     }
 }
 
-/// A float that is out of order or backfill.
+/// Passes an out-of-order or backfilled float to the out-of-order path and returns its verdict.
 #[cold]
 fn old_float(
     shard: &mut Shard,

@@ -181,7 +181,7 @@ impl Step<'_> {
                     continue;
                 }
                 put_exemplar(&mut payload, number, exemplar);
-                // Without room, it replaces the oldest.
+                // If the memory budget has no room, the new exemplar replaces the tenant's oldest.
                 let max = match admission.admit_extras(extras.bytes_of(self.tenant), exemplar_bytes(exemplar)) {
                     true => max,
                     false => max.min(extras.exemplar_count(self.tenant)),
@@ -224,7 +224,7 @@ impl Step<'_> {
     }
 }
 
-/// An empty histogram at the start of `sample`, with its layout.
+/// Returns an empty histogram at the start timestamp of `sample`, with the same bucket layout.
 fn zero_before(sample: &HistogramSample) -> HistogramSample {
     let zero = Histogram {
         reset_hint: ResetHint::Reset,

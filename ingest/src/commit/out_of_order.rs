@@ -1,10 +1,11 @@
 //! Commits samples that are not newer than the newest of their series, and backfill.
 //!
-//! A timestamp that the head has is a duplicate or a conflict. Any other may be in a local block. Blocks are not read
-//! under the commit lock, so the caller checks them and commits the remaining samples in a second pass.
+//! A sample whose timestamp is already in the head is a duplicate or a conflict. Any other sample may be in a local
+//! block. Blocks are not read under the commit lock, so the caller checks them and commits the remaining samples in a
+//! second pass.
 //!
-//! Backfill takes this path even when it is in order. The head has forgotten what a series held that long ago, and only
-//! this path compares with blocks, replays without relying on order, and counts its memory.
+//! Backfill takes this path even when it is in order, because the head no longer has samples that old. Only this path
+//! compares samples with blocks, replays without relying on order, and counts their memory.
 
 use crate::{
     head::{
@@ -32,7 +33,8 @@ use std::{
     sync::Arc,
 };
 
-/// Backfill waits while it would take a tenant beyond this many uncut windows and local blocks.
+/// Limit on a tenant's uncut windows plus local blocks. Backfill that would exceed it is refused with a retryable
+/// error.
 const BACKFILL_WINDOWS_MAX: usize = 8760;
 
 /// The result of checking a sample that is not newer than the newest of its series.
@@ -53,19 +55,19 @@ pub(crate) struct OooStep<'a> {
     /// Set in the second pass: blocks added up to this sequence number were read and lack the remaining samples, which
     /// have already passed the age check.
     read_until: Option<u32>,
-    /// The tenant's blocks that were not read, looked up when the first sample needs them: the start of each, ascending,
-    /// and the latest end so far.
+    /// Time ranges of the tenant's unread blocks, sorted by start. Each end is the maximum of all ends so far, which
+    /// allows a binary search. Loaded on first use.
     unread: Option<Vec<TimeRange>>,
-    /// The tenant's uncut windows before this commit.
+    /// Number of the tenant's uncut windows before this commit.
     open_windows: usize,
-    /// Where the tenant's retention begins; looked up when the first sample needs it.
+    /// The time before which the tenant's samples have expired. Loaded on first use.
     expired_before: Option<Timestamp>,
     pub(crate) encoder: OooEncoder,
     /// Timestamps of the stored samples, whose windows need a cut.
     pub(crate) taken: Vec<Timestamp>,
     /// Whether any sample was refused because the out-of-order memory or block limit was reached.
     pub(crate) refused: bool,
-    /// Looked up when the first sample is to be stored.
+    /// The tenant's use of its out-of-order limits. Loaded when the first sample is to be stored.
     room: Option<Box<Room>>,
 }
 
@@ -73,13 +75,14 @@ pub(crate) struct OooStep<'a> {
 struct Room {
     /// The bytes of its out-of-order samples.
     bytes: usize,
-    /// Its local blocks and uncut windows before the commit.
+    /// Number of the tenant's local blocks and uncut windows before the commit.
     blocks: usize,
-    /// The starts of the blocks that this commit's backfill will be in.
+    /// Start times of the blocks that this commit's backfill will be cut into.
     new_blocks: BTreeSet<Timestamp>,
     ranges: BlockRanges,
     refusal: Option<Refusal>,
-    /// Whether the refusal was of a sample within the out-of-order window, which means that backfill is refused too.
+    /// Set if a sample within the out-of-order window was refused. All further samples, including backfill, are then
+    /// refused too.
     refuses_all: bool,
 }
 
@@ -159,7 +162,8 @@ impl<'a> OooStep<'a> {
                 storable: true,
             };
         }
-        // A cut or a replay decodes these samples of a series together, and histograms then grow up to 64 times.
+        // A cut or replay decodes all out-of-order samples of a series at once, and decoded histograms are up to 64
+        // times larger. Their decoded size is therefore limited.
         let is_too_long = matches!(value.plain(), Plain::Histogram(_))
             && shard.ooo_decodes_beyond(row, &value, self.core.env.memory().share(Consumer::Backfill));
         if !self.has_room(at, is_too_long) {
@@ -167,7 +171,7 @@ impl<'a> OooStep<'a> {
             return Judged::Verdict(Verdict::Rejected(Reason::OutOfOrder));
         }
         self.encoder.push(shard.hot[row].number, at, &value);
-        // No out-of-order sample may be newer than the newest of its series.
+        // Advance the series' newest timestamp if needed: no out-of-order sample may be newer than it.
         shard.catch_up(row, at, None);
         let before = self.core.head.ooo_bytes();
         shard.insert_ooo(row, at, value);
@@ -184,7 +188,8 @@ impl<'a> OooStep<'a> {
         self.acceptable.backfill_from.max(expired_before)
     }
 
-    /// Whether a sample fits now. `is_too_long` says that its series has to be cut first.
+    /// Returns whether the limits allow storing a sample at `at`. `is_too_long` means that its series has too many
+    /// out-of-order histograms and must be cut first.
     fn has_room(&mut self, at: Timestamp, is_too_long: bool) -> bool {
         let (core, tenant, now) = (self.core, self.tenant, self.acceptable.now);
         let room = self.room.get_or_insert_with(|| {

@@ -25,17 +25,18 @@ use model::{
 /// often.
 const GROUP_SERIES: usize = 256;
 
-/// Posting lists are charged when they are made, so no more labels than this wait for theirs.
+/// Maximum number of labels not yet added to posting lists. It is bounded because their memory is only counted once
+/// they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
 /// A series given by labels: its position in the batch, its hash and its labels.
 type Missing<'a> = (usize, u64, &'a Labels);
 
-/// The series of a part that are still to be admitted.
+/// The series of the current group that have not been admitted yet.
 struct Pending<'a> {
     series: &'a [Missing<'a>],
     returning: &'a [(usize, End)],
-    /// An estimate of the new series in later parts.
+    /// Estimated number of new series in the batch's later groups.
     later: usize,
 }
 
@@ -144,7 +145,7 @@ impl Step<'_> {
         Gate::open(&core.series_admission, &core.head, &core.settings, batch)
     }
 
-    /// What the largest histogram of a series needs; 0 without one.
+    /// Returns the memory needed for the largest histogram of the series at `position`, or 0 if it has none.
     fn histogram_bytes(&self, position: usize) -> usize {
         if self.batch.histograms.is_empty() {
             return 0;
@@ -156,7 +157,8 @@ impl Step<'_> {
             .unwrap_or(0)
     }
 
-    /// Takes pending series into the index under one lock of it, until the gate needs to see them posted.
+    /// Adds pending series to the index under one write lock. Stops early when the admission `gate` needs their posting
+    /// lists to be updated first.
     fn create(
         &self,
         pending: &mut Pending<'_>,

@@ -37,7 +37,7 @@ const BYTES_MAX: usize = 1024 - 19;
 /// Below this many words, the next sample cannot exceed `BYTES_MAX`, so the exact size is not computed.
 const WORDS_UNCHECKED: usize = BYTES_MAX / 8 - 1;
 
-/// The slot is free.
+/// The slot holds no series.
 pub(crate) const FLAG_FREE: u8 = 1;
 /// The series' newest sample is not the float in `last_bits`: it is a histogram or was deleted.
 pub(crate) const FLAG_HISTOGRAM: u8 = 2;
@@ -80,7 +80,8 @@ pub(crate) struct Hot {
     leading: u8,
     trailing: u8,
     pub(crate) flags: u8,
-    /// Whether its chunks must end where those of its copies on other nodes do, so that their digests agree.
+    /// Whether the series is replicated. Its chunks must then end at the same samples as on the other nodes, so that
+    /// the replicas' digests match.
     pub(crate) is_replicated: bool,
 }
 
@@ -100,8 +101,8 @@ pub(crate) struct Paused {
     pub(crate) trailing: u8,
 }
 
-/// The hash of the first words of an open chunk. Those never change, so a scan hashes only what was appended since the
-/// last one.
+/// Cached hash of the complete words of an open chunk. They never change, so each digest scan hashes only the words
+/// appended since the previous scan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Hashed {
     sum: u64,
@@ -157,7 +158,8 @@ impl Hot {
         2 + usize::from(self.words) * 8 + usize::from(self.register_bits.div_ceil(8))
     }
 
-    /// [`Self::must_cut`] when the end is predicted. Out of line, to keep the registers of the append path free.
+    /// Predicts where the chunk ends, and returns whether a sample at `at` is past that end. Not inlined, to keep the
+    /// registers of the append path free.
     #[cold]
     #[inline(never)]
     fn predict_and_check(&mut self, at: Timestamp) -> bool {
@@ -399,7 +401,8 @@ impl Hot {
         out.extend_from_slice(&self.register.to_be_bytes()[..tail]);
     }
 
-    /// The outline of the open chunk, whose first block is `first`. Extends `hashed` to all its complete words.
+    /// Returns the time range, size and hash of the open chunk, whose first block is `first`. Updates `hashed` to cover
+    /// all complete words.
     pub(crate) fn outline(&self, blocks: &Blocks, first: u32, hashed: &mut Hashed) -> Outline {
         let mix = |sum: u64, word: u64| {
             let product = u128::from(sum ^ word ^ 0xa076_1d64_78bd_642f) * 0x9e37_79b9_7f4a_7c15;
@@ -524,8 +527,9 @@ fn predict_end(span: u32, end: u32, number: u64) -> u32 {
     (f64::from(end) / parts.floor() * (1.0 - shorter)) as u32
 }
 
-/// [`predict_end`] for a replica. The ends lie on a grid that depends only on the scrape interval, so copies that began a
-/// chunk at different samples, after a missed write or an early cut, begin a later one together again.
+/// The variant of [`predict_end`] for replicated series. Chunk ends lie on a grid that depends only on the scrape
+/// interval. Replicas that began a chunk at different samples, after a missed write or an early cut, therefore begin a
+/// later chunk at the same sample again.
 ///
 /// The grid is staggered by the offset of the scrapes within their interval, which differs between targets.
 fn aligned_end(begin: Timestamp, span: u32) -> u32 {
@@ -670,8 +674,8 @@ mod tests {
     }
 
     #[test]
-    fn replicas_end_their_chunks_together_again_after_a_hole() {
-        // The scrapes that begin a chunk, for a target with this offset and some jitter.
+    fn replicas_realign_their_chunk_ends_after_missed_samples() {
+        // Returns the indices of the scrapes that begin a chunk, for a target with this offset and some jitter.
         let begins = |offset: i64, missed: std::ops::Range<i64>| {
             let (mut hot, mut blocks, mut first) = (Hot::new(1, 0), Blocks::new(), 0);
             hot.is_replicated = true;

@@ -32,7 +32,8 @@ struct TenantExtras {
     metadata: BTreeMap<String, Vec<Metadata>>,
     /// The exemplars in arrival order.
     exemplars: VecDeque<StoredExemplar>,
-    /// The keys of `exemplars`, to detect duplicates in any order, and whether a block has each.
+    /// The keys of `exemplars`, used to detect duplicates. The value is true once the exemplar has been written to a
+    /// block.
     keys: HashMap<ExemplarKey, bool>,
     /// How many of `exemplars` each series has.
     counts: HashMap<u64, usize>,
@@ -44,7 +45,7 @@ struct TenantExtras {
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
     tenants: HashMap<u32, TenantExtras>,
-    /// Exemplars that were evicted before a block had them, and are not in the metric yet.
+    /// Number of exemplars evicted before being written to a block, not yet added to the metric.
     lost: u64,
     bytes: usize,
 }
@@ -65,7 +66,7 @@ impl Extras {
         self.bytes
     }
 
-    /// The memory of one tenant's extras and of all.
+    /// Returns the bytes used by this tenant's extras and by those of all tenants.
     pub(crate) fn bytes_of(&self, tenant: u32) -> (usize, usize) {
         (self.tenants.get(&tenant).map_or(0, |extras| extras.bytes), self.bytes)
     }
@@ -163,12 +164,12 @@ impl Extras {
         extras.exemplars.push_back(stored);
     }
 
-    /// The exemplars that were evicted since the last call without being in a block.
+    /// Returns and resets the number of exemplars that were evicted before being written to a block.
     pub(crate) fn take_lost(&mut self) -> u64 {
         std::mem::take(&mut self.lost)
     }
 
-    /// Whether a block has the exemplar.
+    /// Returns whether the exemplar has been written to a block.
     pub(crate) fn is_saved(&self, tenant: u32, stored: &StoredExemplar) -> bool {
         let extras = self.tenants.get(&tenant);
         extras.is_some_and(|extras| extras.keys.get(&key(stored.number, &stored.exemplar)) == Some(&true))

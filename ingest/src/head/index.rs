@@ -140,12 +140,13 @@ impl Index {
         PostingCounts { names, values }
     }
 
-    /// The posting lists of all tenants; deferred ones do not count.
+    /// Returns the number of posting lists of all tenants, excluding those whose creation is deferred.
     pub(crate) fn posting_counts(&self) -> PostingCounts {
         self.posting_counts
     }
 
-    /// Changes a tenant's posting lists, and keeps them counted. `change` also gets the symbols of the last new series.
+    /// Applies `change` to a tenant's posting lists and updates the total counts. `change` also receives the label
+    /// symbols of the most recently created series.
     fn change_postings(&mut self, tenant: u32, change: impl FnOnce(&mut Postings, &[(u32, u32)])) {
         let (postings, total) = (&mut self.tenants[tenant as usize].postings, &mut self.posting_counts);
         let before = postings.counts();

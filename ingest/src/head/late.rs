@@ -185,7 +185,8 @@ impl OooSamples {
         self.series.iter().map(|(row, series)| (*row, series.bytes()))
     }
 
-    /// Whether the samples of a series take more than `bytes` when they are decoded, if they are like `value`.
+    /// Returns whether the out-of-order samples of a series would exceed `bytes` when decoded, assuming that each is
+    /// the size of `value`.
     pub(crate) fn decodes_beyond(&self, row: usize, value: &OooValue, bytes: usize) -> bool {
         let samples_max = bytes / value.bytes();
         self.series.get(&row).is_some_and(|series| {
@@ -319,7 +320,7 @@ impl OooSamples {
         out.extend(marked.map(|sealed| sealed.summed(chunks)));
     }
 
-    /// Moves the chunks of a series from one block to another, or to none with 0.
+    /// Reassigns the series' chunks from the block mark `from` to `to`. Mark 0 means that a chunk is in no block.
     pub(crate) fn remark(&mut self, row: usize, from: u32, to: u32) {
         let sealed = self
             .series

@@ -54,7 +54,8 @@ impl Selection {
         self.slots.len() as usize
     }
 
-    /// Whether a candidate is still the series that was selected. A later one in its slot has a higher number.
+    /// Returns whether `slot` still holds the series that was selected. A series that has reused the slot has a higher
+    /// number.
     fn holds(&self, index: &Index, slot: u32) -> bool {
         index.dropped() == self.dropped || (1..=self.number_max).contains(&index.number(slot))
     }
@@ -93,8 +94,8 @@ impl Selection {
         (slots, index)
     }
 
-    /// Passes each value that the label `name` has among the selected series, but for `except`, to `add`, some of them
-    /// repeatedly. `is_all` says that all series of the tenant are selected.
+    /// Calls `add` with each value of the label `name` among the selected series, skipping the series in `except`.
+    /// Values may repeat. `is_all` means that all series of the tenant are selected.
     pub(crate) async fn values<E>(
         &self,
         head: &Head,
@@ -153,7 +154,7 @@ impl Selection {
         pair.flatten().map(|(_, value)| value)
     }
 
-    /// Narrows the selection by a matcher that must be tried on values.
+    /// Narrows the selection by a matcher that has to be tested against each label value, such as a regular expression.
     async fn try_values(&mut self, head: &Head, matcher: &Matcher, pace: &mut Pace) {
         let (by_series, keys) = self.keys(head, &matcher.name, &self.slots);
         // A matcher that accepts a missing label removes the non-matching series; any other keeps the matching ones.
@@ -193,7 +194,7 @@ impl Selection {
     }
 }
 
-/// Copies of some values, in one buffer.
+/// Label values copied out of the index into one buffer.
 #[derive(Default)]
 struct Texts {
     bytes: String,
@@ -222,7 +223,7 @@ impl Head {
         Pace::at_once(async |pace| self.search(tenant, matchers, pace).await)
     }
 
-    /// [`Self::search`] for a read, which fails if a match is too costly.
+    /// Runs [`Self::search`] for a query, and fails if matching a regular expression is too costly.
     pub(crate) async fn search_bounded(&self, tenant: &Tenant, matchers: &[Matcher]) -> Result<Selection, TooCostly> {
         let mut pace = Pace::bounded();
         let selection = self.search(tenant, matchers, &mut pace).await;
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_fails_where_a_match_is_too_costly() {
+    fn bounded_search_fails_on_a_regex_that_is_too_costly() {
         let (head, tenant) = (Head::new(1), Tenant::default());
         let id = head.index.write().ensure_tenant(&tenant);
         let labels = Labels::new([("a", "x".repeat(60_000))]).unwrap();

@@ -39,7 +39,7 @@ impl Projection {
         self
     }
 
-    /// The same projection, without identities.
+    /// Returns a projection onto the same labels that does not compute series identities.
     pub(crate) fn without_identities(&self) -> Self {
         Self::new(self.names.clone())
     }

@@ -70,7 +70,7 @@ impl Sealed {
         }
     }
 
-    /// Its outline, for which its data is neither read nor verified.
+    /// Returns the chunk's time range, size and stored checksum, without reading or verifying its data.
     pub(crate) fn outline(&self, chunks: &SealedChunks) -> Outline {
         Outline {
             range: TimeRange::new(self.min_time, self.max_time()),

@@ -82,7 +82,7 @@ pub(crate) struct Shard {
     pub(crate) hot: Vec<Hot>,
     cold: Vec<Cold>,
     blocks: Blocks,
-    /// By row. Empty until a distributed read lists series of this shard.
+    /// Cached hashes of the open chunks, by row. Empty until a distributed read lists series of this shard.
     hashed: Vec<Hashed>,
     sealed: SealedChunks,
     /// Open chunks of series whose newest samples are histograms.
@@ -475,7 +475,8 @@ impl Shard {
         Some((chunks + ooo_chunks, Some((min.min(ooo.min), max.max(ooo.max)))))
     }
 
-    /// The memory that a cut would free: open float chunks, and the list entries of complete chunks in no block.
+    /// Returns the bytes that a cut would free: open float chunks, and the list entries of sealed chunks not yet
+    /// written to a block.
     pub(crate) fn uncut_bytes(&self) -> usize {
         let sealed = self.cold.iter().flat_map(|cold| &cold.sealed);
         self.blocks.used_bytes() + sealed.filter(|sealed| sealed.block == 0).count() * size_of::<Sealed>()

@@ -34,7 +34,7 @@ pub(crate) struct Symbols {
     /// Makes hashes unpredictable for clients, who choose the texts.
     seed: u64,
     text_bytes: usize,
-    /// The sum of the symbols' uses.
+    /// The sum of all symbols' reference counts.
     uses: usize,
 }
 
@@ -156,7 +156,7 @@ impl Symbols {
         }
     }
 
-    /// The symbols in use, their uses, and the bytes of their texts.
+    /// Returns the number of symbols in use, the sum of their reference counts, and the total bytes of their texts.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
         (self.by_text.len(), self.uses, self.text_bytes)
     }

@@ -60,7 +60,7 @@ impl Request {
     }
 }
 
-/// The response to a request.
+/// Encodes the response to a peer's request: for each series, the chunks whose digests the request does not list.
 pub(crate) fn respond(core: &Core, request: &[u8]) -> Result<Vec<u8>, Damage> {
     let (mut cursor, mut reader) = (Cursor::new(request), LabelsReader::default());
     let (tenant, from) = (read_tenant(&mut cursor)?, cursor.varint()?);
@@ -83,7 +83,7 @@ pub(crate) fn respond(core: &Core, request: &[u8]) -> Result<Vec<u8>, Damage> {
                 .is_some()
         };
         let fitting = chunks.iter().take_while(fits).count();
-        // A series that is too long by itself is sent in part, so that every request makes progress.
+        // If the first series alone exceeds the limit, part of it is sent, so that every request makes progress.
         if fitting < chunks.len() && !response.is_empty() {
             break;
         }

@@ -9,12 +9,13 @@ use model::{
 use storage::gateway::LocalData;
 
 impl Ingester {
-    /// The value of the copy label of this node's blocks.
+    /// Returns this node's replica name, which its blocks carry as an external label.
     pub fn replica(&self) -> &str {
         &self.core.replica
     }
 
-    /// What this node holds of `tenant` for a read over `range`; `None` during the replay.
+    /// Describes the data of `tenant` that this node can serve locally for a read over `range`. Returns `None` during
+    /// replay.
     pub fn local_data(&self, tenant: &Tenant, range: TimeRange) -> Option<LocalData> {
         let core = self.is_ready().then_some(&self.core)?;
         if tenant.is_all() {

@@ -66,12 +66,12 @@ impl Ingester {
         self.maintenance.amend(id, finalize).await
     }
 
-    /// Clears [`DeletionRecord::uncovered`].
+    /// Records that a request in the bucket now covers the deletion, by clearing [`DeletionRecord::uncovered`].
     pub async fn note_deletion_covered(&self, id: Ulid) -> Result<(), AdminError> {
         self.maintenance.amend(id, |record| record.uncovered = None).await
     }
 
-    /// Removes the records that nothing needs any more. Call it only after a check for missed deletions.
+    /// Removes the deletion records that are no longer needed. Call it only after checking for missed deletions.
     pub async fn prune_deletion_records(&self) -> Result<(), AdminError> {
         self.maintenance.prune_records().await
     }
@@ -105,7 +105,7 @@ impl Ingester {
         self.core.replay.is_catching_up.store(is_catching_up, Ordering::Release);
     }
 
-    /// Refuses the reads that these deletions, or their cancellations, would change.
+    /// Sets the deletions and cancellations that this node has yet to apply. Reads that they would affect are refused.
     pub fn set_unapplied_deletions(&self, requests: &[DeletionRequest]) {
         let scope = |request: &DeletionRequest| (request.id(), request.tenant().to_owned(), request.written_range());
         *self.core.deletions.unapplied.lock() = requests.iter().map(scope).collect();

@@ -1,4 +1,4 @@
-//! What a ring member needs of its ingester: how far the WAL reaches, whether its disk responds, and a stop to uploads.
+//! Ingester functions for ring members: WAL progress, detection of a hanging disk, and pausing uploads.
 
 use super::Ingester;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Keeps the charge for the head current between commits: during and after replay, and when series are dropped.
+//! Keeps the head's charge to the memory budget up to date between commits: during and after replay, and when series
+//! are dropped.
 
 use crate::{
     head::{
@@ -11,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 const REPLAY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Charges the memory of the head to the budget until the ingester closes.
+/// Spawns a task that periodically updates the head's charge to the memory budget, until the ingester closes.
 pub(super) fn follow_head(core: &Arc<Core>) {
     let (weak, clock, mut closing) = (
         Arc::downgrade(core),

@@ -75,7 +75,7 @@ impl CutBlock {
     }
 }
 
-/// A window to be cut, or consecutive ones.
+/// One window, or several consecutive windows, to be cut.
 #[derive(Debug, Clone)]
 pub(crate) struct Job {
     tenant_id: u32,
@@ -145,7 +145,7 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
         let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
         let has_many = tenant.windows.len() > SEPARATE_WINDOWS_MAX;
-        // Sparse history that is still arriving waits for the rest of its range.
+        // Sparse backfill that is still arriving is not cut until the rest of its block range has arrived.
         let mut filling = tenant.windows.range(ranges.start(newest)..).map(|(window, _)| *window);
         let is_sparse = filling
             .next()
@@ -204,7 +204,7 @@ pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
     windows: Vec<(Timestamp, Window)>,
-    /// Whether other series of the windows follow in another block.
+    /// Whether the windows were split into several blocks and this is not the last.
     has_more: bool,
     /// The series with marked chunks, and the time range of those chunks.
     slots: Vec<u32>,
@@ -369,7 +369,8 @@ fn conclude(
     written
 }
 
-/// Takes the windows off the list. Chunks that begin from now on put them there again.
+/// Removes the job's windows from the tenant's uncut windows and returns them. A chunk that begins later adds its
+/// window again.
 fn take_windows(core: &Core, job: &Job) -> Vec<(Timestamp, Window)> {
     let mut committer = core.committer.lock();
     let tenant = &mut committer.tenants[job.tenant_id as usize];

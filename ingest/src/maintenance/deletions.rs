@@ -61,7 +61,7 @@ impl Maintenance {
     pub(crate) async fn unless_frozen<T>(&self, tenant: &Tenant, commit: impl FnOnce() -> T) -> T {
         loop {
             let mut changes = {
-                // A deletion waits for this guard before it begins.
+                // Holding this guard during the commit keeps a deletion from starting.
                 let frozen = self.frozen.borrow();
                 if frozen.as_ref() != Some(tenant) {
                     return commit();
@@ -158,7 +158,7 @@ impl Maintenance {
         } else {
             self.delete_everywhere(deletion.clone()).await?
         };
-        // The bucket's request covers the uploaded blocks.
+        // No warnings are needed: the deletion request in the bucket covers the uploaded blocks.
         deleted.unreached.clear();
         if is_purge {
             deleted.unreached = self.erase_files(&deletion).await?;
@@ -181,7 +181,7 @@ impl Maintenance {
         self.delete_in_blocks(deletion, in_head).await
     }
 
-    /// Returns the number of series, and the sequence number of the WAL record.
+    /// Deletes from the head. Returns the number of series affected and the sequence number of the WAL record.
     async fn delete_in_head(&self, deletion: &Deletion) -> Result<(u64, u64), AdminError> {
         let deletion = deletion.clone();
         self.with_core(move |core| delete::in_head(core, &deletion).ok_or_else(interrupted))
@@ -195,8 +195,9 @@ impl Maintenance {
     ) -> Result<Deleted, AdminError> {
         let durable = self.core.wal().ok_or_else(interrupted)?.wait(sequence).await;
         durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
-        // An upload in progress would publish the samples after their deletion. One that has ended is in the bucket
-        // before the request is made. Failed attempts leave uploads alone, since these free a full disk.
+        // Cancel running uploads, which would publish the samples after their deletion. A finished upload is in the
+        // bucket before the deletion request is, so the request covers it. Cancel only now, so that a deletion that
+        // fails earlier does not stop the uploads that free a full disk.
         self.cancel_bucket_work().await;
         let in_blocks = self.with_core(move |core| delete::in_blocks(core, &deletion).map_err(AdminError::Storage));
         let in_blocks = in_blocks.await?;
@@ -216,7 +217,7 @@ impl Maintenance {
         }
     }
 
-    /// `None` after the timeout, or if the ingester closes.
+    /// Runs `work` and returns its result, or `None` if it times out or the ingester closes.
     async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
         match future::select(Box::pin(self.unless_closed(work)), self.core.env.clock.sleep(timeout)).await {
             Either::Left((done, _)) => done,
@@ -224,7 +225,8 @@ impl Maintenance {
         }
     }
 
-    /// The local blocks with tombstones that the bucket is seen to have; none if it does not respond.
+    /// Returns the ids of the local blocks with tombstones that are confirmed to be in the bucket. The set is empty if
+    /// the bucket does not respond.
     async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
         let mut blocks = self.core.blocks.of(tenant, holding_exemplars(range));
         blocks.retain(|local| local.block.has_tombstones() && local.state().shipped.is_some());
@@ -311,7 +313,8 @@ impl Maintenance {
         .await
     }
 
-    /// Cancels a deletion here, also one that has not arrived yet. Returns warnings.
+    /// Cancels a deletion on this node and restores its samples. The deletion need not have arrived yet. Returns
+    /// warnings.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         request: DeletionRequest,
@@ -416,11 +419,11 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
         .collect()
 }
 
-/// Rewrites the tenant's blocks with tombstones, uploaded or not. Returns those to be deleted instead, because the
+/// Rewrites the tenant's blocks that have tombstones, uploaded or not. Returns those to be deleted instead, because the
 /// bucket has a newer version of them.
 ///
-/// The successor of a block that is `in_bucket` stands in for it and is not uploaded: a second copy would be unrelated
-/// to the windows that were made from the first, and could not be told from backfill.
+/// If a block is `in_bucket`, its rewritten version is served locally in its place and is not uploaded. A second upload
+/// would have no link to the downsampled data made from the first, and would look like backfill.
 fn rewrite_blocks(
     core: &Core,
     tenant: &Tenant,

@@ -6,7 +6,7 @@
 use crate::{series_admission::CHUNK_BYTES, state::Core};
 use model::memory::{Consumer, Demand};
 
-/// Whether memory is short for a lasting reason, and a cut would free much of it.
+/// Returns whether memory is short even without reads, writes and caches, and a cut would free much of it.
 pub(super) fn is_due(core: &Core) -> bool {
     let budget = core.env.memory();
     let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));

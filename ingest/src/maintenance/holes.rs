@@ -1,4 +1,4 @@
-//! Keeps the filling of holes apart from cuts, checkpoints and deletions.
+//! Runs the filling of holes (samples missed by this replica) so that it never overlaps a cut, checkpoint or deletion.
 
 use super::Maintenance;
 use crate::{
@@ -32,7 +32,8 @@ impl Maintenance {
         self.run_exclusive(async |this| this.blocking(fill).await).await?
     }
 
-    /// Keeps the time of a deletion without a record from being filled, since other replicas may apply it later.
+    /// Stops holes from being filled up to the end of a deletion that has no record. Replicas that apply the deletion
+    /// later would otherwise send the deleted samples back.
     pub(super) fn keep_unfilled(&self, deletion: &Deletion) {
         let (now, mut committer) = (self.core.env.clock.now(), self.core.committer.lock());
         let mut tenants = committer.tenants.iter_mut();

@@ -15,7 +15,7 @@ pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 /// A disk with less free space counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// A block stops standing in for its copy in the bucket this long before it expires.
+/// This long before a local block expires, queriers are told to read its copy in the bucket.
 const NOTICE_MS: i64 = 60_000;
 
 /// A round deletes at most this many blocks, so that cuts do not wait for long.
@@ -25,7 +25,7 @@ const EXPIRED_MAX: usize = 4096;
 /// them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
-    // A query that leaves out the bucket's copy must still find the local one.
+    // Announce the drop in advance: a running query that skips the bucket's copy must still find the local one.
     let soon = expired_at(core, now.saturating_add(NOTICE_MS));
     core.blocks.announce_drop(newest_sample(&soon));
     expired_at(core, now)
@@ -45,8 +45,8 @@ fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
         let window = millis(core.settings.out_of_order.of(&local.tenant));
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
-        // A full disk has no room for a checkpoint. Without one, a restart cuts the samples again, which loses nothing.
-        // An unfinished replay would do so at once.
+        // On a full disk, delete uploaded blocks without waiting for a checkpoint, which would not fit. A restart then
+        // cuts their samples again, which loses nothing. Not during replay, which would cut them again at once.
         let makes_room = is_full
             && (state.absorbed || (state.forgotten && core.wal().is_some()))
             && state
@@ -67,8 +67,8 @@ fn is_past_retention(core: &Core, local: &LocalBlock) -> bool {
     local.state().shipped.is_some() && local.range().max < before
 }
 
-/// Uploaded blocks that a compactor may change while their copies are here: backfill, and those that a long out-of-order
-/// window keeps. Under live writes and default settings there are none.
+/// Returns the uploaded local blocks that are old enough for a compactor to change: backfill, and blocks kept by a long
+/// out-of-order window. With live writes and default settings there are none.
 pub(crate) fn watched(core: &Core) -> Vec<Arc<LocalBlock>> {
     let before = core.env.clock.now().saturating_sub(BLOCK_RANGE_MS);
     let mut blocks = core.blocks.all();
@@ -76,8 +76,8 @@ pub(crate) fn watched(core: &Core) -> Vec<Arc<LocalBlock>> {
     blocks
 }
 
-/// Records which of `blocks` are superseded in the bucket. Returns those that were removed without a successor, whose
-/// copies can go now.
+/// Records which of `blocks` a compactor has replaced in the bucket. Returns those that were removed without a
+/// replacement, whose local copies can be deleted now.
 pub(crate) async fn follow_bucket(
     core: &Core,
     bucket: &dyn ObjectStore,
@@ -107,8 +107,8 @@ pub(crate) async fn follow_bucket(
     Ok(blocks)
 }
 
-/// Finds blocks whose upload completed without being recorded, as before a crash, and that a compactor has since
-/// replaced or removed. They count as uploaded.
+/// Marks blocks as uploaded if their upload completed without being recorded, for example before a crash, and a
+/// compactor has since replaced or removed them.
 pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Result<(), BucketError> {
     let mut blocks = core.blocks.all();
     blocks.retain(|local| local.state().shipped.is_none() && local.state().inherited);
@@ -116,7 +116,7 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
         return Ok(());
     }
     let listed = list_blocks(bucket).await?;
-    // A block that is still there goes through the upload, which verifies it.
+    // A block that is still in the bucket is left to the normal upload, which verifies it.
     let is_absent = |local: &&Arc<LocalBlock>| !listed.get(&local.bucket_id()).is_some_and(|block| block.is_complete());
     let absent = ids(blocks.iter().filter(is_absent));
     let missing = missing_blocks(bucket, &absent).await?;
@@ -181,7 +181,7 @@ pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");
         }
     }
-    // Until this is written, the next start finds the blocks listed and missing, and assumes the worst.
+    // If this is not saved, the next start finds the removed blocks still listed and treats them as lost.
     if let Err(error) = core.blocks.save_shipped() {
         tracing::warn!(%error, "cannot record which samples are in the bucket only");
     }

@@ -25,8 +25,8 @@ use std::{
 };
 use storage::block::sync_folders;
 
-/// The percentages of the budget that a replay may fill: at first, after tenants were left out, for a pass that is cut
-/// afterwards, and when no block can be written.
+/// Percentages of the memory budget that a replay may fill: the first attempt, the attempt without the largest tenants,
+/// each extra pass that is cut to blocks, and the last resort when no block can be written.
 const WHOLE_PERCENT: usize = 62;
 const REST_PERCENT: usize = 45;
 const PASS_PERCENT: usize = 35;
@@ -82,7 +82,8 @@ impl Maintenance {
         }
     }
 
-    /// Writes the checkpoint that a partial replay needs. If that fails, later rounds do.
+    /// Writes the checkpoint that must replace the WAL after a partial replay. If that fails, later maintenance rounds
+    /// retry.
     pub(crate) async fn replace_log(&self, wal: &Arc<Wal>) {
         self.core.replay.needs_checkpoint.store(true, Ordering::Relaxed);
         let _guard = self.round_lock.lock().await;
@@ -112,7 +113,8 @@ fn recover(core: &Core, dir: &Path) -> Result<Recovered, Failure> {
         match write_blocks(core, &log, dir, &largest) {
             Ok(()) => left_out.extend(largest),
             Err(Failure::Blocks(reason)) => {
-                // Blocks of this attempt may hold parts of the tenants that are replayed now.
+                // Reopen the log so that replay sees the blocks just written: they may hold some samples of the tenants
+                // replayed now.
                 let log = StoredLog::open(core, dir).map_err(Failure::Log)?;
                 let replayed = attempt(core, &log, &Selection::Except(&left_out), percent(core, UTMOST_PERCENT))?;
                 let is_partial = !left_out.is_empty();
@@ -168,7 +170,7 @@ fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
     largest.map(|(_, tenant)| tenant.clone()).collect()
 }
 
-/// Writes all that the WAL has of some tenants to blocks, and leaves the head empty.
+/// Replays the given tenants in passes, cuts each pass into blocks, and leaves the head empty.
 fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) -> Result<(), Failure> {
     // Sync the WAL first: a block must not survive a crash that loses the records of its samples.
     sync_folders(&*core.env.fs, [dir]).map_err(|error| Failure::Blocks(error.to_string()))?;
@@ -220,7 +222,7 @@ fn cut_all(core: &Core) -> Result<(), String> {
     is_done.then_some(()).ok_or_else(|| "some series were not cut".into())
 }
 
-/// Empties the head. All blocks are then the only copies outside of the WAL.
+/// Empties the head, and marks all local blocks as no longer having their samples in it.
 fn clear(core: &Core) {
     *core.committer.lock() = Committer::default();
     *core.extras.lock() = Extras::default();

@@ -24,7 +24,7 @@ pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
     rewrite_with_hint(core, local, None)
 }
 
-/// [`rewrite`] that adds a compaction hint to the new block.
+/// Like [`rewrite`], but adds a compaction hint to the new block.
 pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<String>) -> Result<(), String> {
     let failed = |reason| format!("block {}: {reason}", local.ulid);
     let old = local.block.open().map_err(|error| failed(error.to_string()))?;
@@ -35,7 +35,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     let written = match write(core, &old, meta.clone()) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
             let (summary, spans) = report_lost(local, &old).map_err(failed)?;
-            // Before the successor exists, so that no crash hides the loss.
+            // Record the loss before writing the new block, so that a crash cannot hide it.
             if !spans.is_empty() {
                 let marked = core.blocks.quarantine.mark_spans_lost(local.ulid, &spans);
                 marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
@@ -95,7 +95,8 @@ fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
         .warnings
         .extend(old.find_metadata(None, &mut metadata).map_err(text)?);
     found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
-    // Tombstones name series of the index, so a later deletion would miss the exemplars of any other.
+    // Drop the exemplars of series that are left without chunks. Tombstones refer to series in the index, so a later
+    // deletion would miss them.
     let mut orphans = BTreeSet::from_iter(found.items.iter().map(|series| series.labels.clone()));
     each_series(old, false, |series| {
         let chunks = series.samples.chunks().map_err(|error| error.to_string())?;

@@ -36,7 +36,8 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     drop_series(core, after_cut, None);
 }
 
-/// Also drops all of a tenant's series without samples, so that a checkpoint does not hold their labels.
+/// Drops idle series, and all series of `tenant` that have no samples, so that the next checkpoint does not contain
+/// their labels.
 pub(crate) fn drop_empty_series(core: &Core, tenant: &Tenant) {
     drop_series(core, false, Some(tenant));
 }
@@ -110,7 +111,7 @@ fn remove(core: &Core, slots: &[u32], all_bounds: &[Bounds]) {
     let mut shard = committer.shards[shard_of(slots[0])].lock();
     for &slot in slots {
         let hot = &shard.hot[row_of(slot)];
-        // The head's exemplars are found through their series, so it has to stay.
+        // Keep a series that has exemplars, because the head finds exemplars through their series.
         let is_needed =
             extras.has_exemplars(hot.tenant, hot.number) && hot.last_at >= all_bounds[hot.tenant as usize].oldest;
         if shard.is_idle(row_of(slot)) && !is_needed {

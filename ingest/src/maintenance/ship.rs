@@ -46,7 +46,7 @@ const SMALL_BYTES_MAX: u64 = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
-/// A round spends about this long on verifying blocks of an earlier process.
+/// Approximate time that one maintenance round may spend verifying blocks written before the last restart.
 const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The list of uploaded blocks is saved after at least this many uploads, and less often when it is long. Saving after
@@ -78,7 +78,8 @@ impl UploadQueue {
         for local in blocks.filter(|local| !self.running.contains_key(&local.ulid)) {
             let count = counts.entry(local.tenant.clone()).or_default();
             *count += 1;
-            // Blocks that keep timing out must not take all slots again.
+            // Blocks that have failed before go last, so that those that keep timing out cannot occupy all upload
+            // slots.
             queue.push(((local.state().failures > 0, *count), local));
         }
         queue.sort_by_key(|(order, _)| *order);
@@ -176,7 +177,8 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
         return Err(Failure::Transient("the block is damaged".into()));
     }
     if !state.verified {
-        // A round decides what becomes of a damaged block.
+        // Report damage as transient here. The next maintenance round decides whether to quarantine or rewrite the
+        // block.
         let verified = verify(core, local).await.unwrap_or_else(|error| Err(error.to_string()));
         verified.map_err(Failure::Transient)?;
         local.change(|state| state.verified = true);
@@ -185,12 +187,12 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
         BlockError::Io(cause) if is_process_error(cause) => Failure::Transient(error.to_string()),
         _ => Failure::Unusable(error.to_string()),
     })?;
-    // An earlier process may have sent some of it, as may an earlier attempt.
+    // Part of the block may already be in the bucket, from before a restart or from an earlier attempt.
     let is_new = !state.forgotten && !state.attempted;
     local.change(|state| state.attempted = true);
     let (fs, now, thanos) = (&*core.env.fs, core.env.clock.now(), block.meta().thanos.as_ref());
     let of_ruler = thanos.and_then(|thanos| core.ruler_labels(&local.tenant, &thanos.labels));
-    // A block in a bucket needs a label.
+    // Use the ruler's labels only if there are any: a block in the bucket needs at least one external label.
     let upload = match of_ruler.filter(|labels| !labels.is_empty()) {
         Some(labels) => Either::Left(upload_open_block_as(
             bucket,
@@ -348,7 +350,7 @@ pub(crate) fn quarantine_unusable(core: &Core) {
 
 /// Quarantines a block that can never be uploaded. If the head still has its samples, they are cut again.
 fn quarantine_block(core: &Core, local: &LocalBlock, reason: &str) {
-    // It may be queued for upload.
+    // Mark the block as unusable, because it may already be queued for upload.
     local.change(|state| state.unusable = true);
     core.blocks.quarantine_block(local.ulid, reason);
     let state = local.state();

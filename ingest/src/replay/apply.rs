@@ -49,7 +49,8 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Maximum number of exact cuts. With irregular timestamps there may be one per two samples, at 24 bytes each.
+/// Maximum number of exact cuts (ranges of timestamps that are already in a block). With irregular timestamps there may
+/// be one per two samples, at 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
 
 /// Approximate head bytes per series, excluding label texts. Then the part that [`crate::HeadMemory`] does not count
@@ -100,16 +101,19 @@ pub(crate) struct Rebuild<'a> {
     floats: Floats,
     /// Cuts by series identity, from blocks whose samples may still be in the checkpoint or the segments.
     cuts: HashMap<u128, Vec<Cut>>,
-    /// The blocks that may have such samples, by tenant, until the tenant's first series is replayed.
+    /// Local blocks that may hold samples of the WAL, by tenant. They are read when the tenant's first series is
+    /// replayed.
     unread_blocks: BTreeMap<Tenant, Vec<Arc<LocalBlock>>>,
-    /// Whether a quarantined block may have had such samples.
+    /// Whether a quarantined block may have held samples that are in the WAL.
     is_one_missing: bool,
     /// The number of exact cuts that may still be recorded.
     exact_left: usize,
     selection: &'a Selection<'a>,
-    /// Blocks that were added after this one hold other series.
+    /// Sequence number of the newest local block when the WAL was opened. Later blocks come from other replay passes
+    /// and hold other series.
     blocks_added: u32,
-    /// The bytes that the replay may take, and those of cuts and of the ends of series.
+    /// `room` is the memory limit of the replay. `side_bytes` is the memory used by the tables of already cut ranges
+    /// and of ended series.
     room: usize,
     side_bytes: usize,
     /// Buffers of applied records, for reuse by the decoder.
@@ -190,7 +194,8 @@ impl<'a> Rebuild<'a> {
         &mut self.committer.tenants[id as usize]
     }
 
-    /// Learns which samples are in a tenant's blocks, before its first series.
+    /// Verifies a tenant's local blocks and loads which samples they hold, so that replay can skip those. Runs before
+    /// the tenant's first series.
     fn read_blocks(&mut self, tenant: &Tenant) -> Result<(), Stopped> {
         let (mut intact, mut is_one_missing) = (Vec::new(), self.is_one_missing);
         for local in self.unread_blocks.remove(tenant).unwrap_or_default() {
@@ -259,12 +264,13 @@ impl<'a> Rebuild<'a> {
         self.tenant(tenant).replayed_bytes += bytes;
     }
 
-    /// The bytes that the replay may still take when its decoder holds `decoder_bytes`; `None` if it has too many.
+    /// Returns how many more bytes the replay may use, given that its decoder holds `decoder_bytes`, or `None` if it is
+    /// over the limit.
     pub(crate) fn room_left(&self, decoder_bytes: usize) -> Option<usize> {
         if self.room == usize::MAX {
             return Some(usize::MAX);
         }
-        // Deferred posting lists cannot be counted, so they are made before they could matter.
+        // Deferred posting lists are not counted, so build them once they could take a significant part of the limit.
         let deferred = self.core.head.index.read().deferred_postings_max();
         if posting_bytes(deferred) > self.room / 4 {
             self.core.head.index.write().build_postings();
@@ -277,12 +283,13 @@ impl<'a> Rebuild<'a> {
         let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
         let uncounted = uncounted.max(posting_bytes(index.posting_counts()));
         let used = head.index + head.samples + uncounted + encoders + self.core.head.ooo_bytes();
-        // Series that stay are charged for the samples that they will get, and that must leave room for writes.
+        // Series that stay in the head are also charged for their future samples. That charge must fit too, to leave
+        // room for writes.
         let charged = match self.selection.is_final() {
             true => (ledger.footprint.bytes(&index) + encoders) / 10 * 9,
             false => 0,
         };
-        // Selecting fewer series does not shrink the decoder.
+        // The decoder reduces the limit to a third at most, because replaying fewer series would not make it smaller.
         let room = self.room.saturating_sub(decoder_bytes).max(self.room / 3);
         let left = room.checked_sub(used + self.slots.memory() + self.side_bytes)?;
         Some(left.min(self.room.checked_sub(charged)?))
@@ -353,7 +360,7 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// Removes the series that this replay leaves out.
+    /// Removes from `series` those that this replay does not load.
     fn select(&mut self, tenant: &Tenant, series: &mut Vec<(u64, Labels)>) {
         let has_tenant = self.selection.has_tenant(tenant);
         series.retain(|(number, labels)| {
@@ -524,7 +531,7 @@ impl<'a> Rebuild<'a> {
         // Store it under the series' current number.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
-            // Without room, it replaces the oldest.
+            // If the memory budget has no room, the new exemplar replaces the tenant's oldest.
             let max = match self
                 .core
                 .series_admission
@@ -567,7 +574,7 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Leaves the head incomplete, to be measured and cleared.
+    /// Ends an unfinished replay. The incomplete head stays in place, so that the caller can measure and clear it.
     pub(crate) fn abandon(self) {
         *self.core.committer.lock() = self.committer;
     }
@@ -575,7 +582,7 @@ impl<'a> Rebuild<'a> {
     /// Completes the head and puts the committer back.
     pub(crate) fn finish(mut self) -> Rebuilt {
         for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
-            // The WAL has no series of its tenant.
+            // This block was never read, because the WAL has no series of its tenant.
             local.change(|state| state.absorbed |= self.selection.is_final());
             self.note_block(&local);
         }

@@ -122,7 +122,8 @@ impl Decoder {
 /// The number of consecutive series whose values share a page.
 const PAGE: usize = 64;
 
-/// The bits of the previous value of each series, or 0. A replay needs them also for the series that it leaves out.
+/// The bit pattern of each series' previous value, or 0. Decoding needs it even for series that the replay does not
+/// load.
 #[derive(Default)]
 struct Values {
     pages: HashMap<u64, Box<[u64; PAGE]>, foldhash::fast::FixedState>,

@@ -3,7 +3,7 @@
 use model::tenant::Tenant;
 use std::{collections::BTreeSet, ops::Range};
 
-/// The number of hashes by which the series of a tenant are divided.
+/// Size of the hash space that is used to divide a tenant's series among replay passes.
 pub(crate) const HASHES: u64 = 1 << 32;
 
 /// The series that one replay loads.

@@ -45,7 +45,8 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    /// Whether an unknown number is that of a series whose record is lost.
+    /// Returns whether an unknown series number means that the series' record was lost, as opposed to skipped by this
+    /// replay.
     pub(crate) fn is_lost(&self, number: u64) -> bool {
         !self.skips_unknown && !self.skipped.contains(number)
     }

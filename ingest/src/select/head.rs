@@ -228,7 +228,7 @@ impl HeadSeries {
             }
             let count = self.found.len().min(self.wanted.batch_size());
             if self.sorting.bytes() > 0 {
-                // The queue keeps its capacity.
+                // Release the memory of the labels only, because the queue keeps its capacity.
                 self.sorting
                     .shrink(bytes_of(self.found.range(..count)) - count * size_of::<Found>());
             }

@@ -39,7 +39,8 @@ pub(super) struct IdentityJoin {
 }
 
 impl IdentityJoin {
-    /// The series of `head` and `blocks`, identified with `key`, and with these `warnings` to begin with.
+    /// Creates a join of the series of `head` and `blocks`. Identities are hashed with `key`, and `warnings` are added
+    /// to the result.
     pub(super) async fn new(
         head: HeadSeries,
         blocks: &[Arc<LocalBlock>],

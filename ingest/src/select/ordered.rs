@@ -8,7 +8,7 @@ use std::sync::Arc;
 use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
 
-/// The series of `blocks` and of the head, which must be sorted if there are blocks or `warnings`.
+/// Merges the series of `head` and `blocks` into one set. `head` must be sorted if there are blocks or `warnings`.
 pub(super) async fn merge(
     head: HeadSeries,
     blocks: &[Arc<LocalBlock>],

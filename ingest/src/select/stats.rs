@@ -116,7 +116,7 @@ fn count_labels(head: &Head, tenant: usize, limit: usize, stats: &mut HeadStats)
             let all = Vec::from_iter(index.tenants()[tenant].postings.values(name));
             (index.text(name).to_owned(), all)
         };
-        // The name has left the tenant since it was listed.
+        // The tenant's last series with this label name was dropped after the names were listed.
         if all.is_empty() {
             continue;
         }

@@ -35,7 +35,7 @@ const TARGET_SERIES_CHECKED: usize = 4096;
 /// The maximum length of a name in messages and metrics.
 const SHOWN_BYTES_MAX: usize = 100;
 
-/// The series of an explosion.
+/// Describes which series belong to an explosion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Pattern {
     /// The series of one metric that have a label.
@@ -63,7 +63,7 @@ impl Pattern {
         !is_spared && self.matches(|name| labels.get(name))
     }
 
-    /// The metric and the label, shortened.
+    /// Returns the metric and label names for messages, truncated.
     pub(super) fn shown(&self) -> (String, String) {
         let short = |text: &str| text[..text.floor_char_boundary(SHOWN_BYTES_MAX)].to_owned();
         match self {
@@ -87,13 +87,15 @@ impl fmt::Display for Pattern {
 /// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Search {
-    /// The series that the tenant has room for in total.
+    /// Total number of series that the tenant has room for.
     pub(super) capacity: u64,
     /// Series from this number on are recent.
     pub(super) recent_from: u64,
-    /// Series are about to be refused in any case, so whatever dominates the newest ones is the cause.
+    /// Set when series are about to be refused anyway. Whatever dominates the newest series is then treated as an
+    /// explosion.
     pub(super) is_urgent: bool,
-    /// The reserve is for this tenant alone, so it is pointless unless the tenant has other series.
+    /// Set when the reserve protects only this tenant. An explosion is then reported only if the tenant also has other
+    /// series.
     pub(super) needs_others: bool,
 }
 
@@ -122,7 +124,7 @@ struct Sample<'a> {
     /// and in `rows`.
     window: usize,
     newest: usize,
-    /// The recent rows, including those of known explosions.
+    /// Number of sampled series that are recent, including those of known explosions.
     recent: usize,
 }
 
@@ -158,7 +160,8 @@ impl<'a> Sample<'a> {
         let (postings, name) = (&index.tenants().get(tenant as usize)?.postings, index.symbol(NAME)?);
         let total = postings.len();
         let size = total.min(SAMPLE_MAX);
-        // One series from each stratum. The offset varies, because requests repeat their metrics periodically.
+        // Pick one series from each equal part of the list. Vary the offset, because requests repeat their metrics
+        // periodically.
         let rank = |stratum: u64| {
             let (from, to) = (stratum * total / size, (stratum + 1) * total / size);
             from + (stratum.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % (to - from)
@@ -205,8 +208,8 @@ impl<'a> Sample<'a> {
         self.rows.iter().filter(|row| is_member(row)).count() as f64 * self.weight
     }
 
-    /// Whether these series are more than the latest of many similar metrics: they are most of the recent growth, or
-    /// clearly more than any other metric.
+    /// Returns whether the series selected by `is_member` stand out from ordinary growth: they make up most of the
+    /// recent series, or are clearly more than any other metric has.
     fn stands_out(&self, is_member: impl Fn(&Row) -> bool) -> bool {
         let series = self.series(&is_member);
         let recent = self.series(|row| row.number >= self.search.recent_from && is_member(row));
@@ -218,7 +221,8 @@ impl<'a> Sample<'a> {
             || (series >= 1.5 * largest_other as f64 * self.weight && series >= capacity / 10.0)
     }
 
-    /// Whether a label names scrape targets. New targets are what the reserve is for.
+    /// Returns whether a label identifies scrape targets. Such a label is never an explosion, because the reserve
+    /// exists to admit new targets.
     fn is_target_label(&self, label: u32) -> bool {
         let name = self.index.text(label);
         let of_up = [Matcher::equal(NAME, "up"), Matcher::not_equal(name, "")];
@@ -300,13 +304,13 @@ impl<'a> Sample<'a> {
             && self.stands_out(has_label)
     }
 
-    /// The label that names the target of a series.
+    /// Returns the label pair that identifies the scrape target of a series.
     fn target(&self, row: &Row) -> Option<(u32, u32)> {
         let mut names = TARGET_LABELS.iter().filter_map(|name| self.index.symbol(name));
         names.find_map(|name| Some((name, row.value(name)?)))
     }
 
-    /// The values of a label among the newest series of a metric or of all, and in the whole tenant.
+    /// Counts the distinct values of a label among the newest series (of `metric`, if given) and in the whole tenant.
     fn variety(&self, label: u32, metric: Option<u32>) -> (usize, usize) {
         let rows = self
             .newest()
@@ -328,7 +332,8 @@ impl<'a> Sample<'a> {
             .filter(|row| row.metric == metric)
             .flat_map(|row| &row.pairs);
         let labels = counts(pairs.map(|pair| pair.0)).into_iter();
-        // If the names of the labels vary, no other label covers the explosion.
+        // Consider only labels that most of the series have. If the label names themselves vary, the metric name is
+        // used.
         let common = labels.filter(|(_, count)| count * 2 > rows).map(|(label, _)| label);
         let varying = common.map(|label| (self.variety(label, Some(metric)), label)).max();
         let label = varying

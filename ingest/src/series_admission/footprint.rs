@@ -55,7 +55,7 @@ pub(crate) fn histogram_bytes(histogram: &Histogram) -> usize {
 struct HistogramCharge {
     /// The number of the series; slots are reused.
     number: u64,
-    /// `None` for a replayed series until its next sample.
+    /// The bytes charged. `None` for a replayed series until its next sample shows its size.
     bytes: Option<usize>,
 }
 
@@ -65,10 +65,10 @@ impl HistogramCharge {
     }
 }
 
-/// The parts of the estimate that the index cannot give at once.
+/// The parts of the memory estimate that cannot be computed from the index's counts.
 #[derive(Debug, Default)]
 pub(crate) struct Footprint {
-    /// By slot.
+    /// The charges for histogram series, by slot.
     histograms: HashMap<u32, HistogramCharge>,
     histogram_bytes: usize,
     /// The result of the last [`Self::measure`].
@@ -80,7 +80,8 @@ impl Footprint {
     pub(crate) fn bytes(&self, index: &Index) -> usize {
         let (symbols, uses, text_bytes) = index.symbols().counts();
         let mut counts = index.posting_counts();
-        // New symbols are in no list before they are posted.
+        // Assume a posting list for each symbol, because new symbols have none until their series are added to the
+        // lists.
         counts.values = counts.values.max(symbols);
         index.len() * SERIES_BYTES
             + uses * SYMBOL_USE_BYTES
@@ -92,7 +93,7 @@ impl Footprint {
             + self.measured_bytes
     }
 
-    /// What a series is charged for histograms, if that is known.
+    /// Returns the bytes charged for a series' histograms, if known.
     pub(super) fn histogram(&self, slot: u32, number: u64) -> Option<usize> {
         self.histograms
             .get(&slot)
@@ -106,7 +107,7 @@ impl Footprint {
         self.histogram_bytes -= self.histograms.insert(slot, charge).map_or(0, HistogramCharge::bytes);
     }
 
-    /// Charges a series that replay has restored, unless a sample has shown its size since.
+    /// Charges a default size for a replayed histogram series, unless a newer sample has already set its real size.
     pub(crate) fn add_replayed_histogram(&mut self, slot: u32, number: u64) {
         if self.histogram(slot, number).is_none() {
             self.set_histogram(slot, number, None);

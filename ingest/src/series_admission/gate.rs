@@ -18,19 +18,21 @@ use model::{
 };
 use std::{mem, time::Duration};
 
-/// Where the reserve of a limit begins.
+/// Fraction of a limit at which its reserve begins.
 const RESERVE_FROM: f64 = 0.8;
 
-/// A smaller limit has no reserve: so few series show no pattern.
+/// Limits below this have no reserve, because so few series are not enough to detect an explosion.
 const RESERVED_LIMIT_MIN: u64 = 50;
 
-/// A tenant grows fast if it has recently added this part of what the process may hold, and half as much as the fastest.
+/// A tenant counts as fast-growing if it recently added this fraction of the process's capacity, and at least half as
+/// much as the fastest tenant.
 const FAST_GROWTH: f64 = 0.05;
 
-/// The part of the process's capacity that a tenant may take of the reserve, however little is left.
+/// Fraction of the process's capacity that a tenant may take from the reserve, however little of the reserve is left.
 const RESERVE_USE_MIN: f64 = 0.01;
 
-/// The part of the budget that new series may take while memory is short, so that a spike of other use costs none.
+/// Fraction of the budget that new series may borrow while memory is short, so that a brief spike in other memory use
+/// does not cause refusals.
 const BORROWED_MAX: f64 = 0.02;
 
 const OFFENDERS_MAX: usize = 8;
@@ -54,7 +56,7 @@ pub(crate) struct NewBatch<'a> {
 pub(crate) struct Candidate<'a> {
     pub(crate) labels: &'a Labels,
     pub(crate) hash: u64,
-    /// The most memory that it needs.
+    /// Upper bound of the memory that the series needs.
     pub(crate) bytes: usize,
     /// An estimate of the batch's new series from this one on.
     pub(crate) remaining: u64,
@@ -76,14 +78,14 @@ enum Level {
     Full,
 }
 
-/// The admission of one batch. It holds the ledger.
+/// Admits or refuses the new series of one batch. Holds the ledger's lock while it exists.
 pub(crate) struct Gate<'a> {
     admission: &'a SeriesAdmission,
     ledger: MutexGuard<'a, Ledger>,
-    /// Taken out of the ledger until the gate is dropped.
+    /// The tenant's ledger entry, which is moved out of the ledger until the gate is dropped.
     own: TenantLedger,
     batch: NewBatch<'a>,
-    /// The tenant's series and their limit.
+    /// The tenant's number of series, and its limit.
     series: u64,
     limit: u64,
     /// An explicit limit of the process, which replaces the share of the budget.
@@ -102,7 +104,7 @@ pub(crate) struct Gate<'a> {
 }
 
 impl<'a> Gate<'a> {
-    /// The caller must not hold the index lock.
+    /// Starts the admission of a batch. The caller must not hold the index lock.
     pub(crate) fn open(
         admission: &'a SeriesAdmission,
         head: &Head,
@@ -169,7 +171,8 @@ impl<'a> Gate<'a> {
         self.admission.budget()
     }
 
-    /// The part of the process's capacity that would be used with more series.
+    /// Returns the fraction of the process's capacity that would be in use after adding `series` series that take
+    /// `bytes`.
     fn usage(&self, index: &Index, series: u64, bytes: usize) -> f64 {
         match self.process_limit {
             Some(limit) => (index.len() as u64 + series) as f64 / limit as f64,
@@ -210,7 +213,7 @@ impl<'a> Gate<'a> {
         is_clear
     }
 
-    /// Decides on one series. [`Self::record`] must follow its creation.
+    /// Decides whether to admit one series. After creating an admitted series, the caller must call [`Self::record`].
     pub(crate) fn decide(&mut self, index: &Index, candidate: &Candidate<'_>) -> Decision {
         if let Some(full) = self.match_selectors(candidate.labels) {
             let (text, max) = (self.selectors[full].text.clone(), self.selectors[full].max());
@@ -220,7 +223,7 @@ impl<'a> Gate<'a> {
         }
         let levels @ [tenant, process, memory] = self.levels(index, 1, candidate.bytes);
         let left = 1.0 - self.usage(index, 1, candidate.bytes);
-        // No tenant takes more of the process's reserve than it leaves.
+        // A tenant may not take more of the process's reserve than it leaves for the others.
         let is_greedy =
             process == Level::Reserve && self.has_neighbours && self.own.reserve_used.sum() > left.max(RESERVE_USE_MIN);
         let growth = self.own.growth.sum();
@@ -277,7 +280,7 @@ impl<'a> Gate<'a> {
         let of_process = (process > Level::Free).then(|| all * (1.0 - usage) / usage);
         let available = self.budget().available(Demand::NewSeries) as f64;
         let of_memory = (memory > Level::Free).then(|| all * available / self.head_bytes as f64);
-        // Half of what the tenants share stays for the others.
+        // Of the room that is shared among tenants, half is kept for the others.
         let shared = [of_process, of_memory]
             .into_iter()
             .flatten()
@@ -285,8 +288,8 @@ impl<'a> Gate<'a> {
         shared.fold(self.limit.saturating_sub(self.series), u64::min)
     }
 
-    /// Looks for an explosion, at most once per hundredth of the capacity and kind of search. Returns `false` if it
-    /// cannot before the new series are posted.
+    /// Searches for an explosion. Each kind of search runs at most once per 1% of the capacity in new series. Returns
+    /// `false` if the new series must be added to the posting lists first.
     fn search(&mut self, index: &Index, candidate: &Candidate<'_>, presses_process: bool, is_greedy: bool) -> bool {
         let capacity = match presses_process {
             true => self.limit.min(self.series + self.series / 4),
@@ -437,12 +440,12 @@ impl Drop for Gate<'_> {
     }
 }
 
-/// Brings the counts in line with the limits that are configured.
+/// Updates `counts` to have one entry per configured selector limit, recounting the series where necessary.
 fn count_selectors(counts: &mut Vec<SelectorCount>, limits: &[SelectorLimit], head: &Head, batch: &NewBatch<'_>) {
     let mut before = mem::take(counts);
     for limit in limits {
         let known = before.iter().position(|count| count.text == limit.text);
-        // A count that includes dropped series matters only near the limit.
+        // A stale count, which includes dropped series, is good enough unless it is near the limit.
         let is_usable = |count: &SelectorCount| {
             count.series + batch.by_labels <= limit.max()
                 || batch.now < count.counted_at + RECOUNT_AFTER
@@ -462,7 +465,8 @@ fn count_selectors(counts: &mut Vec<SelectorCount>, limits: &[SelectorLimit], he
     }
 }
 
-/// Charges the series of a batch for histograms that are larger than their earlier ones. It holds the ledger.
+/// Charges the series of a batch for histograms that are larger than their earlier ones. Holds the ledger's lock while
+/// it exists.
 pub(crate) struct HistogramGate<'a> {
     admission: &'a SeriesAdmission,
     ledger: MutexGuard<'a, Ledger>,
@@ -494,7 +498,8 @@ impl<'a> HistogramGate<'a> {
         }
     }
 
-    /// Gradual growth is part of an existing series. A leap, or a change from floats, is like a new series.
+    /// Raises a series' charge to `bytes` if it fits, and returns whether it did. Growth up to double counts as part of
+    /// the existing series. A larger jump, or a change from floats, is limited like a new series.
     #[cold]
     fn grow(&mut self, (slot, number): (u32, u64), held: Option<usize>, charged: Option<usize>, bytes: usize) -> bool {
         let (budget, more) = (self.admission.budget(), bytes - charged.unwrap_or(0));

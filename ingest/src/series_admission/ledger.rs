@@ -16,7 +16,7 @@ pub(super) struct Recent<T> {
 }
 
 impl<T: Copy> Recent<T> {
-    /// Each epoch that has begun since the last call starts with `initial`.
+    /// Moves to the epoch of `now`. The value of each new epoch starts as `initial`.
     pub(super) fn advance(&mut self, now: Duration, initial: T) {
         let epoch = now.as_secs() / EPOCH.as_secs();
         match epoch.saturating_sub(std::mem::replace(&mut self.epoch, epoch)) {
@@ -40,7 +40,7 @@ impl Recent<f64> {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) footprint: Footprint,
-    /// By the tenant's number in the index.
+    /// Per-tenant state, keyed by the tenant's id in the index.
     pub(super) tenants: HashMap<u32, TenantLedger>,
     /// The largest [`TenantLedger::growth`].
     pub(super) top_growth: Recent<f64>,
@@ -60,7 +60,7 @@ pub(super) struct TenantLedger {
     /// The bytes granted to the tenant although memory was short.
     pub(super) borrowed: Recent<f64>,
     pub(super) offenders: Vec<Offender>,
-    /// The limits under which the offenders were found.
+    /// The tenant and process limits that applied when the `offenders` were found.
     pub(super) limits: (u64, Option<u64>),
     /// A bit for each kind of search that has run, and the series created since the first of them.
     pub(super) searches: u8,
@@ -75,7 +75,7 @@ impl TenantLedger {
     }
 }
 
-/// The series that match a selector. Dropped ones are included until the next count.
+/// The number of series that match a selector. It includes dropped series until the next recount.
 #[derive(Debug)]
 pub(super) struct SelectorCount {
     pub(super) text: Arc<str>,

@@ -20,7 +20,8 @@ const SHOWN_MAX: usize = 20;
 pub(super) struct Refusals {
     /// A counter for each [`Limit`].
     series: [Counter; 4],
-    /// Only tenants of the head get here, and their number is bounded.
+    /// Batches with refused series, per tenant. Only tenants in the head are counted, so the label's values are
+    /// bounded.
     batches: Family<[(&'static str, String); 1], Counter>,
 }
 

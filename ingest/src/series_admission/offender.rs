@@ -1,7 +1,7 @@
-//! An explosion that is being contained, and its recovery.
+//! Tracks an offender: a cardinality explosion whose series are being refused.
 //!
-//! Senders repeat refused series at every scrape. If they are the same from one period to the next, and fit, the
-//! explosion has ended or never was one, and they are admitted.
+//! Senders repeat refused series at every scrape. If the refused series are the same from one period to the next and
+//! fit the limit, the explosion has ended or was a false alarm, and they are admitted.
 
 use super::explosion::Pattern;
 use std::{collections::BTreeSet, mem, time::Duration};

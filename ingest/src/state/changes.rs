@@ -5,7 +5,8 @@ use model::time::Timestamp;
 /// Changes that begin less than this after the previous one share its entry.
 const GRANULARITY_MS: i64 = 60_000;
 
-/// When this many entries exist, neighbours are merged. That only invalidates more than necessary.
+/// At this many entries, neighbouring ones are merged. Merging is safe: it only invalidates more cached results than
+/// necessary.
 const ENTRIES_MAX: usize = 1024;
 
 /// The changes to time ranges for which a version was issued.
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_never_missed_and_lagging_writes_leave_older_versions_alone() {
+    fn version_grows_after_every_change_at_or_before_its_time_but_not_after_later_ones() {
         let (mut changes, mut seed) = (Changes::default(), 7u64);
         let times: Vec<Timestamp> = (0..40).map(|index| index * 100 * GRANULARITY_MS).collect();
         let versions = |changes: &mut Changes| Vec::from_iter(times.iter().map(|at| changes.version(*at)));

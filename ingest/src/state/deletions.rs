@@ -37,13 +37,15 @@ pub struct DeletionRecord {
     pub state: DeletionState,
     /// Whether the samples are gone from the head and the local blocks.
     pub is_applied: bool,
-    /// After a late application, the local blocks that the bucket's request may not cover, until that is checked.
+    /// Set after the deletion was applied late: the local blocks that the request in the bucket may not cover. Cleared
+    /// once that has been checked.
     pub uncovered: Option<BTreeSet<Ulid>>,
-    /// The samples that take precedence, while a cancellation is being carried out.
+    /// While a cancellation is in progress, the samples written since the deletion, which take precedence over restored
+    /// ones.
     pub corrections: Corrections,
     /// The sequence number of its last application, counted across all deletions.
     pub(crate) sequence: u64,
-    /// The time range and the external labels of that application.
+    /// The time range and the visible external labels with which the deletion was last applied.
     pub(crate) range: (Timestamp, Timestamp),
     pub(crate) visible: Vec<(String, String)>,
     /// Each undo block with the sequence number of the application that removed its samples.
@@ -133,7 +135,7 @@ impl DeletionLog {
         self.folder.join(id.to_string())
     }
 
-    /// Creates that directory durably.
+    /// Creates the directory of a deletion's undo blocks and syncs its parent.
     pub(crate) fn create_undo_dir(&self, id: Ulid) -> io::Result<PathBuf> {
         self.create_folder()?;
         self.fs.create_dir(&self.undo_dir(id))?;

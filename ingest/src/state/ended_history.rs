@@ -1,6 +1,6 @@
-//! Delays history whose new series fit only after a cut.
+//! Delays writes of historical data whose new series fit only after a cut.
 //!
-//! History with churn fills the head with series that have long ended. They leave it once their windows are cut and
+//! History with churn fills the head with series that ended long ago. They leave it once their windows are cut and
 //! uploaded, so the sender is asked to retry instead of losing the samples.
 
 use super::{Core, millis};
@@ -52,7 +52,7 @@ impl EndedHistory {
         self.0.lock().contains(&batch.tenant)
     }
 
-    /// Call after ended series were dropped.
+    /// Stops delaying the tenants whose cut samples have left the head. Call it after ended series were dropped.
     pub(crate) fn settle(&self, core: &Core) {
         for tenant in self.tenants().iter().filter(|tenant| !has_blocks_in_head(core, tenant)) {
             self.0.lock().remove(tenant);

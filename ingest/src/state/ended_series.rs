@@ -16,7 +16,7 @@ use model::{
 use std::{cmp::Reverse, sync::Arc};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Stands for a value that only a block knows. A float with exactly these bits is also looked up there.
+/// Sentinel for a value that is only stored in a block. A float with exactly these bits is also looked up there.
 const UNKNOWN: u64 = u64::MAX;
 
 /// Ends per checkpoint record, which is then about 240 KiB.

@@ -5,7 +5,7 @@ use crate::head::extras::StoredExemplar;
 use model::{select::ExemplarSeries, tenant::Tenant, time::TimeRange};
 use storage::block::extras::unexpired;
 
-/// An exemplar of the last minutes before a cut may have arrived after it.
+/// How late an exemplar may arrive. One whose timestamp is this close to a cut may have missed that cut's block.
 const ARRIVAL_DELAY_MS: i64 = 5 * 60_000;
 
 impl Core {

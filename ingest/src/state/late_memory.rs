@@ -30,12 +30,12 @@ struct Held {
     refusal: Option<String>,
 }
 
-/// How urgently a tenant's windows have to be cut.
+/// How urgently a tenant's windows must be cut to free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// Windows that are over do not wait for more samples.
+    /// Cut windows that have ended without waiting for more samples.
     Early,
-    /// If no window is over, the current ones are cut.
+    /// Like `Early`, but if no window has ended, cut the current ones.
     Now,
 }
 
@@ -64,7 +64,8 @@ impl OooMemory {
         self.tenants.lock().get(tenant).map_or(0, |held| held.bytes)
     }
 
-    /// Charges for another sample of a tenant that holds `own` of the `used` bytes, or names the limit that forbids it.
+    /// Reserves memory for another sample of a tenant that holds `own` of the `used` bytes. On failure, returns a
+    /// description of the limit.
     pub(crate) fn admit(&self, own: usize, used: usize, is_backfill: bool) -> Result<(), String> {
         let (budget, free) = (self.charge.budget(), self.limit.saturating_sub(used));
         let fits = match is_backfill {
@@ -94,7 +95,8 @@ impl OooMemory {
         grown.map_err(|error| error.to_string())
     }
 
-    /// Records what a tenant holds after a commit, when all hold `used` bytes, and whether it was refused.
+    /// Records the `bytes` that a tenant holds after a commit and any `refusal`, and requests a cut if memory is short.
+    /// `used` is the total of all tenants.
     pub(crate) fn settle(&self, tenant: &Tenant, bytes: usize, used: usize, refusal: Option<Refusal>) {
         let mut tenants = self.tenants.lock();
         let held = tenants.entry(tenant.clone()).or_default();
@@ -147,7 +149,7 @@ impl OooMemory {
         let mut tenants = self.tenants.lock();
         tenants.retain(|tenant, held| {
             let bytes = measured.get(tenant).copied().unwrap_or(0);
-            // A tenant whose samples were not freed is as short of memory as before.
+            // A tenant stays starved unless at least half of its samples were freed.
             let was_starved = held.is_starved;
             held.is_starved &= bytes > held.bytes / 2;
             held.needs_cut = false;
@@ -165,6 +167,6 @@ impl OooMemory {
 pub(crate) struct Refusal {
     pub(crate) reason: String,
     pub(crate) is_memory: bool,
-    /// Only a cut of this tenant helps, however little it holds.
+    /// Whether only a cut of this tenant can lift the refusal, however little memory it holds.
     pub(crate) needs_cut: bool,
 }

@@ -72,7 +72,7 @@ pub(crate) struct LocalBlock {
     /// The block's 1-based sequence number, in the order in which blocks were added.
     pub(crate) added: u64,
     state: Mutex<BlockState>,
-    /// Counts the block while it is listed and not uploaded.
+    /// Gauge of blocks waiting for upload. It counts this block while it is listed and not uploaded.
     unshipped: Gauge,
 }
 
@@ -94,7 +94,8 @@ pub(crate) struct BlockState {
     pub(crate) bucket_only: bool,
     /// Whether the uploaded block was seen marked for deletion, or replaced by a compactor. It is never uploaded again.
     pub(crate) superseded: bool,
-    /// Whether it is a rewrite of an uploaded block, and `shipped` and `superseded` describe that one.
+    /// Whether this block is a local rewrite of an uploaded block. If so, `shipped` and `superseded` describe the
+    /// uploaded one.
     pub(crate) stands_in: bool,
     /// Whether an earlier process may have uploaded it, and the bucket has not been checked yet.
     pub(crate) inherited: bool,
@@ -104,7 +105,7 @@ pub(crate) struct BlockState {
     pub(crate) awaits_restart: bool,
     /// Whether this process has begun to upload it.
     pub(crate) attempted: bool,
-    /// Whether an upload showed that it can never be uploaded, for `reason`.
+    /// Whether the block can never be uploaded. `reason` says why.
     pub(crate) unusable: bool,
     /// Whether it is among the [`LocalBlocks`].
     listed: bool,
@@ -150,7 +151,7 @@ impl LocalBlock {
         let mut state = self.state.lock();
         let was_waiting = state.is_waiting();
         change(&mut state);
-        // It is uploaded under its own ULID.
+        // A block that needs an upload again gets it under its own ULID, so it no longer substitutes for the original.
         state.stands_in &= state.shipped.is_some();
         self.unshipped
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
@@ -276,7 +277,8 @@ pub(crate) struct LocalBlocks {
     saving: Mutex<()>,
     /// The number of blocks added so far. Changed only under the lock of `blocks`.
     added: AtomicU64,
-    /// Where blocks were added. Without it, a data version would return to an earlier one when they are removed.
+    /// The times at which blocks were added, per tenant. Without this, removing a block would make the query cache's
+    /// data version return to an earlier value.
     additions: Mutex<BTreeMap<Tenant, Changes>>,
     readers: Arc<Readers>,
     /// The most recently allocated mark.
@@ -334,7 +336,8 @@ impl LocalBlocks {
                     });
                 }
                 Err(error) => {
-                    // The replay finds out whether the WAL has its samples.
+                    // Assume that a block that was not uploaded is lost. Replay clears the mark if the WAL has its
+                    // samples.
                     if !shipped.blocks.contains_key(&ulid) {
                         blocks.quarantine.mark_lost(ulid);
                     }
@@ -342,7 +345,8 @@ impl LocalBlocks {
                 }
             }
         }
-        // The samples of an uploaded block that is gone are older than the block.
+        // If an uploaded block is missing locally, its samples are only in the bucket. They are older than the time in
+        // its ULID.
         let found: HashSet<Ulid> = blocks.all().iter().map(|local| local.ulid).collect();
         let gone = shipped.blocks.keys().rfind(|ulid| !found.contains(ulid));
         blocks.announce_drop(gone.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()));
@@ -539,7 +543,7 @@ impl LocalBlocks {
                 state: Mutex::new(state),
             })
         });
-        // A query that has listed the old block may not have opened it yet.
+        // Open the old block before removing its files: a query that has listed it may not have opened it yet.
         let _open = old.block.open();
         let mut blocks = self.blocks.write();
         blocks.remove(old);
@@ -610,7 +614,8 @@ impl LocalBlocks {
         self.needs_log.load(Ordering::Relaxed)
     }
 
-    /// Whether the WAL may have samples of a quarantined block; it has none of the `absorbed`. Such blocks are not lost.
+    /// Clears the lost mark of quarantined blocks whose samples may still be in the WAL, and returns whether there are
+    /// any. The WAL has no samples of the `absorbed` blocks.
     pub(crate) fn find_quarantined_in_wal(&self, absorbed: &HashSet<Ulid>) -> io::Result<bool> {
         let is_in_wal = |ulid: Ulid| {
             let meta = self.quarantine.meta(ulid);

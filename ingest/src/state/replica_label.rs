@@ -1,7 +1,8 @@
 //! The node's value of the external label `replica`.
 //!
-//! Ring members cut blocks of the same samples. With equal labels, Thanos's compactor would see overlapping blocks in
-//! one stream and halt. A node without a configured value generates one and keeps it in its data directory.
+//! Ring members cut blocks of the same samples. If their external labels were equal, Thanos's compactor would see
+//! overlapping blocks from one source and halt. A node without a configured value generates one and keeps it in its
+//! data directory.
 
 use model::env::Env;
 use std::path::Path;

@@ -14,7 +14,7 @@ pub(crate) type Prepare = dyn Fn() -> io::Result<()> + Send + Sync;
 
 #[derive(Default)]
 pub(crate) struct Starts {
-    /// Set if starts are to be stored.
+    /// The one-time preparation of the data directory. Set only if start timestamps are to be stored.
     pub(crate) prepare: OnceLock<Box<Prepare>>,
     is_prepared: parking_lot::Mutex<bool>,
     pub(crate) adds_zeros: AtomicBool,
@@ -46,7 +46,8 @@ fn has_starts(batch: &WriteBatch) -> bool {
 }
 
 impl Starts {
-    /// Must succeed before a batch is committed, or its starts are left out.
+    /// Prepares the data directory if `batch` is the first with start timestamps. Must succeed before the batch is
+    /// committed, or they are not stored.
     pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {
         let Some(prepare) = self.prepare.get() else {
             self.notice_dropped(batch);

@@ -83,7 +83,7 @@ pub(crate) struct Wal {
     policy: SyncPolicy,
     /// The last record known to be on disk.
     durable: AtomicU64,
-    /// The last record that the replay found.
+    /// Sequence number of the last record that replay found.
     replayed: u64,
     /// When the running write began, in milliseconds of the monotonic clock; [`IDLE`] if there is none.
     writing_since: AtomicU64,
@@ -154,7 +154,7 @@ impl Wal {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// The last record that the replay found.
+    /// Returns the sequence number of the last record that replay found.
     pub(crate) fn replayed(&self) -> u64 {
         self.replayed
     }

@@ -7,7 +7,7 @@ use crate::{
 };
 use model::time::Timestamp;
 
-/// The starts of the floats of a record, in their order.
+/// Encodes the start timestamps of a record's floats, in sample order.
 #[derive(Debug, Default)]
 pub(crate) struct StartsEncoder {
     column: Vec<u8>,
@@ -42,7 +42,7 @@ pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], &[u8]), Damage> {
     parts().ok_or(Damage("the start timestamps exceed their record"))
 }
 
-/// The floats of a record with their starts.
+/// Combines the decoded floats of a record with their start timestamps from `column`.
 pub(crate) fn join(floats: &FloatRuns, column: &[u8]) -> Result<Vec<OooEntry>, Damage> {
     let samples = floats.runs.iter().flat_map(|run| {
         (0..run.count).map(|index| match run.times {

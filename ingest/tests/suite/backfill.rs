@@ -33,7 +33,7 @@ async fn verdicts(ingester: &Ingester, batch: &WriteBatch, now: Timestamp) -> Ve
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_site_sends_its_backlog_after_the_head_forgot_it() {
+async fn backlog_is_accepted_and_deduplicated_after_its_series_left_the_head() {
     let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
     world.settings.maintenance_interval = Duration::from_secs(15);
     world.settings.block_retention = Duration::from_secs(86_400);
@@ -94,7 +94,7 @@ async fn retention_and_an_explicit_window_limit_the_age() {
         ("strict", NOW - DAY, false),
     ] {
         push(&ingester, &batch_of(tenant, &[(series(0), &[(NOW, 1.0)])])).await;
-        // Once below a live series, once for a new one.
+        // Write the old sample once to a live series and once to a new one.
         for number in [0, 1 + usize::from(!is_accepted)] {
             let got = verdicts(&ingester, &batch_of(tenant, &[(series(number), &[(at, 1.0)])]), NOW).await;
             let rejected = Vec::from_iter((!is_accepted).then_some(Verdict::Rejected(Reason::TooOld)));
@@ -168,7 +168,8 @@ fn batch_from(request: &Request) -> WriteBatch {
     batch
 }
 
-/// Series 0 is live. 1 and 2 work off a backlog until they are live too. Any series may get history at random.
+/// Generates a request. Series 0 gets a current sample, series 1 and 2 catch up on a backlog, and any series may get
+/// random old samples.
 fn next_request(rng: &mut Rng, now: Timestamp, backlog: &mut Timestamp) -> Request {
     let mut request = vec![(0, now)];
     for _ in 0..rng.below(4) {
@@ -188,7 +189,7 @@ async fn acknowledged_backfill_survives_power_loss_full_disks_and_retries() {
     for seed in 0..seeds.unwrap_or(30) {
         let (mut rng, mut fs) = (Rng(seed), MemoryFs::new());
         let mut world = with_backfill(small_world(&fs));
-        // With every third seed local blocks retire, and only the bucket has everything in the end.
+        // With every third seed, local blocks are deleted after upload, so only the bucket has all samples in the end.
         let retires = seed % 3 == 0;
         if retires {
             world.settings.block_retention = Duration::ZERO;

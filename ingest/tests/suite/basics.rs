@@ -310,7 +310,7 @@ async fn head_stats_are_per_tenant() {
 }
 
 #[tokio::test]
-async fn exemplars_are_kept_once_in_any_order() {
+async fn exemplars_in_any_order_are_stored_once_and_read_sorted() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let exemplar = |(age, trace): (i64, &str)| Exemplar {
@@ -548,7 +548,7 @@ async fn concurrent_pushes_are_stored_under_every_sync_policy() {
 }
 
 #[tokio::test]
-async fn a_directory_that_was_just_created_by_someone_else_survives_a_power_loss() {
+async fn writes_to_a_data_directory_that_was_never_synced_survive_a_power_loss() {
     use model::env::{Fs as _, memory::MemoryFs};
     for seed in 0..16 {
         let fs = MemoryFs::new();

@@ -534,7 +534,7 @@ async fn push_at(ingester: &Ingester, batch: &WriteBatch, at: Timestamp) -> mode
 }
 
 #[tokio::test]
-async fn foreign_objects_in_the_bucket_are_left_alone() {
+async fn upload_leaves_unrelated_bucket_objects_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let foreign = ObjectPath::from("debug/notes.txt");

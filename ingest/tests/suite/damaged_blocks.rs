@@ -305,7 +305,7 @@ async fn damaged_only_copy_is_uploaded_without_lost_or_deleted_samples() {
             ingester.shutdown().await;
             drop(ingester);
             if start == 1 {
-                // As after a crash between the rewrite and the move.
+                // Simulate a crash between the rewrite and the move to quarantine.
                 let quarantined = dir.path().join("blocks/quarantine").join(name(&block));
                 Disk.rename(&quarantined, &block).unwrap();
             }

@@ -1,4 +1,4 @@
-//! Exemplars on their way into blocks: window boundaries, power loss, tenants and retention.
+//! Tests of exemplars in blocks: window boundaries, power loss, tenants and retention.
 
 use crate::support::*;
 use ingest::Ingester;
@@ -42,10 +42,10 @@ async fn times(ingester: &Ingester, tenant: &str, range: TimeRange) -> Vec<Times
 }
 
 #[tokio::test(start_paused = true)]
-async fn exemplars_before_their_window_reach_a_block_after_power_losses() {
+async fn exemplars_older_than_their_sample_window_reach_a_block_despite_power_losses() {
     let (mut fs, window) = (MemoryFs::new(), block_start(NOW));
     let mut world = World::in_memory(&fs);
-    // So only blocks have the earlier ones.
+    // The head keeps only one exemplar, so earlier ones must come from blocks.
     world.settings.tenant_exemplars_max = 1;
     let points = [(window + 5, window - 5), (window + 20, window + 4), (NOW, NOW)];
     for (round, (at, seen)) in (0..).zip(points) {

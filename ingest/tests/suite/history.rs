@@ -101,7 +101,7 @@ async fn history_may_start_at_time_zero_but_not_use_seconds() {
 }
 
 #[tokio::test]
-async fn one_request_may_hold_history_up_to_the_present() {
+async fn first_request_with_samples_from_a_day_ago_until_now_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let day = minutes(NOW - 24 * 60 * MINUTE, NOW);

@@ -1,4 +1,4 @@
-//! A replica copies what it missed from the others, and nothing else.
+//! Tests that a replica copies the samples it missed from the other replicas, and nothing else.
 
 use crate::{
     histograms::{batch_of_histograms, histogram},
@@ -125,7 +125,7 @@ async fn replicas_that_each_missed_writes_end_with_equal_chunks() {
 }
 
 #[tokio::test]
-async fn pages_and_full_responses_leave_out_no_series() {
+async fn fill_covers_all_series_across_pages_and_truncated_responses() {
     let (a, b, c) = (replica().await, replica().await, replica().await);
     write(&[&a, &b, &c], TENANT, 100..1300, 0..1).await;
     write(&[&b, &c], TENANT, 100..1300, 1..100).await;
@@ -176,7 +176,7 @@ async fn samples_that_the_others_have_yet_to_delete_do_not_return() {
     a.shutdown().await;
     world.next_process(&fs);
     let a = open(&world).await;
-    // A deletion from an earlier release leaves no record.
+    // This kind of deletion, as used by earlier releases, leaves no record.
     let second = Tenant::new("second").unwrap();
     a.delete_series(&second, selectors, range).await.unwrap();
     for tenant in [TENANT, "second"] {
@@ -217,7 +217,7 @@ async fn a_restart_or_a_cut_after_a_fill_loses_no_write() {
 }
 
 #[tokio::test]
-async fn a_full_budget_or_a_bad_request_is_refused() {
+async fn fill_is_refused_when_memory_is_full_or_the_request_is_truncated() {
     let (mut world, budget) = (World::in_memory(&MemoryFs::new()), Budget::new(256 << 20));
     world.env = world.env.with_memory(budget.clone());
     let (a, b, c) = (open(&world).await, replica().await, replica().await);

@@ -1,4 +1,5 @@
-//! Inventories of head and blocks: they load what a select reads, and their digests tell different copies apart.
+//! Tests of inventories, which list series with digests before loading them. Loading must return what a select does,
+//! and different samples must have different digests.
 
 use crate::{
     histograms::{batch_of_histograms, histogram},
@@ -94,7 +95,7 @@ async fn delete(ingester: &Ingester, number: usize, range: TimeRange) {
 }
 
 #[tokio::test]
-async fn loading_gives_what_a_select_reads() {
+async fn loading_from_an_inventory_returns_the_same_samples_as_a_select() {
     let (ingester, all) = (open().await, samples());
     // More series than one batch or one shard holds, some of them long and one with out-of-order samples.
     let own = |number: usize| {
@@ -189,7 +190,7 @@ async fn digests_cover_ooo_samples_histograms_and_the_newest_sample() {
 }
 
 #[tokio::test]
-async fn a_load_survives_a_cut_but_not_the_loss_of_a_series() {
+async fn inventory_load_succeeds_after_a_cut_but_fails_if_a_listed_series_was_dropped() {
     let (ingester, all) = (open().await, samples());
     let written = [(series(0), &all[..]), (series(1), &all[..])];
     push(&ingester, &batch(&written)).await;

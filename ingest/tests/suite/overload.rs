@@ -93,7 +93,7 @@ async fn a_flood_of_backfill_stays_in_its_share_and_leaves_room_for_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sparse_history_shares_blocks_that_compactors_can_merge() {
+async fn sparse_history_is_cut_into_few_blocks_aligned_to_compaction_ranges() {
     // The first is backfill beside current samples, the second the only data of its tenant.
     for (is_live, step, retention, length) in [(true, DAY, None, 14 * DAY), (false, BLOCK_RANGE_MS, Some(26), 2 * DAY)]
     {
@@ -142,7 +142,7 @@ async fn a_cut_that_does_not_fit_in_memory_writes_several_blocks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_with_less_memory_loses_nothing_wherever_it_crashes() {
+async fn restart_with_less_memory_loses_no_samples_wherever_it_crashes() {
     let written = MemoryFs::new();
     let mut world = with_backfill(World::in_memory(&written));
     world.settings.image_bytes = 100_000;
@@ -178,7 +178,7 @@ async fn a_start_with_less_memory_loses_nothing_wherever_it_crashes() {
         drop(crashing);
         fs = fs.power_loss(rng.below(u64::MAX));
     }
-    // With a full disk too, it waits for space.
+    // If the disk is full as well, startup waits for free space.
     world.next_process(&fs);
     fs.set_capacity(Some(fs.used()));
     let ingester = world.open_unready();
@@ -202,7 +202,7 @@ async fn a_start_with_less_memory_loses_nothing_wherever_it_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_blocks_than_stay_open_are_read_deleted_from_and_uploaded() {
+async fn reads_deletions_and_uploads_work_with_more_blocks_than_can_stay_open() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     let ingester = world.open().await;
@@ -300,7 +300,7 @@ async fn a_start_with_a_full_disk_uploads_blocks_and_frees_their_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn chunks_that_outgrow_their_charge_are_cut_early() {
+async fn incompressible_chunks_are_cut_early_once_memory_is_short() {
     let mut world = World::in_memory(&MemoryFs::new());
     let budget = limit_memory(&mut world, 8 * MIB);
     let ingester = world.open().await;

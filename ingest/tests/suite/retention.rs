@@ -54,7 +54,7 @@ async fn assert_stays_away(world: &World, ingester: &Ingester, block: Ulid) {
     assert!(!list_blocks(&*world.bucket).await.unwrap().contains_key(&block));
 }
 
-/// What the compactor leaves behind when retention removes a block.
+/// Removes a block from the bucket as the compactor's retention does, leaving a record of the removal.
 async fn expire(world: &World, block: Ulid) {
     let record = format!("narthex-compactor/removed/{block}.json").into();
     let sources = format!("[\"{block}\"]");
@@ -74,7 +74,7 @@ async fn a_block_past_retention_is_hidden_at_once_and_not_uploaded_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn samples_in_the_head_expire_too() {
+async fn samples_past_retention_are_hidden_in_the_head() {
     let world = with_backfill(World::in_memory(&MemoryFs::new()));
     let ingester = world.open().await;
     push(&ingester, &batch(&[(series(0), &[(NOW, 1.0)])])).await;
@@ -94,7 +94,7 @@ async fn a_block_that_another_process_expired_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_marked_block_stays_away_after_its_mark_is_gone() {
+async fn block_marked_for_deletion_is_neither_served_nor_uploaded_again_after_its_removal() {
     let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
     mark_for_deletion(&*world.bucket, block, "", NOW / 1000).await.unwrap();
     ingester.cut_now().await.unwrap();
@@ -133,7 +133,7 @@ async fn an_unrecorded_upload_is_not_repeated_after_compaction_or_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_block_that_is_simply_lost_is_served_and_uploaded_again() {
+async fn block_missing_from_the_bucket_without_a_record_is_served_and_uploaded_again() {
     let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
     delete_block(&*world.bucket, block).await.unwrap();
     world.clock.set(NOW + DAY);

@@ -133,7 +133,7 @@ async fn an_explosion_that_begins_inside_the_reserve_is_contained() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ordinary_growth_reaches_the_limit() {
+async fn ordinary_growth_may_use_the_whole_limit_including_the_reserve() {
     let by_metric = |n: usize| labelled(&format!("m{}", n / 200), "n", n % 200);
     let many_names = |n: usize| labelled(&format!("m{n}"), "n", 1);
     for labels in [pods as fn(usize) -> Labels, users, by_metric, many_names] {
@@ -150,7 +150,7 @@ async fn ordinary_growth_reaches_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_that_stop_changing_get_in_and_those_that_keep_changing_do_not() {
+async fn refused_series_are_admitted_once_they_repeat_but_not_while_they_keep_changing() {
     for (is_exploding, expected) in [(false, 150), (true, 0)] {
         let node = Node::with_limit(2000).await;
         node.send("a", 0..100, pods).await;
@@ -201,7 +201,7 @@ async fn series_are_charged_by_size_and_again_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_explicit_limit_replaces_the_share_but_not_the_thresholds() {
+async fn explicit_series_limit_overrides_the_memory_share_but_not_the_budget_thresholds() {
     let limits = |world: &mut World| world.settings.series_limits = SeriesLimits::new(|_| None, || Some(0));
     let node = Node::start(4 * MIB, limits).await;
     node.send("a", 0..10_000, pods).await;
@@ -211,7 +211,7 @@ async fn an_explicit_limit_replaces_the_share_but_not_the_thresholds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spike_of_other_memory_costs_a_quiet_tenant_no_series() {
+async fn memory_spike_refuses_new_series_of_a_growing_tenant_but_not_of_a_quiet_one() {
     let node = Node::start(16 * MIB, |_| {}).await;
     node.send("noisy", 0..2000, users).await;
     let spike = node.world.env.memory().charge(Consumer::Writes);
@@ -294,7 +294,7 @@ async fn histograms_metadata_and_tenants_are_charged_and_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rollout_with_container_ids_is_no_explosion() {
+async fn rollout_with_new_container_ids_is_not_treated_as_an_explosion() {
     let container =
         |n: usize| labelled(&format!("container_{}", n % 50), "id", n / 50).with("pod", &(n / 150).to_string());
     let node = Node::with_limit(10_000).await;
@@ -308,7 +308,7 @@ async fn a_rollout_with_container_ids_is_no_explosion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn posting_lists_are_charged_as_they_are_made_and_in_replay() {
+async fn posting_lists_count_against_the_memory_limit_in_writes_and_replay() {
     let one_id = |n: usize| (0..30).fold(pods(0), |labels, name| labels.with(&format!("l{name}"), &n.to_string()));
     let new_names = |n: usize| (0..20).fold(pods(0), |labels, name| labels.with(&format!("l{n}_{name}"), "1"));
     for (labels, series_bytes) in [(one_id as fn(usize) -> Labels, 30 * 48), (new_names, 20 * 416)] {
@@ -333,7 +333,7 @@ async fn posting_lists_are_charged_as_they_are_made_and_in_replay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ids_in_a_label_of_several_histograms_are_contained() {
+async fn explosion_of_a_label_shared_by_several_histograms_is_contained() {
     let path = |n: usize| {
         let series = labelled(["duration_bucket", "size_bucket"][n % 2], "le", n / 2 % 15);
         series

@@ -91,7 +91,7 @@ async fn starts_survive_power_losses_checkpoints_and_cuts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_start_is_logged_before_the_directory_is_prepared() {
+async fn start_timestamps_are_refused_until_the_data_directory_is_prepared() {
     let ingester = World::in_memory(&MemoryFs::new()).open().await;
     ingester.push(&both(&[(NOW, NOW - 5, 1.0)]), NOW).await.unwrap();
     ingester.store_start_timestamps(|| Err(io::ErrorKind::StorageFull.into()));
@@ -101,7 +101,7 @@ async fn no_start_is_logged_before_the_directory_is_prepared() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_adds_one_zero_also_on_a_retry() {
+async fn start_timestamp_adds_one_zero_sample_even_if_the_write_is_retried() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     let ingester = world.open().await;

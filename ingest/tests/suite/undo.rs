@@ -182,7 +182,7 @@ async fn a_power_loss_at_any_step_leaves_a_deletion_that_can_be_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_deletes_nothing_and_keeps_the_undo_copy() {
+async fn deletion_on_a_full_disk_removes_nothing_and_a_failed_restore_can_be_retried() {
     let fs = MemoryFs::new();
     let ingester = filled(&World::in_memory(&fs)).await;
     let deletion = request(1, "1", TimeRange::ALL);
@@ -211,7 +211,7 @@ async fn a_full_disk_deletes_nothing_and_keeps_the_undo_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_corrected_value_replaces_the_restored_one_and_the_cache_notices() {
+async fn restore_keeps_values_written_after_the_deletion_and_changes_the_data_version() {
     let mut fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     let (ingester, tenant) = (filled(&world).await, Tenant::default());
@@ -238,7 +238,7 @@ async fn a_corrected_value_replaces_the_restored_one_and_the_cache_notices() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_sample_is_lost_that_arrives_during_the_deletion() {
+async fn samples_written_during_deletions_are_all_restored_by_cancelling_them() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let (writer, all) = (Arc::clone(&ingester), samples(0..150));
@@ -264,7 +264,7 @@ async fn no_sample_is_lost_that_arrives_during_the_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purge_leaves_no_byte_in_any_file() {
+async fn purge_removes_the_labels_and_values_from_every_file() {
     let mut fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     let ingester = filled(&world).await;
@@ -280,7 +280,7 @@ async fn a_purge_leaves_no_byte_in_any_file() {
             drop(ingester.cut_now().await);
         }
     }
-    // The last sample of a series that stays.
+    // Also write the secret value as the newest sample of a series that is only partly purged.
     push(&ingester, &batch(&[(series(2), &[(NOW + 45_000, value)])])).await;
     let earlier = request(1, "1|7", seconds(25, 41));
     ingester.apply_deletion(&earlier).await.unwrap();

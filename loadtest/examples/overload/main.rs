@@ -1,4 +1,4 @@
-//! Runs the main job under overload (`make overload`).
+//! Tests a ring under overload (`make overload`).
 //!
 //! Two Prometheus servers of a quiet tenant push to a ring of three copies on SeaweedFS, with 512 MiB per node. A noisy
 //! tenant explodes a label, floods a backlog and runs heavy reads. The run fails if a node exceeds its memory, or if
@@ -34,7 +34,7 @@ const LIMIT: u64 = 512 << 20;
 /// Each phase is divided into this many parts, and reports the median of their figures.
 const ROUNDS: usize = 3;
 
-/// How often the quiet tenant starts a pod, and loses one.
+/// How often the quiet tenant adds a working pod and one that is down.
 const POD_INTERVAL: Duration = Duration::from_secs(40);
 
 fn subdirectory(dir: &Path, name: &str) -> Result<PathBuf> {
@@ -66,7 +66,8 @@ fn start_ring(dir: &Path, bucket: &str, ruler_flags: &[String]) -> Result<Vec<Se
     Ok(nodes)
 }
 
-/// Runs a phase, and returns the peak memory of each node. Fails where the kernel would have killed one.
+/// Monitors the nodes and alerts for `duration`, and returns each node's peak memory. Fails if a node exceeds its
+/// memory limit.
 fn watch(nodes: &[Server], quiet: &mut Quiet, duration: Duration) -> Result<Vec<u64>> {
     let (began, mut peaks) = (Instant::now(), vec![0; nodes.len()]);
     let mut next_pod = began + POD_INTERVAL / 4;
@@ -87,7 +88,7 @@ fn watch(nodes: &[Server], quiet: &mut Quiet, duration: Duration) -> Result<Vec<
     Ok(peaks)
 }
 
-/// The median over the rounds of a percentile of the acknowledgements, in milliseconds.
+/// Returns a percentile of the acknowledgement latency in milliseconds, as the median over the rounds.
 fn percentile(acks: &[Ack], percent: usize) -> f64 {
     let of_round = |round: &[Ack]| {
         let mut durations: Vec<Duration> = round.iter().map(|ack| ack.duration).collect();

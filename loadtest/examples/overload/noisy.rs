@@ -41,7 +41,7 @@ fn write(client: &mut Client, message: &[u8]) -> io::Result<Response> {
     client.post("/api/v1/write", Protocol::V1.headers(), &compress(message))
 }
 
-/// Every request has only new values of the label `user`.
+/// Returns a sender whose every request has only new values of the label `user`.
 fn explosion(sender: usize) -> Sender {
     const ROUND: &str = "##########";
     let series = (0..EXPLOSION_SERIES).map(|user| labels("requests_total", "user", format!("{ROUND}-{sender}-{user}")));
@@ -65,7 +65,7 @@ fn explosion(sender: usize) -> Sender {
     })
 }
 
-/// Old samples in their order; a request is repeated while it gets 503.
+/// Returns a sender of old samples in time order. It repeats a request as long as the response is 503.
 fn backlog(sender: usize) -> Sender {
     let series = (0..BACKLOG_SERIES).map(|sensor| labels("temperature", "sensor", format!("{sender}-{sensor}")));
     let members: Vec<u32> = (0..BACKLOG_SERIES as u32).collect();

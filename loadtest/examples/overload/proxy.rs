@@ -30,7 +30,8 @@ pub(crate) fn start(target: Url, acks: Sender<Ack>) -> Result<SocketAddr> {
     Ok(address)
 }
 
-/// Ends with an error when the sender closes its connection.
+/// Forwards the writes on one connection and reports each outcome to `acks`. Returns an error once the sender closes
+/// the connection.
 fn forward(stream: TcpStream, mut client: Client, acks: &Sender<Ack>) -> Result<()> {
     let mut stream = BufReader::new(stream);
     loop {

@@ -21,7 +21,8 @@ use std::{
 const TENANT: &str = "quiet";
 const SENDERS: [&str; 2] = ["a", "b"];
 
-/// From adding a dead target to its alert: service discovery, a scrape, a write, an evaluation and a notification.
+/// The longest allowed time from adding a dead target to its alert. It covers service discovery, a scrape, a write, an
+/// evaluation and a notification.
 pub(crate) const ALERT_DELAY_MAX: Duration = Duration::from_secs(30);
 
 const RULES: &str = "groups: [{name: pods, interval: 5s, rules: [{alert: PodDown, expr: up == 0}]}]";
@@ -52,7 +53,7 @@ impl Quiet {
             .with(&format!("--config.file={}", config.display()))
             .with(&format!("--storage.path={}", dir.join("alertmanager").display()))
             .with("--cluster.listen-address=");
-        // Other collectors cost more CPU time than the ring that is measured.
+        // Enable only a few collectors: the others would use more CPU time than the ring under test.
         let collectors = ["disable-defaults", "cpu", "meminfo", "netstat", "vmstat", "stat"];
         let exporter = collectors
             .iter()

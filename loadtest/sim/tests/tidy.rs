@@ -121,7 +121,7 @@ fn dependency_violations(name: &str, allowed: &[&str], manifest: &str) -> Vec<St
 }
 
 #[test]
-fn crates_depend_downwards_only() {
+fn crates_depend_only_on_their_allowed_crates() {
     let mut violations = Vec::new();
     for (folder, name, allowed) in CRATES {
         violations.extend(dependency_violations(
@@ -236,7 +236,7 @@ fn files_by_module(folder: &Path, top: Option<&str>, found: &mut Vec<(String, Pa
 }
 
 #[test]
-fn modules_import_only_from_above() {
+fn modules_import_only_from_modules_declared_before_them() {
     let mut violations = Vec::new();
     let mut seen = BTreeMap::new();
     for (folder, name, _) in CRATES {

@@ -38,7 +38,8 @@ const DAY_MS: i64 = 86_400_000;
 const START: i64 = 20_000 * DAY_MS;
 const INTERVAL_MS: i64 = 60_000;
 
-/// Graphs and lookups span the day. The series of a host or a zone are scattered over the block.
+/// The queries to measure. Range queries and lookups span the whole day. The series of one host or zone are scattered
+/// over the block.
 const SHAPES: [(&str, Form, &str); 9] = [
     (
         "one series",
@@ -109,7 +110,7 @@ fn generate(dir: &Path, series: usize) -> anyhow::Result<PathBuf> {
     Ok(bucket)
 }
 
-/// A store gateway and its querier.
+/// Returns the launch settings of a store gateway and its querier, from Thanos if `thanos` is given.
 fn launches(thanos: Option<&Path>, dir: &Path, bucket: &SlowBucket) -> anyhow::Result<[Launch; 2]> {
     let launch = |role: &str| {
         let dir = tempfile::tempdir_in(dir)?.keep();
@@ -135,7 +136,7 @@ fn launches(thanos: Option<&Path>, dir: &Path, bucket: &SlowBucket) -> anyhow::R
     Ok([store, query.with(&format!("--endpoint={grpc}"))])
 }
 
-/// The milliseconds, requests and megabytes of a cold query, and its result.
+/// Runs a query on newly started processes. Returns its milliseconds, bucket requests and megabytes, and its result.
 fn measure([store, query]: &[Launch; 2], bucket: &SlowBucket, request: &str) -> anyhow::Result<([f64; 3], Summary)> {
     let _store = store.start()?;
     let querier = Deployment::peer(&query.data, query)?;
@@ -151,7 +152,7 @@ fn measure([store, query]: &[Launch; 2], bucket: &SlowBucket, request: &str) -> 
     Ok(([ms, requests as f64, bytes as f64 / 1e6], summary))
 }
 
-/// Returns the report. The generated block stays in `dir` for the next run.
+/// Runs the benchmark and returns the report. The generated block stays in `dir` for the next run.
 pub(crate) fn run(dir: &Path, series: usize, thanos: &Path) -> anyhow::Result<String> {
     ensure!(series >= 4 * SERIES_PER_HOST, "the queries need at least 2000 series");
     let data = generate(dir, series).context("generate the block")?;

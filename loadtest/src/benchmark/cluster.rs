@@ -53,7 +53,8 @@ fn measure(cluster: &Deployment<'_>, plan: &Plan) -> anyhow::Result<Costs> {
     NAMES.into_iter().map(cost).collect()
 }
 
-/// A row of the table: CPU times, and the geometric mean of their ratios to `baseline`, whose results must be the same.
+/// Formats a table row: the CPU times, and the geometric mean of their ratios to `baseline`. Fails if the query results
+/// differ from the baseline's.
 fn row(name: &str, costs: &Costs, (baseline_name, baseline): (&str, &Costs)) -> anyhow::Result<Vec<String>> {
     let mut logarithms = 0.0;
     for ((cpu, sum), (base, expected)) in costs.iter().zip(baseline) {
@@ -68,7 +69,7 @@ fn row(name: &str, costs: &Costs, (baseline_name, baseline): (&str, &Costs)) -> 
     Ok([name.to_owned()].into_iter().chain(times).chain([ratio]).collect())
 }
 
-/// Runs all shapes in temporary directories below `dir`, and returns the report.
+/// Measures each cluster layout in temporary directories below `dir`, and returns the report.
 pub(crate) fn run(dir: &Path, plan: &Plan, series: usize) -> anyhow::Result<String> {
     let mut table = vec![Vec::from_iter(
         ["CPU ms"].into_iter().chain(NAMES).chain(["ratio"]).map(str::to_owned),

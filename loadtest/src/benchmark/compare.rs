@@ -128,7 +128,7 @@ pub fn contest(
     measure(contestant, launch, plan, fleet, extent, progress)
 }
 
-/// Measures ingestion by Thanos Receive. Like the floor, it serves no queries itself.
+/// Measures ingestion by Thanos Receive. No queries are measured, because it has no query API of its own.
 pub fn contest_thanos(binary: &Path, dir: &Path, plan: &Plan, fleet: &Fleet, extent: Extent) -> anyhow::Result<Row> {
     let dir = tempfile::tempdir_in(dir)?;
     let launch = Launch::thanos_receive(binary, dir.path())?;

@@ -25,7 +25,7 @@ const MISSED_SCRAPES: u64 = 2;
 /// A request is repeated for about this much CPU time in each round.
 const ROUND_MS: f64 = 200.0;
 
-/// A fleet from a later scrape on.
+/// A fleet whose scrape numbers are offset by the second field, so that it continues an earlier write.
 struct Later<'a>(&'a Fleet, u64);
 
 impl Workload for Later<'_> {
@@ -76,7 +76,7 @@ fn measure(deployments: &[Deployment<'_>], request: &str) -> anyhow::Result<Vec<
     for (index, deployment) in deployments.iter().enumerate() {
         let found = deployment.query(request)?;
         let is_same = found.items == expected.items && (found.sum - expected.sum).abs() <= expected.sum.abs() * 1e-9;
-        // VictoriaMetrics defines `rate` and the lookback differently.
+        // VictoriaMetrics's result is not compared, because it defines `rate` and the lookback differently.
         let name = NAMES[index];
         ensure!(
             index == 0 || is_same,

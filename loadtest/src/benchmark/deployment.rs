@@ -31,7 +31,7 @@ impl Form {
     /// The path and parameters that request `expression` over the end of the `plan`.
     pub(super) fn request(self, expression: &str, plan: &Plan) -> String {
         let end = plan.start + (plan.scrapes as i64 - 1) * plan.step;
-        // An instant query before the newest sample must decode chunks.
+        // Evaluate instant queries one step before the newest sample, so that they have to decode chunks.
         let [start, end, step, time] = [end - SPAN_MS, end, 15_000, end - plan.step].map(seconds);
         let (start, end) = (("start", &*start), ("end", &*end));
         let (query, selector) = (("query", expression), ("match[]", expression));
@@ -47,9 +47,9 @@ impl Form {
 /// A summary of a response, for comparing results.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
-    /// Series or label values.
+    /// Number of series or label values in the result.
     pub(super) items: usize,
-    /// Of all finite values.
+    /// Sum of all finite values in the result.
     pub(super) sum: f64,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    /// One process alone, or a ring of `nodes` with three copies and a querier.
+    /// Starts Narthex: a single process if `nodes` is 1, or else a ring with three copies and a querier.
     pub(super) fn narthex(dir: &'a Path, nodes: usize, flags: &[&str]) -> anyhow::Result<Self> {
         let mut cluster = Self {
             servers: Vec::new(),
@@ -87,7 +87,7 @@ impl<'a> Deployment<'a> {
         Ok(cluster)
     }
 
-    /// Another product.
+    /// Starts another product for comparison.
     pub(super) fn peer(dir: &'a Path, launch: &Launch) -> anyhow::Result<Self> {
         Ok(Self {
             servers: vec![launch.start()?],

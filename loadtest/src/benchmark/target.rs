@@ -31,9 +31,9 @@ pub enum Contestant {
 /// Paths of the peers' binaries.
 #[derive(Debug, Clone)]
 pub struct Binaries {
-    /// Prometheus.
+    /// Path of the Prometheus binary.
     pub prometheus: PathBuf,
-    /// VictoriaMetrics.
+    /// Path of the VictoriaMetrics binary.
     pub victoria_metrics: PathBuf,
 }
 

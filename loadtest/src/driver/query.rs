@@ -61,7 +61,7 @@ pub struct Cost {
 
 impl QueryClient {
     fn client(&self) -> Client {
-        // Queries are repeated to measure them, which a result cache would defeat.
+        // Bypass the result cache, which would otherwise serve the repeated queries.
         let no_store = [("Cache-Control".to_owned(), "no-store".to_owned())];
         Client::new(&self.url, &[&self.headers[..], &no_store].concat(), self.timeout)
     }

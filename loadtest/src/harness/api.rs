@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_exact_decimals() {
+    fn milliseconds_convert_to_decimal_seconds_and_back_exactly() {
         assert_eq!(seconds(1_700_000_000_007), "1700000000.007");
         assert_eq!(seconds(-1_500), "-1.500");
         assert_eq!(milliseconds(1_700_000_000.007), 1_700_000_000_007);

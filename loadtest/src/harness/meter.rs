@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_with_parentheses_do_not_shift_the_fields() {
+    fn cpu_time_is_parsed_when_the_process_name_contains_parentheses() {
         let stat = "12 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 250 75 0 0 20";
         assert_eq!(cpu_seconds(stat), Some((2.5, 0.75)));
         assert_eq!(cpu_seconds("12 (x"), None);

@@ -85,7 +85,7 @@ impl Launch {
         Ok(launch)
     }
 
-    /// Debian's VictoriaMetrics.
+    /// Returns the launch settings for Debian's VictoriaMetrics.
     pub fn victoria_metrics(dir: &Path) -> anyhow::Result<Self> {
         let mut launch = Self::new(
             "victoria-metrics",
@@ -101,7 +101,7 @@ impl Launch {
         Ok(launch)
     }
 
-    /// A single Thanos Receive without a bucket.
+    /// Returns the launch settings for a single Thanos Receive without a bucket.
     pub fn thanos_receive(binary: &Path, dir: &Path) -> anyhow::Result<Self> {
         let mut launch = Self::new("thanos-receive", binary.to_owned(), dir, "/-/ready", "/api/v1/receive")?;
         let [write, grpc, capnp] = [free_port()?, free_port()?, free_port()?];
@@ -117,14 +117,14 @@ impl Launch {
         Ok(launch)
     }
 
-    /// Debian's node exporter.
+    /// Returns the launch settings for Debian's node exporter.
     pub fn node_exporter(dir: &Path) -> anyhow::Result<Self> {
         let mut launch = Self::new("node-exporter", NODE_EXPORTER.into(), dir, "/metrics", "")?;
         launch.arguments = vec![format!("--web.listen-address={}", launch.url.authority)];
         Ok(launch)
     }
 
-    /// This program as [`crate::benchmark::floor`].
+    /// Returns the launch settings that run this program as the minimal receiver in [`crate::benchmark::floor`].
     pub fn floor(dir: &Path) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("find the running executable")?;
         let mut launch = Self::new("floor", program, dir, "/", "/api/v1/write")?;

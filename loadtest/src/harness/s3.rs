@@ -113,7 +113,8 @@ pub fn start(kind: Kind, dir: &Path) -> anyhow::Result<Option<Bucket>> {
         Kind::Garage => garage(program, dir, port)?,
         Kind::Moto => moto(program, port),
     };
-    // Moto gets its bucket here. The others refuse an unsigned request once they know their bucket and keys.
+    // For Moto, this request creates the bucket. The other servers are ready once they reject an unsigned request with
+    // 403.
     let is_ready = || match kind {
         Kind::Moto => status(port, "PUT", BUCKET) == Some(200),
         Kind::S3s | Kind::Garage => status(port, "GET", BUCKET) == Some(403),

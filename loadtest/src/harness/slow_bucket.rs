@@ -175,7 +175,7 @@ impl Shared {
     }
 }
 
-/// `io::copy` would pass the bytes through a small buffer.
+/// Sends `length` bytes of a file with `sendfile`, because `io::copy` would pass them through a small buffer.
 #[cfg(target_os = "linux")]
 fn send_file(file: &File, mut length: u64, stream: &mut TcpStream) -> io::Result<()> {
     while length > 0 {

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_share_the_series_evenly() {
+    fn series_are_divided_evenly_among_tenants() {
         let fleet = Fleet::new(Shape { tenants: 7, ..shape() }).unwrap();
         let mut counts = [0; 7];
         for series in 0..fleet.series() {

@@ -1,4 +1,4 @@
-//! The shapes of query that Kubernetes and node dashboards commonly have, on the series of the load generator.
+//! Common queries of Kubernetes and node dashboards, adapted to the series of the load generator.
 
 use Form::{Graph, Instant, Series, Values};
 

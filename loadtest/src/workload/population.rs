@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn series_are_distinct_and_shaped_like_a_fleet() {
+    fn series_are_distinct_with_sorted_labels_of_realistic_count_and_size() {
         let hosts = 20;
         let population = Population::new(hosts * SERIES_PER_HOST, Vec::new());
         let mut seen = HashSet::new();

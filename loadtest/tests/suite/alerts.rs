@@ -1,5 +1,5 @@
-//! Each shipped alert fires in a real Prometheus when its fault is caused for real, and the Overview page lists it. So do
-//! the alerts of the Thanos mixin. `make alerts` runs these tests.
+//! Causes the real fault behind each shipped alert, and checks that the alert fires in a real Prometheus and is listed
+//! on the Overview page. The alerts of the Thanos mixin are tested too. `make alerts` runs these tests.
 //!
 //! The expressions are unchanged; only each `for` is shortened.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 /// A path that cannot be created, even by root.
 const UNWRITABLE: &str = "/dev/null/narthex";
 
-/// Narthex on the command line of a Thanos receiver, and its gRPC address.
+/// Returns launch settings for Narthex with the command line of a Thanos receiver, its gRPC address and its directory.
 fn receive() -> Result<(Launch, String, TempDir)> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::thanos_receive(&narthex_binary()?, dir.path())?;
@@ -43,7 +43,7 @@ fn names(launch: &Launch) -> Result<(String, String)> {
 }
 
 #[test]
-fn receivers_become_ready_before_a_controller_lists_them() -> Result<()> {
+fn receivers_are_ready_with_an_empty_hashring_and_accept_writes_once_listed() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (file, nodes) = (dir.path().join("hashrings.json"), [receive()?, receive()?]);
     std::fs::write(&file, r#"[{"hashring": "default", "endpoints": null}]"#)?;
@@ -94,7 +94,7 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
         ensure!(push(&router, "routed")? == 204);
         Ok(())
     })?;
-    // It has no disk, so it must not acknowledge what the hashring sends back to it.
+    // The router has no disk, so it must refuse writes that the hashring assigns to itself.
     let mut client = loadtest::harness::http::Client::new(&router.launch().url, &[], TIMEOUT);
     assert_eq!(
         client.post("/t/loop/api/v1/import/prometheus", "", b"lost 1")?.status,
@@ -139,7 +139,7 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
     let querier = Node::narthex(Some("query"))?;
     let file = querier.file("endpoints.yml", config(json!({"ca_file": path(&other, "ca.pem")})))?;
     let querier = querier.start(&[&format!("--endpoint.file={file}"), "--endpoint.interval=100ms"])?;
-    // The other authority has the same name, so the signature decides.
+    // Both CAs have the same name, so only the signature check rejects the certificate.
     let (found, warnings) = names(&querier.launch)?;
     assert!(found == "b" && warnings.contains(&secure_grpc), "{found} {warnings}");
     for (tls, warning) in [
@@ -179,7 +179,7 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
 }
 
 #[test]
-fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Result<()> {
+fn capnproto_replication_flags_use_grpc_and_verify_peers_if_a_ca_is_set() -> Result<()> {
     const CAPNPROTO: &str = "--receive.replication-protocol=capnproto";
     if !installed("Cap'n Proto lines with TLS", &["/usr/bin/openssl"]) {
         return Ok(());
@@ -202,7 +202,7 @@ fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Resul
             .into_iter()
             .fold(launch, |launch, index| launch.with(&flag("client-ca", index, "ca.pem")))
     };
-    // For the ingester and the router: the authority of its certificate, and the one that it trusts.
+    // For the ingester and the router: the index of the CA that signed its certificate, and of the CA that it trusts.
     for (ingester_tls, router_tls, status) in [
         (None, None, 204),
         (Some((0, None)), None, 204),
@@ -210,7 +210,8 @@ fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Resul
         (Some((1, Some(0))), Some((0, Some(0))), 503),
     ] {
         let ((ingester, grpc, _dir), (mut router, _, _router_dir)) = (receive()?, receive()?);
-        // The hashring names a Cap'n Proto port, and a host that the certificate lacks. Pods share their ports.
+        // The hashring lists a Cap'n Proto port, and a host name that is not in the certificate. Both nodes use the
+        // same gRPC port, as pods do.
         router.arguments.retain(|flag| !flag.starts_with("--grpc-address="));
         let router = (router.with(&format!("--grpc-address={}", grpc.replace("127.0.0.1", "127.0.0.2"))))
             .with(r#"--receive.hashrings=[{"endpoints": ["localhost:19391"]}]"#)
@@ -237,7 +238,7 @@ fn capnproto_lines_reach_their_peers_by_grpc_and_verify_what_they_can() -> Resul
 }
 
 #[test]
-fn flags_that_the_release_ignored_do_not_stop_the_start() -> Result<()> {
+fn unusable_capnproto_and_tracing_flags_are_logged_and_do_not_prevent_startup() -> Result<()> {
     let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
     let (mut launch, _, _dir) = receive()?;
     launch
@@ -273,7 +274,7 @@ fn a_sighup_during_the_start_is_handled_afterwards() -> Result<()> {
         .stderr(std::fs::File::create(&log)?)
         .spawn()?;
     let mut signal_and_resume = || {
-        // The start waits for the pipe's content.
+        // Startup blocks on reading the pipe, so the signal arrives during it.
         let mut pipe = std::fs::File::create(&pipe)?;
         ensure!(
             Command::new("sh")

@@ -117,7 +117,7 @@ fn id(block: &Value) -> &str {
 }
 
 #[test]
-fn three_copies_compact_to_the_size_of_one() -> Result<()> {
+fn three_replicas_compact_to_about_the_size_of_one() -> Result<()> {
     // Enough series that chunks, not meta.json, make up the size.
     let history = |hours, copies| History {
         series: 24,
@@ -130,7 +130,7 @@ fn three_copies_compact_to_the_size_of_one() -> Result<()> {
     let progress = ring.run("compact", &NO_DELAYS)?;
     assert!(progress.contains("[1/3] compact 24 blocks"), "{progress}");
     assert!(ring.samples(history(16, 3))? == one.samples(history(16, 1))?);
-    // Against one copy that is compacted too, which is the stricter comparison.
+    // Compact the single copy too, which makes the comparison stricter.
     one.run("compact", &NO_DELAYS)?;
     let [copies, single] = [ring.raw_total("bytes")?, one.raw_total("bytes")?];
     assert!(copies * 10 <= single * 11, "{copies} bytes, one copy has {single}");
@@ -160,7 +160,7 @@ fn two_compactors_share_a_seaweedfs_bucket_and_survive_kills() -> Result<()> {
     };
     for millis in [150, 400, 700] {
         let children = [start("a")?, start("b")?];
-        // The moment of the kill is arbitrary: every one must be harmless.
+        // The kill times are arbitrary, since a kill must be harmless at any moment.
         std::thread::sleep(Duration::from_millis(millis));
         for mut child in children {
             child.kill()?;
@@ -175,7 +175,7 @@ fn two_compactors_share_a_seaweedfs_bucket_and_survive_kills() -> Result<()> {
             "{log}"
         );
     }
-    // Each takes back the leases of its killed predecessor.
+    // Each compactor reclaims the leases of the killed process that had the same data directory.
     for name in ["a", "b", "a"] {
         remote.run(&format!("compact --data.dir={name}"), &NO_DELAYS)?;
     }
@@ -214,7 +214,7 @@ fn the_embedded_bucket_is_compacted_by_default() -> Result<()> {
 }
 
 #[test]
-fn a_waiting_compactor_serves_metrics_and_applies_retention() -> Result<()> {
+fn compactor_with_wait_flag_serves_metrics_and_applies_retention() -> Result<()> {
     let site = Site::with(history(4, 1))?;
     let mut launch = Launch::narthex(site.dir.path())?;
     launch.arguments.retain(|flag| flag.starts_with("--http.address"));
@@ -290,7 +290,7 @@ fn a_damaged_copy_is_quarantined_repaired_and_merged() -> Result<()> {
 }
 
 #[test]
-fn mistakes_are_shown_first_and_undone() -> Result<()> {
+fn destructive_bucket_tools_show_their_effect_first_and_can_be_undone() -> Result<()> {
     let site = Site::with(history(2, 2))?;
     let before = site.samples(history(2, 2))?;
     let flags = ["--consistency-delay=0s", "--downsampling.disable"];

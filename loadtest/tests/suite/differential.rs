@@ -38,7 +38,7 @@ const NONDETERMINISTIC: &str = "the peer gives another answer when it is asked a
 const UNKNOWN_PRINTED_MAX: usize = 100;
 
 #[test]
-fn debian_s_prometheus_agrees() -> anyhow::Result<()> {
+fn generated_queries_match_debians_prometheus() -> anyhow::Result<()> {
     match installed("generated queries beside Debian's Prometheus", &[PROMETHEUS]) {
         true => run(known::OLD, Path::new(PROMETHEUS), &[], SHORT, SEED),
         false => Ok(()),
@@ -46,7 +46,7 @@ fn debian_s_prometheus_agrees() -> anyhow::Result<()> {
 }
 
 #[test]
-fn prometheus_3_agrees() -> anyhow::Result<()> {
+fn generated_queries_match_prometheus_3() -> anyhow::Result<()> {
     match prometheus_3() {
         Some(binary) => run(known::NEW, &binary, NEW_FEATURES, SHORT, SEED),
         None => Ok(()),
@@ -55,7 +55,7 @@ fn prometheus_3_agrees() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes minutes; `make differential` runs it"]
-fn debian_s_prometheus_agrees_at_length() -> anyhow::Result<()> {
+fn thousands_of_generated_queries_match_debians_prometheus() -> anyhow::Result<()> {
     ensure!(Path::new(PROMETHEUS).exists(), "{PROMETHEUS} is not installed");
     run(
         known::OLD,
@@ -68,7 +68,7 @@ fn debian_s_prometheus_agrees_at_length() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes minutes; `make differential` runs it"]
-fn prometheus_3_agrees_at_length() -> anyhow::Result<()> {
+fn thousands_of_generated_queries_match_prometheus_3() -> anyhow::Result<()> {
     match prometheus_3() {
         Some(binary) => run(
             known::NEW,
@@ -89,7 +89,8 @@ fn number(name: &str, default: u64) -> u64 {
     value.and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// `prometheus-3.14` in the directory that `NARTHEX_PEERS` names. Other 3.x versions differ in results and annotations.
+/// Returns the path of `prometheus-3.14` in the directory `NARTHEX_PEERS`, if present. Other 3.x versions differ in
+/// results and annotations.
 fn prometheus_3() -> Option<PathBuf> {
     let name = format!("prometheus-{}", known::NEW);
     let found = std::env::var_os("NARTHEX_PEERS").map(|peers| Path::new(&peers).join(&name));

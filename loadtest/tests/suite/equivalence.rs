@@ -70,7 +70,7 @@ fn wait_until_complete(server: &Server) -> anyhow::Result<()> {
 }
 
 #[test]
-fn head_local_block_bucket_and_store_agree() -> anyhow::Result<()> {
+fn head_local_block_bucket_and_store_gateway_return_the_same_responses() -> anyhow::Result<()> {
     let deployment = Deployment::new()?;
     // This process ignores the bucket's blocks, so that only its local ones can serve.
     let launch = deployment.process("", 0)?.with("--store.max-time=2000-01-01T00:00:00Z");
@@ -94,7 +94,7 @@ fn head_local_block_bucket_and_store_agree() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_ring_with_a_node_down_agrees_with_one_head() -> anyhow::Result<()> {
+fn ring_with_a_node_down_returns_the_same_responses_as_a_single_node() -> anyhow::Result<()> {
     let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
     let deployment = Deployment::new()?;
     let mut ring = deployment.ring(|_| Vec::new())?;

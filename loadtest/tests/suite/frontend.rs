@@ -19,7 +19,7 @@ use std::cell::Cell;
 const REDIS: &str = "/usr/bin/redis-server";
 const MINUTE: i64 = 60_000;
 
-/// A graph of fifty minutes that ended five minutes ago.
+/// A range query over fifty minutes that ended five minutes ago.
 struct Graph {
     start: i64,
 }
@@ -45,7 +45,7 @@ impl Graph {
         Ok(client(server, "main").send("GET", &format!("/api/v1/query_range?{parameters}"), headers, &[])?)
     }
 
-    /// The first response of `server`, which must equal the uncached one.
+    /// Runs the query on `server`, checks that the response equals an uncached one, and returns it.
     fn checked(&self, server: &Server) -> Result<String> {
         let (cached, fresh) = (self.get(server, "")?, self.get(server, "Cache-Control: no-store\r\n")?);
         ensure!(
@@ -138,7 +138,7 @@ fn changes_on_any_node_invalidate_the_cache_at_once() -> Result<()> {
         })
     })?;
 
-    // Live samples leave older cells valid.
+    // New samples at the current time must not invalidate cached results of earlier times.
     let (newest, misses) = (Cell::new(0), || counter(&querier, "cache_misses"));
     eventually(|| {
         graph.cached(&querier)?;
@@ -166,7 +166,7 @@ fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let mut ring = deployment.ring(|_| Vec::new())?;
     (0..10).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
-    // Now totals divided by the replication factor would be wrong.
+    // With one node missing writes, dividing the totals by the replication factor would be wrong.
     ring.remove(2).kill()?;
     (10..30).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
     for server in &ring {
@@ -185,7 +185,7 @@ fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
 }
 
 #[test]
-fn frontends_before_prometheus_share_redis_and_outlive_it() -> Result<()> {
+fn frontends_share_a_redis_cache_and_keep_working_when_it_stops() -> Result<()> {
     if !installed("the frontend with Redis", &[REDIS, PROMETHEUS]) {
         return Ok(());
     }
@@ -228,7 +228,7 @@ fn frontends_before_prometheus_share_redis_and_outlive_it() -> Result<()> {
 }
 
 #[test]
-fn only_frontends_of_one_namespace_share_a_redis_with_tls() -> Result<()> {
+fn redis_over_tls_is_shared_only_by_frontends_of_the_same_namespace() -> Result<()> {
     if !installed(
         "the frontend with Redis over TLS",
         &[REDIS, PROMETHEUS, "/usr/bin/openssl"],

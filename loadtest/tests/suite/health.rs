@@ -26,7 +26,7 @@ fn a_ruler_without_labels_reads_a_quarantined_block_from_the_bucket() -> Result<
     for entry in fs::read_dir(launch.data.join("blocks"))? {
         let index = entry?.path().join("index");
         if index.exists() {
-            // The file in a directory bucket is a hard link to it.
+            // Replace the file instead of overwriting it, because the bucket's copy is a hard link to it.
             fs::remove_file(&index)?;
             fs::write(index, "damaged")?;
         }

@@ -17,12 +17,12 @@ use storage::{
 /// Counters `requests_total` and gauges `temperature` of the default tenant, with the labels `instance` and `job`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct History {
-    /// A multiple of two hours.
+    /// Timestamp at which the history starts; a multiple of two hours.
     pub(crate) start: i64,
     pub(crate) hours: i64,
     pub(crate) interval_ms: i64,
     pub(crate) series: usize,
-    /// Ring members. If there are several, each misses samples that the others have.
+    /// Number of replicas that write blocks. If there are several, each misses samples that the others have.
     pub(crate) copies: i64,
     /// Adds the native histogram `latency`, which has resets and a schema change.
     pub(crate) histogram: bool,
@@ -96,7 +96,8 @@ impl History {
     }
 }
 
-/// Gains three observations per scrape, loses resolution after 700 scrapes and resets after 1,000.
+/// Returns a sample of the `latency` histogram. It gains three observations per scrape, loses resolution after 700
+/// scrapes and resets after 1,000.
 fn latency(at: i64, scrape: i64) -> HistogramSample {
     let (age, count) = (scrape % 1000, (scrape % 1000 + 1) as f64);
     let buckets = if age < 700 {

@@ -1,4 +1,4 @@
-//! An import holds what a real Prometheus returns after a restart on the same directory.
+//! Tests that an import contains the same samples that a real Prometheus returns after a restart on the same directory.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::interop::fleet::TIMEOUT;
@@ -94,7 +94,7 @@ fn samples(launch: &Launch) -> Result<BTreeMap<String, Vec<(i64, f64)>>> {
 }
 
 #[test]
-fn deleted_and_discarded_samples_stay_away() -> Result<()> {
+fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
     if !installed("the import after deletions", &[PROMETHEUS, PROMTOOL]) {
         return Ok(());
     }
@@ -107,7 +107,8 @@ fn deleted_and_discarded_samples_stay_away() -> Result<()> {
     for user in ["kept", "erased", "partly", "late"] {
         push(&server, user, (0..480).map(|step| begin + step * 5_000), 1.0)?;
     }
-    // Accepted out of order; and two values for one time, of which the second is logged and then dropped.
+    // Write an out-of-order sample, and two values for one timestamp. Prometheus logs the second value to its WAL and
+    // then drops it.
     push(&server, "late", [minute(30) + 1], 2.0)?;
     let twice = AnySeries::new(
         &[("__name__", "logins"), ("user", "kept")],
@@ -143,7 +144,7 @@ fn deleted_and_discarded_samples_stay_away() -> Result<()> {
 }
 
 #[test]
-fn the_last_hours_continue_the_series_of_a_sidecar_in_files_that_the_service_owns() -> Result<()> {
+fn import_after_a_sidecar_adds_only_the_head_with_the_same_labels_and_file_owner() -> Result<()> {
     if !installed("the import after a sidecar", &[PROMETHEUS, PROMTOOL]) {
         return Ok(());
     }
@@ -161,7 +162,7 @@ fn the_last_hours_continue_the_series_of_a_sidecar_in_files_that_the_service_own
     push(&server, "a", [begin + MINUTE], 1.0)?;
     server.kill()?;
 
-    // Only root can give a directory away; for others the owner is their own user.
+    // Only root can change the owner. For other users, the test checks their own uid.
     if narthex.data.metadata()?.uid() == 0 {
         chown(&narthex.data, Some(65534), Some(65534))?;
     }
@@ -190,13 +191,13 @@ fn the_last_hours_continue_the_series_of_a_sidecar_in_files_that_the_service_own
 }
 
 #[test]
-fn a_stray_timestamp_costs_one_block_and_a_missing_segment_is_reported() -> Result<()> {
+fn stray_timestamp_adds_only_one_block_and_a_missing_wal_segment_is_reported() -> Result<()> {
     if !installed("the import of an unusual WAL", &[PROMETHEUS]) {
         return Ok(());
     }
     let (dir, service) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ((source, begin), narthex) = (prometheus(dir.path())?, Launch::narthex(service.path())?);
-    // As Kubernetes mounts a volume: the service writes through the group.
+    // Set up the directory as Kubernetes mounts a volume, where the service has write access through its group.
     std::fs::create_dir_all(&narthex.data)?;
     std::fs::set_permissions(&narthex.data, std::fs::Permissions::from_mode(0o2775))?;
     for at in [begin / 1000, begin] {

@@ -1,4 +1,5 @@
-//! Thanos's command lines and data directories, without Thanos: its storage is that of Prometheus.
+//! Tests Thanos's command lines and data directories without running Thanos. Prometheus, which has the same storage
+//! format, creates the directories.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::{
@@ -69,7 +70,7 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
             .map_or_else(|error| format!("{error:#}"), |server| server.log())
     };
     thanos.kill()?;
-    // Debian's Prometheus takes no lock; Thanos does.
+    // Simulate a running Thanos by taking its lock, which Debian's Prometheus does not take.
     let lock = std::fs::File::create(tenant.launch.data.join("lock"))?;
     lock.lock()?;
     assert!(refusal(&launch).contains("Thanos is running"));
@@ -110,7 +111,8 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
     let _server = launch.start()?;
     assert_eq!(total(&launch)?, "1110");
 
-    // The embedded bucket has nothing of what Thanos uploaded. The directory is found without any flag of Thanos.
+    // An embedded bucket lacks the blocks that Thanos uploaded, so all are imported. The directory is detected without
+    // any Thanos flag.
     let mut native = Launch::narthex(dir.path())?.with("--label=site=eu");
     native.arguments[0] = format!("--data.dir={}", tenant.launch.data.display());
     assert!(refusal(&native).contains("--import.thanos-dir"));
@@ -121,7 +123,7 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
 }
 
 #[test]
-fn the_write_listener_serves_only_writes_within_the_limits_of_thanos() -> Result<()> {
+fn remote_write_listener_serves_only_writes_and_applies_thanos_limits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let limits = "--receive.limits-config=write: {default: {request: {size_bytes_limit: 100}}}";
     let launch = receive(dir.path(), dir.path())?

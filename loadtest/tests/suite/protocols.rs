@@ -119,7 +119,7 @@ fn acknowledged_samples_of_every_route_survive_a_kill() -> Result<()> {
 }
 
 #[test]
-fn otlp_reports_partial_success_and_errors_in_its_own_terms() -> Result<()> {
+fn otlp_reports_partial_success_and_errors_in_otlp_format() -> Result<()> {
     let node = Node::narthex(None)?.start(&[])?;
     let send = |headers, body: &[u8]| -> Result<(u16, Value)> {
         let response = post(&node.launch, "/v1/metrics", headers, body)?;
@@ -188,7 +188,7 @@ fn the_opentelemetry_sdk_exports_over_http_and_grpc() -> Result<()> {
 }
 
 #[test]
-fn the_influxdb_client_writes() -> Result<()> {
+fn writes_of_the_official_influxdb_client_are_stored() -> Result<()> {
     let node = with_tokens(&["influx"], &[])?;
     let url = format!("http://{}", node.launch.url.authority);
     if python("influx_client.py", &[&url, "influx"], "")? {

@@ -87,7 +87,7 @@ fn launch(dir: &Path, name: &str) -> anyhow::Result<Launch> {
     }
 }
 
-/// The first response that claims to be complete must be the recorded one.
+/// Checks that the first query response without warnings equals the one that the release recorded.
 fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Result<()> {
     let answers: Value = serde_json::from_str(release.answers)?;
     let time = answers["time"].to_string();
@@ -141,7 +141,7 @@ fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_single_node_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
+fn single_node_upgraded_from_each_release_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
     RELEASES.iter().try_for_each(check_single_node)
 }
 
@@ -184,7 +184,7 @@ fn compacted_blocks_deletions_and_stored_rules_are_kept() -> anyhow::Result<()> 
 
 /// The releases are checked one after the other, because their data fixes the same ports.
 #[test]
-fn a_ring_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
+fn ring_upgraded_from_each_release_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
     RELEASES.iter().try_for_each(check_ring)
 }
 
@@ -232,7 +232,7 @@ fn every_flag_is_still_accepted() -> anyhow::Result<()> {
             String::from_utf8([output.stdout, output.stderr].concat())?,
         ))
     };
-    // For a flag that the help does not list, such as an alias.
+    // Checks whether a flag is accepted even if the help does not list it, as with an alias.
     let is_parsed = |command, flag| -> anyhow::Result<bool> {
         // A flag that allows hyphens takes the first `--help` as its value.
         let (success, text) = run(command, &[flag, "--help", "--help"])?;

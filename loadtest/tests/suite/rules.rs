@@ -265,7 +265,7 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
         ),
         (9, 1, 3, None)
     );
-    // The ring must have all three copies of what follows before one may go.
+    // Wait until all three nodes have the alert state before one is killed.
     std::thread::sleep(Duration::from_secs(3));
 
     let since = value(&nodes[0], "sum(ALERTS_FOR_STATE)").context("the state is stored")?;
@@ -287,7 +287,7 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
 }
 
 #[test]
-fn the_separate_role_queues_its_output_through_a_kill() -> anyhow::Result<()> {
+fn standalone_ruler_keeps_its_remote_write_queue_across_a_kill() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let (source, target) = (
@@ -480,7 +480,7 @@ tests:
 }
 
 #[test]
-fn the_alerts_on_narthex_are_tested_and_documented() -> anyhow::Result<()> {
+fn shipped_alerts_pass_their_unit_tests_and_are_all_in_the_runbook() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let config = root.join("deploy/compose/config");
     for arguments in ["check rules alerts.yml rules.yml", "tools rules test alerts.test.yml"] {

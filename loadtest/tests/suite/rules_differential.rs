@@ -1,9 +1,10 @@
-//! Generated rule groups on a real Prometheus and on Narthex: built in, in a ring and as a separate ruler.
+//! Runs generated rule groups on a real Prometheus and on Narthex (built in, in a ring and as a separate ruler), and
+//! compares the results.
 //!
-//! Time is divided into slots of one interval. Samples lie at the start of a slot, so servers agree on each slot
-//! wherever in it they evaluate. All reload their rules. Then each Narthex ruler is killed, and the samples of one
-//! sender arrive only after its restart. Prometheus keeps running, since the outage must leave no trace but the
-//! differences in `docs/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
+//! Time is divided into slots of one evaluation interval. Samples lie at the start of a slot, so servers agree on each
+//! slot whenever in it they evaluate. All servers reload their rules. Then each Narthex ruler is killed, and the
+//! samples of one sender arrive only after its restart. Prometheus keeps running, because the outage must cause no
+//! differences except those in `docs/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::differential::chance::Rng;
@@ -33,10 +34,12 @@ const KILL: i64 = 7;
 const RESTART: i64 = 9;
 const DELIVERY: i64 = 11;
 
-/// Alerting rules are not evaluated for a part of these slots, and not caught up. The kill may cut the first short.
+/// Slots in which alerting rules may miss evaluations, which are not made up later. The kill may interrupt the first of
+/// them.
 const OUTAGE: RangeInclusive<i64> = KILL - 1..=12;
 
-/// The input of alerts stays the same, since an alert that ends in an outage gets no resolution.
+/// Slots in which the input of alerts is constant, because an alert that ends during an outage is never sent as
+/// resolved.
 const STEADY: RangeInclusive<i64> = 5..=12;
 
 const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -288,7 +291,8 @@ fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers
     })
 }
 
-/// Returns false if a server skipped an evaluation for lack of CPU, which shifts its alerts.
+/// Runs the comparison for one seed. Returns false if a server skipped an evaluation for lack of CPU, which shifts its
+/// alerts.
 fn run(seed: u64) -> Result<bool> {
     let (dir, runtime) = (tempfile::tempdir()?, tokio::runtime::Runtime::new()?);
     let ([before, after], rules) = (rule_files(&mut Rng::new(seed)), dir.path().join("rules.yml"));

@@ -30,7 +30,7 @@ pub(crate) struct Prometheus {
 }
 
 impl Prometheus {
-    /// It evaluates [`RULES`], scrapes `target` and drops another target.
+    /// Configures a Prometheus that evaluates the `rules` file, scrapes `target` and drops another target.
     pub(crate) fn new(external: Value, target: &str, rules: &str) -> Result<Self> {
         let config = json!({
             "global": {"external_labels": external, "scrape_interval": "1s"},
@@ -176,7 +176,7 @@ pub(crate) fn certificates(dir: &Path) -> Result<(String, [String; 4])> {
 }
 
 #[test]
-fn two_sites_answer_through_a_global_querier_over_mutual_tls() -> Result<()> {
+fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
     if !installed("two sites with sidecars", &[PROMETHEUS, PROMTOOL, OPENSSL]) {
         return Ok(());
     }
@@ -277,7 +277,7 @@ fn two_sites_answer_through_a_global_querier_over_mutual_tls() -> Result<()> {
 }
 
 #[test]
-fn series_arrive_complete_and_in_order_whatever_their_labels() -> Result<()> {
+fn sidecar_returns_series_complete_and_sorted_whatever_their_labels() -> Result<()> {
     if !installed("reads through a sidecar", &[PROMETHEUS]) {
         return Ok(());
     }
@@ -414,7 +414,7 @@ fn uploads_continue_from_the_state_file_and_survive_failures() -> Result<()> {
 }
 
 #[test]
-fn blocks_go_to_the_tenant_of_the_live_data_and_the_state_file_comes_first() -> Result<()> {
+fn sidecar_writes_its_state_file_first_and_uploads_blocks_for_the_default_tenant() -> Result<()> {
     if !installed("the tenant of a sidecar's blocks", &[PROMETHEUS, PROMTOOL]) {
         return Ok(());
     }
@@ -440,7 +440,7 @@ fn blocks_go_to_the_tenant_of_the_live_data_and_the_state_file_comes_first() -> 
 }
 
 #[test]
-fn unsafe_set_ups_stop_the_sidecar_with_the_remedy() -> Result<()> {
+fn sidecar_exits_with_advice_without_external_labels_or_with_local_compaction() -> Result<()> {
     if !installed("unsafe set-ups", &[PROMETHEUS]) {
         return Ok(());
     }

@@ -154,7 +154,8 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
     }
     let refused = data(&querier.launch.url, &[two, default], "query", &sum).unwrap_err();
     assert!(refused.to_string().starts_with("403"), "{refused}");
-    // Thanos's frontend passes these on with the default tenant and a request id, whether or not its client named one.
+    // Thanos's frontend forwards these routes with the default tenant and a request id, whether or not its client named
+    // a tenant.
     let id = ("X-Request-ID", "1");
     send_described(&receiver, now)?;
     for (route, parameters) in [
@@ -276,7 +277,7 @@ fn rulers_and_compactors_keep_the_labels_of_thanos() -> Result<()> {
     };
     keeps_labels(&["compact", &format!("--data-dir={work}"), "--consistency-delay=0s"])?;
 
-    // Lines that fit both programs follow the bucket.
+    // Command lines that are valid for both programs take their label conventions from the blocks in the bucket.
     let blocks = || {
         anyhow::Ok(Vec::from_iter(
             std::fs::read_dir(dir.path())?.flatten().map(|entry| entry.path()),
@@ -327,7 +328,7 @@ fn the_flags_api_shows_no_out_of_order_window_unless_one_is_set() -> Result<()> 
 }
 
 #[test]
-fn the_labels_of_a_ruler_replace_those_of_its_alerts() -> Result<()> {
+fn ruler_external_labels_override_alert_labels() -> Result<()> {
     let (source, alertmanager) = (Node::narthex(None)?.start(&[])?, TcpListener::bind("127.0.0.1:0")?);
     let rules = "groups: [{name: g, interval: 100ms, rules: [{alert: Up, expr: vector(1), labels: {site: rule}}]}]";
     let flags = [

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 /// The polling interval.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Rounds without a response from any member after which the document counts as stale.
+/// The document counts as stale after this many polling rounds without a response from any member.
 const STALE_AFTER: u32 = 3;
 
 /// Timeout for one member's response.
@@ -166,7 +166,8 @@ async fn poll_newer(
     let first = round_index % members.len().max(1);
     members.rotate_left(first);
     let mut others = members.split_off(members.len().min(1));
-    // A seed that is a member's listed address may now lead to another member.
+    // Also poll seeds that are a member's listed address, without expecting that member: another one may have the
+    // address now.
     let listed = seeds
         .iter()
         .filter(|seed| known.present().any(|member| member.address == **seed));
@@ -373,7 +374,7 @@ mod tests {
         assert_eq!(*follower.document(), large);
         assert!(!follower.is_stale());
 
-        // Neither another ring nor a node without a ring confirms the document.
+        // Responses from another ring or from a node without a ring do not count as confirming the document.
         members.0.lock().insert(seeds[1].clone(), Document::default());
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(follower.is_stale());

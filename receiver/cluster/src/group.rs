@@ -403,8 +403,8 @@ fn stable_voters(membership: &Membership<MemberId, BasicNode>) -> BTreeSet<Membe
 
 fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Config, GroupError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    // openraft would draw the timeout from a generator that no seed controls. A follower waits twice this long: once for
-    // the leader's lease, which is the maximum, and once for the election.
+    // Randomise the election timeout here, because openraft's own generator cannot be seeded. A follower waits twice
+    // this long: once for the leader's lease, which equals the maximum timeout, and once for the election.
     let election = settings
         .election
         .mul_f64(1.5 + 0.5 * (rng.next_u64() as f64 / u64::MAX as f64));

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_voters_is_odd_and_at_most_five() {
+    fn voter_count_is_odd_and_at_most_five() {
         for (size, voters) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (9, 5)] {
             let document = document(&vec![""; size]);
             let everyone: Vec<u64> = (2..=size as u64).collect();

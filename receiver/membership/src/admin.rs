@@ -20,7 +20,7 @@ pub struct RingAdmin {
 }
 
 impl RingAdmin {
-    /// `own` administers this node.
+    /// Creates the admin API. `own` applies the operations on this node.
     pub fn new(own: Arc<dyn Administer>, membership: Arc<Membership>, security: Security, env: Env) -> Self {
         let member = membership.clone();
         let others = move || {

@@ -1,8 +1,8 @@
 //! Deletions that can be cancelled, on a standalone node and in a ring.
 //!
-//! The node that takes a request applies it to its head, forwards it to the other members and stores it in the bucket.
-//! A cancellation goes the other way: the bucket decides first, and then the heads restore their undo copies. A member
-//! that misses either finds it later in the bucket or at a peer; see [`catch_up`].
+//! The node that receives a request applies it to its head, forwards it to the other members and stores it in the
+//! bucket. A cancellation works in the opposite order: it is recorded in the bucket first, and then each node restores
+//! its undo copy. A member that misses either finds it later in the bucket or at a peer; see [`catch_up`].
 
 mod messages;
 mod catch_up;
@@ -38,14 +38,14 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
-/// How long a repeated request waits to learn whether the earlier attempt is in the bucket.
+/// Timeout for checking whether an earlier attempt of a repeated request is already in the bucket.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of [`Deletions`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct DeletionSettings {
-    /// Whether this node deletes anything.
+    /// Whether deletions are enabled on this node.
     pub is_enabled: bool,
     /// How long a deletion can be cancelled.
     pub delay: Duration,
@@ -77,8 +77,8 @@ pub struct Deletions {
 }
 
 impl Deletions {
-    /// Starts to serve and follow deletions until `stop` is cancelled. Call it before the node listens: a ring member
-    /// serves nothing until it has looked for the deletions that it missed.
+    /// Starts serving deletions and applying missed ones, until `stop` is cancelled. Call it before the node listens: a
+    /// ring member must serve nothing until it has checked for deletions that it missed.
     pub fn start(
         (membership, ingester, gateway): (Arc<Membership>, Arc<Ingester>, Arc<Gateway>),
         settings: DeletionSettings,
@@ -191,7 +191,8 @@ impl Deletions {
         stored.map(|request| request.is_some()).map_err(text)
     }
 
-    /// Whether a restore has put all undo blocks of the deletion into the bucket; `None` if none is recorded.
+    /// Returns whether a restore from a backup put all undo blocks of the deletion into the bucket, or `None` if no
+    /// restore is recorded.
     async fn is_undo_restored(&self, id: Ulid) -> Option<bool> {
         let restored = UndoBlocks::read(&*self.ingester.bucket(), id).await;
         restored.ok().flatten().map(|undo| undo.is_complete)
@@ -233,7 +234,7 @@ impl Deletions {
             }
         }
         let stored = async {
-            // Readers never read a request twice, so it must not be replaced.
+            // Add to a stored request instead of replacing it, because readers fetch each request only once.
             match is_repeated && self.is_stored(id).await? {
                 true => self.gateway.store_deletion_part(&request).await,
                 false => self.gateway.store_deletion(&request).await,
@@ -280,7 +281,7 @@ impl Deletions {
             DeletionState::Cancelled => Default::default(),
             _ => {
                 let selectors = request.matchers().map_err(|error| cannot_cancel(text(error)))?;
-                // The samples must come back even if those that are visible now cannot be read.
+                // If the current samples cannot be read, cancel anyway, without corrections and with a warning.
                 let read = Corrections::read(current, selectors, range).await;
                 read.unwrap_or_else(|error| (Corrections::default(), vec![text(error)]))
             }

@@ -42,17 +42,19 @@ use std::{
 const ADD_PATH: &str = "/narthex.v1.Deltas/Add";
 const LOOK_UP_PATH: &str = "/narthex.v1.Deltas/LookUp";
 
-/// Together below the 10 s after which SDKs give up.
+/// Timeouts for forwarding deltas and for looking up totals. Their sum is below the 10 s after which SDKs give up.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a lookup waits for the remaining members once enough have responded.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// A lookup that took this long was interrupted by a pause, in which another node may have taken over.
+/// A lookup that took longer than this is discarded: the process was paused, and another node may have taken over the
+/// total.
 const LOOK_UP_AGE_MAX: Duration = Duration::from_secs(4);
 
-/// The response to a lookup of a total that the member is adding to. No frame has this length.
+/// The response to a lookup of a total that the member is currently updating. It cannot be mistaken for a frame,
+/// because none has this length.
 const BUSY: &[u8] = &[0xff; 4];
 
 /// A decoded message takes up to this many times its size.
@@ -94,7 +96,7 @@ struct Members {
     unsupported: Once,
 }
 
-/// All series of a batch, each under its own id.
+/// Selects all series of a batch for encoding, each under its existing id.
 struct Whole<'a>(&'a WriteBatch);
 
 impl Sent for Whole<'_> {
@@ -110,7 +112,7 @@ impl Sent for Whole<'_> {
     }
 }
 
-/// The messages of a batch, each with the index of its first series.
+/// Encodes a batch as push messages, each paired with the index of its first series.
 fn encode(batch: &WriteBatch, received: Timestamp) -> Vec<(usize, Written)> {
     let (mut writer, mut messages, mut first) = (PushWriter::default(), Vec::new(), 0);
     while first < batch.series.len() {
@@ -153,7 +155,8 @@ impl Members {
         }
     }
 
-    /// Fails while this node's samples do not count for the ring. Otherwise charges a request to the memory budget.
+    /// Reserves memory for handling a peer's request, and returns the reservation. Fails if memory is short or this
+    /// node currently refuses reads.
     fn admit(&self, request: &[u8]) -> Result<impl Send + use<>, String> {
         if let Some(reason) = self.membership.read_refusal() {
             return Err(reason.to_owned());
@@ -166,7 +169,7 @@ impl Members {
     async fn serve_add(self: Arc<Self>, totals: Arc<Totals>, mut request: Bytes) -> Result<Bytes, String> {
         let (_, is_alone) = self.generation();
         if is_alone && !self.membership.from_file {
-            // Only the router in front of it can replicate the totals.
+            // A standalone node cannot replicate totals; only the router in front of it can.
             return Err("a standalone node does not coordinate the deltas of others".to_owned());
         }
         let _charge = self.admit(&request)?;
@@ -200,7 +203,8 @@ impl Members {
         found.map_err(|error| error.to_string())
     }
 
-    /// Blocks of the last hour exist only after a member has left or flushed. Writes do not wait for the bucket.
+    /// Reads the wanted totals from the bucket, which has recent blocks only after a member has left or flushed.
+    /// Returns `None` on an error or timeout, so that writes do not depend on the bucket.
     async fn read_bucket(&self, wanted: &WriteBatch) -> Option<WriteBatch> {
         let source = self.bucket.as_ref()?.tenant(&wanted.tenant);
         let external = self.ingester.visible_labels(&wanted.tenant);
@@ -209,7 +213,7 @@ impl Members {
             .ok()
     }
 
-    /// `None` if the member is adding to one of the totals.
+    /// Looks up totals on one member. Returns `None` if the member is currently updating one of them.
     async fn read_member(&self, address: &str, requests: &[(usize, Bytes)]) -> Result<Option<Vec<WriteBatch>>, String> {
         let mut all = Vec::new();
         for (first, request) in requests {
@@ -240,7 +244,8 @@ impl Members {
         Ok(Some(all))
     }
 
-    /// Reads the other members. Each acknowledged sample is on more members than may fail here.
+    /// Looks up totals on the other members. Some may fail, as long as every acknowledged sample is still on one that
+    /// responded.
     async fn read_members(&self, wanted: &WriteBatch, mut failures: Vec<String>) -> Result<Vec<WriteBatch>, String> {
         let ring = Ring::Own(self.membership.clone());
         let (others, tolerated) = (ring.others(), ring.tolerated_failures(self.env.clock.now()));
@@ -306,7 +311,7 @@ impl DeltaRing for Members {
         let Some(owners) = placement.as_ref().and_then(|placement| placement.tenant(tenant).ok()) else {
             return vec![None; hashes.len()];
         };
-        // The outer option tells whether the node is usable.
+        // For each node: `None` if it is unusable, `Some(None)` if it is this node, and otherwise its address.
         let addresses = Vec::from_iter(links.iter().map(|(node, link)| {
             match link {
                 Link::Local => Some(None),

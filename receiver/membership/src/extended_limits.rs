@@ -19,7 +19,8 @@ use std::{
     time::Duration,
 };
 
-/// Each entry of a list is tried on every query or new series of the tenant.
+/// Maximum length of a list of limits. It is small because each entry is tested against every query or new series of
+/// the tenant.
 const LIST_ENTRIES_MAX: usize = 100;
 const TEXT_BYTES_MAX: usize = 4096;
 
@@ -37,7 +38,7 @@ pub(crate) static KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     Limits::KEYS.into_iter().chain(extended).collect()
 });
 
-/// The limits as they are written. `None` is not set; 0 and an empty list remove a limit.
+/// The extended limits as an operator writes them. `None` means not set; 0 or an empty list means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Spec {
@@ -53,7 +54,7 @@ pub(crate) struct Spec {
     blocked_queries: Option<Vec<BlockedSpec>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     series_limits: Option<Vec<SelectorSpec>>,
-    /// Here 0 keeps no exemplars.
+    /// Unlike in the other limits, 0 means that no exemplars are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     exemplars_max: Option<u64>,
 }
@@ -187,7 +188,8 @@ pub(crate) struct AllLimits {
 }
 
 impl<'de> Deserialize<'de> for AllLimits {
-    /// `#[serde(flatten)]` would bypass the loader's check of keys and its byte sizes.
+    /// Implemented by hand, because `#[serde(flatten)]` would bypass the config loader's check for unknown keys and its
+    /// parsing of byte sizes.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_struct("limits", &KEYS, Self::default())
     }

@@ -152,7 +152,7 @@ impl LimitBook {
         let (copies, nodes) = ring.copies_and_nodes();
         let mut fraction = ring.replicator.share_of(tenant);
         fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
-        // Peaks are lost in a restart, but the number of nodes is not.
+        // The peak fractions are lost in a restart but the node minimum is saved, so also derive a fraction from that.
         let reachable = nodes.saturating_sub(ring.unreachable_count());
         if fewest < reachable && fraction > 0.0 {
             let scaled = ring.replicator.share_of(tenant) * reachable as f64;
@@ -224,7 +224,7 @@ fn parse(text: &str) -> anyhow::Result<LimitsFile> {
         let tenant = Tenant::new(id.text()?)
             .map_err(|error| id.error(error))
             .context("tenants")?;
-        // Otherwise a limit with too little indentation would be reported as a tenant.
+        // Catch a limit key with too little indentation, which would otherwise be read as a tenant name.
         ensure!(
             !KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
             id.error(format_args!("{tenant} must be indented below a tenant"))

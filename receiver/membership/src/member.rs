@@ -121,7 +121,7 @@ pub struct Membership {
     pub address: String,
     /// Whether the ring is defined by a ring file.
     pub from_file: bool,
-    /// For the listener that takes copies from Thanos receivers.
+    /// Metrics of the listener that receives Cap'n Proto replication from Thanos receivers.
     pub capnproto_metrics: receiver::api::capnproto::Metrics,
     ingester: Arc<Ingester>,
     /// This node's bucket, as presented to other members.
@@ -130,7 +130,8 @@ pub struct Membership {
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
     heartbeats: Heartbeats,
-    /// The listed address of this member at which no other process runs as it; `None` before the first check.
+    /// The member's listed address, once a check has confirmed that no other process runs as this member there. `None`
+    /// before the first check.
     cleared: watch::Sender<Option<Option<String>>>,
     /// 1 once this process is refused as a duplicate.
     duplicate: Gauge,
@@ -160,7 +161,7 @@ pub struct Membership {
     /// The reason why this process is permanently excluded from the ring, if it is.
     shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
-    /// Requests of other components that share the ring's gRPC method, and their responses.
+    /// Handlers that other components registered on the ring's gRPC method, each with its request prefix.
     served: Arc<Mutex<Vec<Served>>>,
     /// Handles requests about Pushgateway groups.
     groups: Arc<OnceLock<UnaryHandler>>,
@@ -298,7 +299,7 @@ impl Membership {
         let peers: Arc<dyn Peers> = Arc::new(GrpcPeers::new(security.clone()));
         let file_address = settings.ring_file.as_ref().map(|_| address.clone());
         let gossip = Gossip::open(dir, file_address, Arc::clone(&peers), env)?;
-        // A directory that never had peers cannot displace a member.
+        // A data directory that never had peers cannot be a copy of a member's, so it is admitted without a check.
         let had_peers = match &group {
             Some(group) => group.document().present().any(|member| member.id != group.id()),
             None => settings.ring_file.is_some() && gossip.own().is_some(),
@@ -364,7 +365,8 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Places series if this node has no peers. Otherwise [`lifecycle`] first asks them whether it is still a member.
+    /// Applies the initial placement if this node has no peers. Otherwise [`lifecycle`] first asks them whether it is
+    /// still a member.
     async fn begin(&self, settings: &RingSettings) {
         let Some(group) = &self.group else {
             let standalone = ring_of_one(&self.address, settings);
@@ -459,7 +461,8 @@ impl Membership {
         own.map_or(&self.address, |member| &member.address).clone()
     }
 
-    /// Sets what deletes series from this node and then from its bucket, for members that have another bucket.
+    /// Sets the handler that deletes series from this node and then from its bucket. It serves requests from members
+    /// that use another bucket.
     pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
         self.bucket_deleter.get_or_init(|| deleter);
     }

@@ -19,7 +19,7 @@ use receiver::{
 use std::{io, sync::Arc};
 use storage::bucket::DeletionState;
 
-/// Opens the groups and serves them to the other members.
+/// Loads the Pushgateway groups and starts handling the other members' requests for them.
 pub fn open(
     settings: Settings,
     (membership, ingester, receiver): (Arc<Membership>, Arc<Ingester>, Arc<Receiver>),

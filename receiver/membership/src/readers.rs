@@ -1,7 +1,8 @@
 //! Registers the ring's members as replicated sources of the query fan-out.
 //!
-//! The fan-out's completeness rule gets from here how many members or zones may fail, and for which time ranges.
-//! Draining members are still read. A member that only others know of yet counts as failed.
+//! It tells the fan-out how many members or zones may fail without making a response incomplete, and for which time
+//! ranges. Draining members are still read. A member that other members report but this process does not know yet
+//! counts as failed.
 
 use crate::{
     member::{Fetched, Membership, NO_RING, STALE_RING, fetch_history},
@@ -172,7 +173,8 @@ fn short_ring(membership: &Membership) -> Option<&'static str> {
 impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
     fn update(&self, set: &EndpointSet, fanout: &Fanout, fetched: &Fetched) -> usize {
-        // Read first and cleared last, so that no query runs without both the members and the warning.
+        // Read the warning before the members and clear it after setting them, so that every query sees at least one of
+        // the two.
         let unknown_ring_warning = self.unknown_ring_warning();
         let (others, tolerance) = self.members(fetched);
         fanout.set_failure_tolerance(tolerance);
@@ -237,7 +239,8 @@ impl Ring {
         }
     }
 
-    /// The members that a read has left out, according to this process and to the members of `set` that responded.
+    /// Counts the members that a read did not query, according to this process and to the members of `set` that
+    /// responded.
     fn unqueried(&self, set: &EndpointSet, queried: &[&str], responded: &[&str]) -> Unqueried {
         let Some(roster) = self.roster() else {
             return Unqueried::default();

@@ -18,10 +18,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Roster {
-    /// 0 with a ring file.
+    /// The epoch of the ring document; 0 with a ring file.
     epoch: u64,
     members: BTreeSet<u32>,
-    /// Members that are too new to hold samples without the others. They matter only when another member fails.
+    /// Members that are so new that all their samples are also on other members. Missing one matters only if another
+    /// member fails too.
     arriving: BTreeSet<u32>,
     /// The keys of a consensus ring by address. Not sent.
     keys: BTreeMap<String, u32>,
@@ -51,7 +52,7 @@ impl Roster {
         roster
     }
 
-    /// Covers the first [`MEMBERS_MAX`] addresses.
+    /// Builds the roster of a ring file from its first [`MEMBERS_MAX`] addresses.
     pub(crate) fn of_file<'a>(addresses: impl Iterator<Item = &'a str>) -> Self {
         Self {
             members: addresses.take(MEMBERS_MAX).map(hash).collect(),
@@ -152,7 +153,8 @@ mod tests {
         Roster::of_document(&document(epoch, members))
     }
 
-    /// What a reader that queried A, B and C lacks, if A reports `reported`.
+    /// Returns the numbers of established and arriving members that a reader missed if it queried A, B and C, and A
+    /// reports `reported`.
     fn lacking(own: Roster, reported: impl ToString) -> (usize, usize) {
         let unqueried = own.unqueried(["A", "B", "C"].into_iter(), [("A", reported.to_string())].into_iter());
         (unqueried.replicas, unqueried.arriving)

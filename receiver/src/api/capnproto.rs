@@ -36,10 +36,10 @@ use untyped::NewStruct;
 /// The ID of Thanos's interface, and the number of its method.
 const WRITE: (u64, u16) = (0xcc20_b9c3_32c8_3b91, 0);
 
-/// A peer uses one connection. Further ones wait in the kernel's queue.
+/// Maximum number of open connections; each peer uses one. Further connections wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// After a connection could not be accepted.
+/// The pause after a failure to accept a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The counters of the listener.
@@ -50,7 +50,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers them.
+    /// Creates the counters and registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let help = "Writes that Thanos receivers replicated with Cap'n Proto, by result";
@@ -65,8 +65,8 @@ impl Metrics {
     }
 }
 
-/// Serves until it is dropped. The RPC library is single-threaded, so this future needs a thread of its own; the
-/// writes run as tasks of `env`.
+/// Accepts connections and serves writes until the future is dropped. The RPC library is single-threaded, so this
+/// future needs its own thread; the writes run as tasks of `env`.
 pub async fn serve(listener: TcpListener, take: WriteHandler, metrics: Metrics, env: Env) {
     let writer = Rc::new(Writer { take, metrics, env });
     let mut connections = FuturesUnordered::new();
@@ -79,7 +79,7 @@ pub async fn serve(listener: TcpListener, take: WriteHandler, metrics: Metrics, 
             writer.env.clock.sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // Without it, responses are only slower.
+        // A failure is ignored, because it only makes responses slower.
         let _ = stream.set_nodelay(true);
         let ((input, output), failures) = (stream.into_split(), writer.metrics.failed_connections.clone());
         let served = AssertUnwindSafe(serve_connection(input, output, writer.clone())).catch_unwind();
@@ -103,7 +103,7 @@ async fn serve_connection(
     let Bootstrap(client) = capnp_rpc::new_client_from_rc(writer);
     let mut system = RpcSystem::new(Box::new(network), Some(client));
     let (Either::Left((result, _)) | Either::Right((result, _))) = select(pin!(ended), &mut system).await;
-    // The library's tables refer to each other until it disconnects, which it does at the first poll.
+    // Disconnect explicitly to break the reference cycles in the library's tables. One poll is enough.
     let _ = system.get_disconnector().now_or_never();
     result
 }
@@ -168,7 +168,7 @@ impl capability::Server for Dispatch {
                 Err(WriteRefusal::Invalid(text)) => (3, "invalid", text),
             };
             let before = self.metrics.requests.get_or_create(&[("result", result)]).inc();
-            // Thanos does not show the text.
+            // Log the error here, because Thanos does not display its text.
             if code != 0 && (before + 1).is_power_of_two() {
                 tracing::warn!(error = text, "a Cap'n Proto write was not stored in full");
             }

@@ -76,7 +76,7 @@ async fn http(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
     let content_type = [(header::CONTENT_TYPE, if is_json { JSON } else { PROTOBUF })];
     match result.await {
         Ok((rejected, message)) => (content_type, response::success(rejected, &message, is_json)).into_response(),
-        // The sender may understand neither form.
+        // Respond in plain text, because the sender may understand neither protobuf nor JSON.
         Err(reply) if reply.status == StatusCode::UNSUPPORTED_MEDIA_TYPE => reply.into_response(),
         Err(reply) => {
             let status = status(&reply, reply.body.trim_end(), is_json);
@@ -110,8 +110,9 @@ async fn grpc(State(receiver): State<Arc<Receiver>>, request: Request) -> Respon
     }
 }
 
-/// Reads a request, lets `prepare` check and adapt it, and stores it. Rejected points are a partial success, with their
-/// number and a message, unless all were rejected: SDKs do not report a partial success.
+/// Reads a request, lets `prepare` check and adapt it, and stores it. Returns the number of rejected points and a
+/// message, for a partial success. If all points were rejected it returns an error instead, because SDKs do not report
+/// a partial success.
 async fn export(
     receiver: &Receiver,
     protocol: Protocol<'_>,
@@ -147,7 +148,7 @@ fn status(reply: &WriteResponse, text: &str, as_json: bool) -> Vec<u8> {
     }
 }
 
-/// Replaces a gRPC body with its one message, and states its compression as HTTP does.
+/// Replaces a gRPC body with its single message, and sets `Content-Encoding` to the message's compression.
 fn unframe(request: &mut WriteRequest) -> Result<(), (StatusCode, String)> {
     let refuse = |status, text: &str| (status, text.to_owned());
     let is_compressed = match request.body.split_first_chunk() {

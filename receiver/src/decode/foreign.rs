@@ -23,7 +23,7 @@ use model::{
     verdict::Reason,
 };
 
-/// Fills a slice, and returns whether the request goes on.
+/// Fills a slice, and returns whether the request has more data.
 pub(crate) fn fill(
     document: &Document<'_>,
     cursor: &mut Cursor,
@@ -47,7 +47,7 @@ struct SliceSink<'a> {
     cache: CacheReader<'a>,
     slice: &'a mut Slice,
     rejections: &'a mut Rejections,
-    /// Where the next series begins, if it already has exemplars.
+    /// The start of the next series in the slice, if exemplars were already added for it.
     exemplars_since: Option<Mark>,
 }
 
@@ -142,7 +142,7 @@ pub(super) fn label_bytes(document: &Document<'_>, origin: &Origin) -> usize {
         .unwrap_or_else(|error| error.len())
 }
 
-/// The validated labels of a series, and its metadata unless they are the `known` ones.
+/// Returns the validated labels of a series, and its metadata if that differs from `known`.
 pub(super) fn labels_and_metadata(
     request: &Request<'_>,
     document: &Document<'_>,
@@ -157,7 +157,7 @@ pub(super) fn labels_and_metadata(
         {
             labels = v2::typed(labels, metadata.kind, &metadata.unit, request.limits)?;
         }
-        // Text that is too long to be kept is not copied for every series of its family.
+        // Skip metadata that is too long to be stored, instead of copying it for every series of its family.
         let is_new =
             |metadata: &&Metadata| super::metadata_len(metadata) <= METADATA_BYTES_MAX && Some(*metadata) != known;
         Ok((labels, series.metadata.filter(is_new).cloned()))

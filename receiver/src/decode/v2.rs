@@ -408,7 +408,7 @@ pub(super) fn labels_and_metadata(
 /// The size of the labels of a series, valid or not.
 pub(super) fn label_bytes(request: &Request<'_>, bytes: &[u8]) -> usize {
     let mut refs = Vec::new();
-    // The references before a fault are the ones that were examined.
+    // On an error, `refs` holds the references read so far, which are the ones that cost work.
     let _ = references(request, Series::new(bytes), &mut refs);
     let texts = refs
         .iter()

@@ -45,7 +45,8 @@ pub async fn read_totals(
     Ok(found)
 }
 
-/// Selects by the labels that all series of the group share.
+/// Reads the stored samples of one group of series with a single select, using the labels that they all share as
+/// matchers.
 async fn read_group(source: &dyn Select, group: &Group, found: &mut WriteBatch) -> Result<(), SelectError> {
     let shared = group.keys().take(1).flat_map(Labels::iter);
     let shared = shared.filter(|(name, value)| group.keys().all(|labels| labels.get(name) == Some(value)));

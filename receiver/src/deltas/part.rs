@@ -44,8 +44,8 @@ impl Part {
         self.origins.push(index);
     }
 
-    /// Adds the exceptions of `outcome` to `merged`, in the terms of `whole`. The last sample of a series stands for the
-    /// original one; the verdict on a marker before it is dropped.
+    /// Adds the exceptions of `outcome` to `merged`, with their indices translated to those of `whole`. The verdict on
+    /// a series' last sample is reported for the original sample; a verdict on a marker before it is dropped.
     pub(super) fn translate(&self, whole: &WriteBatch, outcome: &WriteOutcome, merged: &mut WriteOutcome) {
         for exception in &outcome.exceptions {
             let Some(&series) = self.origins.get(exception.series as usize) else {

@@ -17,7 +17,8 @@ pub trait DeltaRing: Send + Sync {
     /// For each hash, the address of its first reachable owner that is not `excluded`; `None` for this node.
     fn coordinators(&self, tenant: &Tenant, hashes: &[u64], excluded: &[Arc<str>]) -> Vec<Option<Arc<str>>>;
 
-    /// Has the node at `address` add deltas, whose series all have labels. `None` if it gave no response.
+    /// Forwards deltas, whose series must all have labels, to the node at `address`. Returns `None` if it does not
+    /// respond.
     fn forward<'a>(
         &'a self,
         address: &'a str,

@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use tokio::sync::Notify;
 
-/// In a ring, a delta that took longer to arrive is never added to a cached total.
+/// In a ring, a delta that arrives more than this long after its timestamp is never added to a cached total; the stored
+/// samples are read instead.
 const RECENT_MS: u64 = 5_000;
 
-/// The claims that a cached total keeps.
+/// Maximum number of claims that a cached total keeps.
 const CLAIMS_MAX: usize = 64;
 
 const WARNING_INTERVAL_MS: u64 = 600_000;
@@ -49,11 +50,12 @@ pub(super) struct Round<'a> {
     pub(super) push: &'a dyn Push,
     pub(super) batch: &'a WriteBatch,
     pub(super) received: Timestamp,
-    /// Later than `received` if the request waited for a node that was paused.
+    /// The current time. It is later than `received` if the request waited for a node that was paused.
     pub(super) now: Timestamp,
 }
 
-/// Locked series. Unless the write is confirmed, their totals are dropped, because it may or may not have happened.
+/// Holds the locks of some series. On drop, their cached totals are discarded unless the write was confirmed, because
+/// its outcome is unknown.
 struct Locks<'a> {
     tenant: &'a TenantTotals,
     deltas: &'a [Delta],
@@ -94,7 +96,7 @@ impl Drop for Locks<'_> {
     }
 }
 
-/// The stored samples of the series whose cached total is not enough, by slot.
+/// By slot, the stored samples of the series whose cached total cannot be relied on.
 type Histories = HashMap<u32, Vec<Sample>>;
 
 impl Round<'_> {
@@ -161,7 +163,8 @@ impl Round<'_> {
             } else {
                 histograms.end
             };
-            // A rejected marker leaves the adjustment stored.
+            // Only a rejection of the last sample means that the total was not stored. If the marker before it is
+            // rejected, the adjustment is still stored.
             if series < written.len() && exception.sample as usize + 1 == end {
                 is_stored[series] = false;
             } else if let Some(delta) = written.get(series) {
@@ -202,8 +205,8 @@ impl Round<'_> {
                 let before = entry.has_several_users().then(|| newest.insert(delta.slot, sample.at));
                 let is_enough = entry.total.as_ref().is_some_and(|total| {
                     let last = before.flatten().unwrap_or(total.sample.at);
-                    // Another coordinator may have added to it, unless this is the next delta of its only source, and
-                    // so recent that none can have overtaken it.
+                    // Another coordinator may have added to the total. That is ruled out only if this delta directly
+                    // follows the last one from the series' only source, and is too recent to have been overtaken.
                     let is_recent = self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
                     let is_current = is_alone || (sample.start == last && !total.is_shared && is_recent);
                     total.generation == generation && sample.at > last && is_current
@@ -259,7 +262,8 @@ impl Round<'_> {
             if let Some(last) = history.as_ref().and_then(|history| history.last())
                 && let Some(total) = entry.total.as_mut().filter(|total| total.sample.at < last.at)
             {
-                // Another coordinator has added deltas that they do not list.
+                // The stored total is newer than the cached one, so another coordinator has added deltas. The cached
+                // claims do not include those and are no longer valid.
                 total.claims.clear();
             }
             let step = match &history {
@@ -268,7 +272,7 @@ impl Round<'_> {
                     entry.total.as_ref().map(|total| &total.sample),
                     &sample,
                 )),
-                // One request cannot contain its own retry.
+                // The same series and timestamp twice in one request is a conflict, not a retry.
                 Some(_) if !seen.insert((delta.slot, sample.at)) => Step::Reject(Reason::DuplicateTimestamp),
                 Some(history) => checked_step(entry.total.as_ref(), history, &sample, delta.fingerprint),
             };
@@ -313,7 +317,8 @@ impl Round<'_> {
     }
 }
 
-/// [`rule::step`], corrected by the fingerprints: an equal delta from another source is no retry.
+/// Decides like [`rule::step`], but also compares fingerprints, so that an equal delta from another source is not
+/// mistaken for a retry.
 fn checked_step(total: Option<&Total>, history: &[Sample], delta: &Sample, fingerprint: Fingerprint) -> Step {
     let step = rule::step(history, delta);
     let Some(total) = total else { return step };
@@ -351,7 +356,7 @@ fn record(entry: &mut Entry, sample: Sample, (delta, fingerprint): (&Sample, Fin
     let overlaps = |total: &Total| delta.at < total.sample.at || (delta.start != 0 && delta.start < total.sample.at);
     let same_resource = before.filter(|total| total.latest.0.has_resource_of(fingerprint));
     let is_late = sample.at != delta.at;
-    // A late delta made its claims when it was added.
+    // Record a claim for the previous delta, unless it was late: a late delta's claims were recorded when it was added.
     if let Some(total) = before.filter(|total| total.latest.1 == total.sample.at)
         && (is_late || same_resource.is_none())
     {

@@ -10,7 +10,7 @@ use model::{time::Timestamp, verdict::Reason};
 /// A series without samples for this long starts a new total, and a delta may be this late.
 pub(super) const LOOKBACK_MS: Timestamp = 3_600_000;
 
-/// Adjustments that a lookup returns for one delta.
+/// Maximum number of adjustments that a lookup returns for one delta.
 const ADJUSTMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(super) enum Step {
         marker: Sample,
         adjustment: Sample,
     },
-    /// It was added before. The samples are written again, because they may lack a quorum.
+    /// The delta was already added. Its samples are written again, because they may not have reached a quorum.
     Repeat(Sample, Option<Sample>),
     Reject(Reason),
 }
@@ -34,7 +34,8 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> Sample {
     Sample { at, start, value }
 }
 
-/// `history` is ascending and contains at least what [`relevant`] selects.
+/// Decides how to apply `delta` to a series. `history` is in time order and contains at least the samples that
+/// [`relevant`] selects.
 pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
     let (before, rest) = history.split_at(history.partition_point(|sample| sample.at < delta.at));
     let (Some(next), Some(last)) = (rest.first(), rest.last()) else {

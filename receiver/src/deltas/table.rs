@@ -16,11 +16,11 @@ pub(super) struct Entry {
     /// Its reference in the replicator.
     pub(super) reference: Option<SeriesRef>,
     pub(super) total: Option<Total>,
-    /// Whether a sample of it was ever stored. Otherwise it lasts only as long as its request.
+    /// Whether a sample of the series was ever stored. If not, the entry is removed when its request ends.
     pub(super) is_admitted: bool,
     /// Whether a request is adding to it.
     pub(super) is_locked: bool,
-    /// Requests that hold its index.
+    /// Number of deltas in progress that refer to this entry.
     users: u32,
     serial: u32,
     used_at: Timestamp,
@@ -39,11 +39,13 @@ pub(super) struct Total {
     pub(super) same_resource_since: Timestamp,
     /// Whether deltas have overlapped in time, so that the series has several sources.
     pub(super) is_shared: bool,
-    /// The latest changes of resource and late deltas, oldest first. Empty for one source that sends in order.
+    /// Records of recent changes of resource and of late deltas, oldest first. Empty for a single source that sends in
+    /// order.
     pub(super) claims: Vec<Claim>,
 }
 
-/// The samples from `from` to `at` came from one resource, and the one at `at` from the delta with this fingerprint.
+/// Records where samples came from: those from `from` to `at` from one resource, and the one at `at` from the delta
+/// with this fingerprint.
 #[derive(Clone, Copy)]
 pub(super) struct Claim {
     pub(super) from: Timestamp,
@@ -124,7 +126,7 @@ impl Table {
         let total = entry.total.as_ref().map_or(0, |total| {
             total.sample.value.heap_bytes() + total.claims.capacity() * size_of::<Claim>()
         });
-        // The vector and the map are at least half full.
+        // Count the entry twice, because the vector and the map may be half empty.
         let bytes = 2 * (size_of::<Entry>() + 16) + entry.labels.text_len() + 8 * entry.labels.len() + total;
         let before = entry.bytes;
         if !entry.is_admitted || bytes > before.saturating_add(*room) {
@@ -167,7 +169,7 @@ impl Table {
 }
 
 impl Entry {
-    /// False if the series occurs only once in all requests in progress.
+    /// Returns whether the series occurs more than once in the requests in progress.
     pub(super) fn has_several_users(&self) -> bool {
         self.users > 1
     }

@@ -44,7 +44,8 @@ impl Value {
         }
     }
 
-    /// Histograms are compared by count and sum, because storage may change their bucket layout.
+    /// Returns whether two values are equal. Histograms are compared by count and sum only, because storage may change
+    /// their bucket layout.
     pub(super) fn matches(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Float(one), Self::Float(other)) => one == other,

@@ -80,7 +80,8 @@ pub(super) fn gauge(labels: &Labels, value: f64, help: &str) -> Family {
     }
 }
 
-/// The `+Inf` bucket of each classic histogram, with its value if the body leaves it to `_count`.
+/// Tracks the `+Inf` bucket of each classic histogram. The value is `Some(count)` if the body omits that bucket, so
+/// that it must be added from `_count`.
 #[derive(Default)]
 struct LastBuckets(BTreeMap<Labels, Option<f64>>);
 

@@ -20,7 +20,7 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Marks the fields of a change that get its version.
+/// Placeholder in the version fields of a change. It is replaced by the real version when the change is applied.
 pub(super) const PENDING: Version = Version { at: 1, tie: 0 };
 
 const REMOVED: &str = "the group was removed meanwhile";
@@ -28,7 +28,8 @@ const REMOVED: &str = "the group was removed meanwhile";
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 const FORWARD_ATTEMPTS: usize = 3;
 
-/// How often and how long the earlier of two conflicting pushes waits for the later one to be undone.
+/// Number of times, and the length of each, that the earlier of two conflicting pushes waits for the later one to be
+/// undone.
 const CONFLICT_WAITS: usize = 10;
 const CONFLICT_WAIT: Duration = Duration::from_millis(100);
 
@@ -51,7 +52,7 @@ fn stamped(mut change: Group, version: Version) -> Group {
     change
 }
 
-/// The change that turns `current` into a failed push, after the push `version` was applied to `before`.
+/// Builds the change that undoes the push `version`, which turned `before` into `current`, and records it as failed.
 fn undoing(before: &Group, current: &Group, version: Version) -> Group {
     let next = Version {
         tie: version.tie.saturating_add(1),
@@ -104,7 +105,7 @@ impl Pushgateway {
         Ok(())
     }
 
-    /// Asks other members until one succeeds. `cause` is why this node did not.
+    /// Sends the request to other members until one succeeds. `cause` is the reason why this node could not handle it.
     async fn forward(&self, kind: u64, cause: String, write: impl FnOnce(&mut Writer)) -> Result<Bytes, String> {
         let mut view = self.members.view()?;
         let mut request = self.request(kind);
@@ -134,7 +135,7 @@ impl Pushgateway {
         }
     }
 
-    /// An error means that another member may succeed.
+    /// Applies a change on this node. After an error, another member may still succeed.
     async fn change_here(self: &Arc<Self>, change: Group) -> Result<WriteResponse, String> {
         let this = self.clone();
         detached(&self.env, async move { this.apply(change).await }).await?
@@ -154,7 +155,8 @@ impl Pushgateway {
             .store
             .get(id)
             .map_or_else(|| change.emptied(), |entry| entry.group.clone());
-        // A member that did not respond may have the group, if the others are new.
+        // Deleting an unknown group needs no tombstone if all members responded. Otherwise one that did not respond may
+        // have the group, so a tombstone is stored if there is room.
         let is_unknown = before.newest() == Version::default();
         if change.deleted == PENDING && is_unknown && (is_complete || self.check_bytes(&before, &before).is_err()) {
             return Ok(WriteResponse::stored());
@@ -194,7 +196,7 @@ impl Pushgateway {
         let at = if at > now + SKEW_MAX { now } else { at };
         let mut written = self.write_change(&entry, version, at).await;
         if let (Ok(Some(_)), Some(entry)) = (&written, self.store.get(id)) {
-            // A concurrent write may have taken the timestamp or passed it.
+            // Retry at a later timestamp: a concurrent write may have used this one or a newer one.
             written = self
                 .write_change(&entry, version, self.env.clock.now().max(at + 1))
                 .await;
@@ -268,7 +270,8 @@ impl Pushgateway {
         Ok(rejection)
     }
 
-    /// Checks limits and consistency. An error has the reason for the metric, and the text.
+    /// Checks a change against the limits and the tenant's other groups. An error holds the `reason` label for the
+    /// metric, and the message.
     fn admit(&self, before: &Group, change: &Group) -> Result<(), (&'static str, String)> {
         let group = before.merged(change);
         if !group.is_live() {
@@ -328,7 +331,8 @@ impl Pushgateway {
         Ok(())
     }
 
-    /// Descriptions of the tenant's groups from the id `from` on, each followed by a comma, and the id to continue from.
+    /// Returns a page of JSON descriptions of the tenant's groups from the id `from` on, each followed by a comma, and
+    /// the id to continue from.
     pub(super) async fn list(self: &Arc<Self>, tenant: &Tenant, from: Id) -> Result<(Vec<u8>, Id), String> {
         let mut out = Writer::default();
         let page = match self.describe(tenant, from, &mut out).await {

@@ -1,4 +1,4 @@
-//! A group, its encoding, and a merge that gives the same result in any order.
+//! A Pushgateway group, its encoding, and a merge of changes that gives the same result in any order.
 
 use bytes::Bytes;
 use model::{
@@ -22,7 +22,8 @@ pub(super) const GROUP_BYTES_MAX: usize = 4 << 20;
 /// A hash of the tenant and the grouping key.
 pub(super) type Id = u128;
 
-/// Orders the changes of a group. The default means never.
+/// The version of a change to a group, which orders the changes. The default value means that no such change has
+/// happened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version {
     pub(super) at: Timestamp,
@@ -54,7 +55,7 @@ impl Family {
     }
 }
 
-/// A group or its tombstone. Each version is that of the latest such event.
+/// A group or its tombstone. Each version field holds the version of the latest event of that kind.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Group {
     pub(super) tenant: Tenant,
@@ -138,12 +139,12 @@ impl Group {
         merged
     }
 
-    /// The labels of one of the two series that every group has.
+    /// Returns the labels of the group's push time or failure time gauge, given its metric `name`.
     pub(super) fn gauge_labels(&self, name: &str) -> Labels {
         self.key.with(METRIC_NAME, name)
     }
 
-    /// Those two series.
+    /// Returns the group's push time and failure time gauges, or nothing for a tombstone.
     pub(super) fn gauges(&self) -> Vec<Family> {
         let gauges = [
             (
@@ -299,7 +300,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_merge_alike_in_any_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), rotation in 0..8usize) {
+        fn merge_is_independent_of_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), rotation in 0..8usize) {
             let mut changes = Vec::from_iter(kinds.iter().zip(1..).map(|((kind, name), at)| {
                 let (mut group, version) = (Group::default(), Version { at, tie: 1 });
                 match kind {

@@ -47,7 +47,7 @@ pub const LIST_PATH: &str = "/api/v1/metrics";
 
 const KEY_LABELS_MAX: usize = 64;
 
-/// A push is held as parsed, as stored, in its file's content and in messages.
+/// Number of copies of a push in memory at once: parsed, stored, as file content and in messages.
 const COPIES: usize = 6;
 
 impl Pushgateway {
@@ -96,7 +96,7 @@ impl Pushgateway {
         let body = receiver
             .open_body(&tenant, request, &mut decompressor, &mut reservation)
             .map_err(|reply| *reply)?;
-        // A family's metadata or a histogram is copied before its size is known.
+        // Reserve extra memory up front, because a family's metadata or a histogram is copied before its size is known.
         let base = 3 * body.len() + formats::exposition::metadata_bytes(body);
         let mut reserve = |bytes| {
             reservation
@@ -168,7 +168,8 @@ async fn list(State(gateway): State<Arc<Pushgateway>>, headers: HeaderMap) -> Re
     }
 }
 
-/// The labels in a path, of which the last of a name counts. An empty value removes that label from the series.
+/// Parses the grouping labels in a path. If a name is repeated, the last value wins. An empty value removes that label
+/// from the series.
 fn grouping_key(path: &str) -> Result<Vec<(String, String)>, String> {
     let path = path.split_once("/metrics/").map_or("", |(_, key)| key);
     let decode = |part| {

@@ -168,7 +168,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Writes the rest, and returns the first rejection. An error is temporary.
+    /// Writes the remaining samples and returns the first rejection. An error means a temporary failure.
     pub(super) async fn finish(mut self) -> Result<Option<WriteResponse>, WriteResponse> {
         self.flush().await?;
         Ok(self.rejection)
@@ -244,11 +244,12 @@ impl Pushgateway {
     ) -> Result<Option<WriteResponse>, WriteResponse> {
         let mut entries = self.store.of_tenant(tenant);
         entries.retain(|entry| entry.group.is_bound() == is_bound);
-        // A rate limit must not always cut off the same groups.
+        // Start at a different group in each interval, so that a rate limit does not always cut off the same ones.
         let first = xxh3_64_with_seed(&[], at as u64) as usize % entries.len().max(1);
         entries.rotate_left(first);
         let mut batch = Batch::new(self, tenant, at, is_bound);
-        // A change from this time on writes the gauges, its own families and its stale markers.
+        // Skip what changed at or after this interval's timestamp: the change itself writes the gauges, its families
+        // and its stale markers.
         let is_newer = |version: Version| (at..at + SKEW_MAX).contains(&version.at);
         let mut own = Vec::new();
         for entry in &entries {
@@ -307,7 +308,7 @@ impl Pushgateway {
     }
 }
 
-/// The time of a series deletion that covers all that the group held then, its two gauges included.
+/// Returns the time of a series deletion that covers all series the group had at that time, including its two gauges.
 fn erased_at(group: &Group, erasures: &Erasures) -> Option<Timestamp> {
     let of_gauge = |name| erasures(&group.tenant, &group.gauge_labels(name));
     let at = of_gauge(PUSH_TIME)?.min(of_gauge(FAILURE_TIME)?);

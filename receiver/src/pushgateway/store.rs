@@ -27,7 +27,7 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// In milliseconds.
+/// How long tombstones are kept, in milliseconds.
 const TOMBSTONE_TTL: i64 = 30 * 60_000;
 
 /// A tombstone is dropped when it is this much older than the horizon, which allows for clock skew.
@@ -39,7 +39,7 @@ const ENDED_TTL: i64 = 10 * 60_000;
 const MAGIC: &[u8] = b"NXPG\x01";
 const PROGRESS_FILE: &str = "progress";
 
-/// Locks that keys share by hash.
+/// A fixed set of locks. A key's hash selects its lock.
 pub(super) struct Locks(Vec<tokio::sync::Mutex<()>>);
 
 impl Default for Locks {
@@ -60,7 +60,7 @@ pub(super) struct Entry {
     pub(super) hash: u64,
     /// The encoded labels of series that left the group and still need a stale marker.
     pub(super) ended: Mutex<Vec<Bytes>>,
-    /// When this node last finished writing its samples at an interval; the maximum while it is doing so.
+    /// When this node last finished writing the group's periodic samples; `i64::MAX` while it is writing them.
     pub(super) written: AtomicI64,
     charge: Charge,
 }
@@ -169,7 +169,7 @@ impl Store {
         Ok(())
     }
 
-    /// An entry, and the content of its file.
+    /// Creates the entry of a group and returns it with the content of its file.
     fn entry(&self, group: Group, ended: Vec<Bytes>) -> (Arc<Entry>, Vec<u8>) {
         let mut out = Writer::default();
         group.write(&mut out);
@@ -274,7 +274,8 @@ impl Store {
                 .map_err(|error| error.to_string())?;
         }
         let mut ended = Vec::new();
-        // A stale marker would recreate a deleted series, unless an interval during the deletion has done so.
+        // Write no stale markers after a series deletion, because they would recreate the series. The exception is if a
+        // periodic write during the deletion has already recreated them.
         let written = old.as_ref().map_or(0, |old| old.written.load(SeqCst));
         let needs_markers = group.erased == before.erased || written >= group.erased.at;
         if needs_markers && group.newest().at > self.env.clock.now() - ENDED_TTL {
@@ -287,7 +288,8 @@ impl Store {
                 .flat_map(Family::series)
                 .collect();
             let left = before.families.values().chain(&gauges[0]).flat_map(Family::series);
-            // Bounds a backlog from many replacements. The node that took each has written its markers.
+            // Limit the pending stale markers after many replacements. Dropping some is safe: the node that handled
+            // each replacement has written its markers.
             let mut room = 3 * before.bytes() + group.bytes();
             for series in left
                 .chain(earlier.iter().map(|series| &**series))
@@ -319,7 +321,8 @@ impl Store {
         Ok(())
     }
 
-    /// Adopts the horizon of another member.
+    /// Raises this node's horizon to another member's. If this node last synced before it, its older groups are
+    /// discarded.
     pub(super) async fn adopt(&self, horizon: Timestamp) -> Result<(), String> {
         if horizon <= self.progress().horizon || horizon > self.env.clock.now() {
             return Ok(());

@@ -13,13 +13,13 @@ use std::{
     time::Duration,
 };
 
-/// Compare digests. The response lists ids and hashes if they differ.
+/// Request kind: compare digests. If they differ, the response lists the ids and hashes of the groups.
 const LIST: u64 = 1;
-/// Return one group, unless it has this hash.
+/// Request kind: return one group, unless it has the given hash.
 const FETCH: u64 = 2;
-/// Merge one group. The response has the id of a group that conflicts with it, if any.
+/// Request kind: merge one group. The response has the id of a group that conflicts with it, if any.
 const STORE: u64 = 3;
-/// A client's request, from a node that cannot handle it.
+/// Request kinds for a client's change or listing, forwarded by a node that cannot handle it.
 pub(super) const CHANGE: u64 = 4;
 pub(super) const DESCRIBE: u64 = 5;
 
@@ -104,7 +104,8 @@ impl Pushgateway {
             DESCRIBE => self.describe(&input.tenant()?, input.id()?, &mut out).await?,
             kind => return Err(format!("unknown Pushgateway request {kind}")),
         }
-        // The header comes from after the change: see `samples`.
+        // Build the header after handling the request, so that it has the latest claimed interval; see the `samples`
+        // module.
         Ok([self.header().0, out.0].concat().into())
     }
 
@@ -258,7 +259,7 @@ impl Pushgateway {
     /// Gives the groups of a node that is not a member to the ring, and removes them here.
     pub(super) async fn hand_over(self: &Arc<Self>, view: &View) -> Result<(), String> {
         for entry in self.store.all() {
-            // A response may show that this copy is outdated, which discards it.
+            // Sync the group first: a response may show that this copy is outdated, in which case it is discarded.
             self.read_group(view, entry.id).await?;
             if let Some(entry) = self.store.get(entry.id) {
                 self.replicate(view, &entry.group).await?;

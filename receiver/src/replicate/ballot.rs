@@ -195,8 +195,9 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
-                // Replicas reach a series limit at different moments. If they disagree while another is down, a retry would
-                // fail in the same way and hold back the sender's other series, so the refusal stands.
+                // Replicas reach a series limit at different moments. If they disagree while another is down, the
+                // sample is reported as refused: a retry would fail in the same way and hold back the sender's other
+                // series.
                 Decision::Unavailable if sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}

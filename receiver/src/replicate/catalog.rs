@@ -190,7 +190,7 @@ impl Generations {
 
 /// The series that this node has replicated recently.
 pub(crate) struct Catalog {
-    /// Each has its own lock, so that one tenant's new series do not delay another's lookups.
+    /// Each tenant has its own lock, so that one tenant's new series do not delay another's lookups.
     tenants: RwLock<HashMap<Tenant, Arc<RwLock<Generations>>>>,
     secret: Box<[u8; SECRET_BYTES]>,
     entries_max: usize,
@@ -260,9 +260,9 @@ impl Catalog {
         if claim.is_ok() && last != Timestamp::MIN {
             let mut tenants = self.tenants.write();
             let forgotten: Vec<_> = tenants.values().map(|own| self.rotate(&mut own.write())).collect();
-            // A request that holds a tenant may still add to it.
+            // Keep an empty tenant that a request still holds, because that request may add series to it.
             tenants.retain(|_, own| own.read().len() > 0 || Arc::strong_count(own) > 1);
-            // Freed outside the lock.
+            // Release the lock before freeing the old generations.
             drop(tenants);
             drop(forgotten);
         }
@@ -341,7 +341,8 @@ impl Catalog {
         references
     }
 
-    /// Ages the tenants with the most entries until an eighth of the catalog is free.
+    /// Starts new generations for the tenants with the most entries, which evicts their old ones, until an eighth of
+    /// the catalog is free.
     #[cold]
     fn make_room(&self) {
         let all: Vec<_> = self.tenants.read().values().cloned().collect();

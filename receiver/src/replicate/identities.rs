@@ -1,4 +1,4 @@
-//! How the catalog knows the series of one batch.
+//! Maps the series of one batch to their entries in the catalog.
 //!
 //! A series that comes with labels enters the catalog only once a replica accepts it, so rejected series take no room.
 
@@ -22,7 +22,7 @@ struct Labelled {
 
 pub(super) struct Identities {
     tenant: Tenant,
-    /// Our number of each series when the batch came, or [`UNREGISTERED`].
+    /// The catalog's reference for each series when the batch arrived, or [`UNREGISTERED`].
     pub(super) numbers: Vec<SeriesRef>,
     labelled: Vec<Labelled>,
 }
@@ -61,13 +61,14 @@ impl Identities {
         position.ok().map(|position| &self.labelled[position])
     }
 
-    /// What is known of a series that has no entry: its place on the ring, if it came with labels.
+    /// Returns a placeholder entry with the ring hash of a series that is not in the catalog, if the series came with
+    /// labels.
     #[cold]
     pub(super) fn unregistered(&self, index: u32) -> Option<EntryRef<'static>> {
         self.labelled(index).map(|series| EntryRef::unregistered(series.hash))
     }
 
-    /// Our numbers of the series that came with labels and are in the catalog by now.
+    /// Returns the batch positions and references of the series that came with labels and are now in the catalog.
     pub(super) fn refs(&self, catalog: &Catalog) -> Vec<(u32, SeriesRef)> {
         registered(catalog, &self.tenant, &self.labelled)
     }

@@ -1,4 +1,4 @@
-//! Which of the nodes that take series can be reached now.
+//! Reports which of the ring's storing nodes are currently reachable.
 
 use super::{Replicator, view::Replica};
 use crate::ring::Node;
@@ -13,7 +13,7 @@ pub enum Link {
     Connected,
     /// The network works, but no process runs there: the connection is refused, or the name does not exist.
     Absent,
-    /// It does not respond, or something else is in its place.
+    /// The node does not respond, or another process is at its address.
     Unreachable,
 }
 

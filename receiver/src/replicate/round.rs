@@ -277,7 +277,7 @@ impl<'a> Round<'a> {
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
-            // Counted here, because the round does not look at responses that come after its quorum.
+            // Count the result here, because the round ignores responses that arrive after its quorum.
             let metrics = &shared.metrics;
             if result.is_ok() {
                 &metrics.successes
@@ -469,7 +469,7 @@ impl<'a> Round<'a> {
         let now = self.placement.write_owners(hash, free);
         let may_take = |node: &NodeIndex| self.takes_any[*node as usize] || self.placement.owners(hash).contains(node);
         let fresh = now.iter().copied().filter(|node| free(*node) && !contacted(node));
-        // A slow node may still vote, and a zone has one vote.
+        // Do not substitute within the zone of a slow node: it may still respond, and each zone may vote only once.
         let zone = |node: NodeIndex| &self.view.placement.nodes()[node as usize].zone;
         let has_vote = |node: NodeIndex| self.usable[node as usize] && !self.lost.contains(&(node, index));
         let is_zone_taken = |node: &NodeIndex| {

@@ -6,14 +6,14 @@ use super::view::{Replica, View};
 use crate::ring::{NodeIndex, TenantPlacement};
 use model::tenant::Tenant;
 
-/// Hashes are placed until this node owns so many, which bounds the error at about 2 %.
+/// Hashes are placed until this node owns this many, which bounds the error at about 2 %.
 const HITS: u32 = 4096;
 const HASHES_MAX: u32 = 1 << 19;
 
-/// A node that owns none of so many hashes owns none at all.
+/// A node that owns none of this many hashes is assumed to own no series.
 const HASHES_WITHOUT_HIT: u32 = 1 << 13;
 
-/// The tenants whose fraction is cached.
+/// Maximum number of tenants whose fraction is cached.
 const TENANTS_MAX: usize = 20_000;
 
 pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
@@ -69,7 +69,7 @@ mod tests {
     use cluster::document::Document;
     use serde_json::json;
 
-    /// The percentages of a ring's members, which are given by weight and zone.
+    /// Returns the percentage of series that each member stores. Members are given as weight and zone.
     fn percent(members: &[(u32, &str)], copies: u32, shard_size: u32, away: &[NodeIndex]) -> Vec<f64> {
         let member = |(id, (weight, zone)): (u32, &(u32, &str))| json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "weight": weight, "zone": zone});
         let members: Vec<_> = (1..).zip(members).map(member).collect();

@@ -450,7 +450,7 @@ async fn panicking_replica_loses_only_its_own_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_node_is_hedged() {
+async fn write_to_a_hanging_node_is_sent_to_a_substitute_after_the_hedge_delay() {
     let cluster = cluster(4, 1);
     cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
     cluster.remote[0].hangs.store(true, Ordering::Relaxed);
@@ -589,7 +589,7 @@ async fn references_become_unknown_when_replication_is_toggled() {
 
 /// Readers tolerate the loss of a whole zone, so one zone's members must never form a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_zone_has_one_vote() {
+async fn write_quorum_counts_at_most_one_member_per_zone() {
     let cluster = cluster(6, 3);
     let member =
         |(id, zone)| serde_json::json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "zone": zone});
@@ -607,7 +607,7 @@ async fn a_zone_has_one_vote() {
     cluster.remote[1].panics.store(true, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
-    // A slow one is not, since both might vote.
+    // A slow member is not replaced, because both it and its substitute might then vote.
     cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
     cluster.remote[1].hangs.store(true, Ordering::Relaxed);
     let batch = new_series(40, NOW + 2);

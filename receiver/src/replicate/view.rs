@@ -119,7 +119,8 @@ pub(super) struct View {
 pub(super) struct Shares {
     /// The nodes that were unreachable when the fractions were computed.
     pub(super) away: Vec<NodeIndex>,
-    /// `None` stands for all tenants that use the whole ring.
+    /// This node's cached fraction of each tenant's series. The key `None` is shared by all tenants that use the whole
+    /// ring.
     pub(super) by_tenant: HashMap<Option<Tenant>, f64>,
 }
 
@@ -150,7 +151,8 @@ impl View {
         }
     }
 
-    /// A reachable member, if this node is not one: readers of the ring do not query a router.
+    /// Returns a reachable member to store data in this node's place, or `None` if this node is a member itself.
+    /// Queries do not read from a router.
     pub(super) fn stand_in(&self) -> Option<&Arc<dyn Peer>> {
         let mut found = None;
         for replica in &self.replicas {

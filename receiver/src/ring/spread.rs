@@ -15,7 +15,7 @@ pub(super) const ZONED_COPIES_MIN: usize = 3;
 /// Whether a substitute may share a zone with another owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Zoning {
-    /// It may, if no other zone has a usable node.
+    /// A substitute may share a zone if no other zone has a usable node.
     Prefer,
     /// It may not, which lets readers tolerate the loss of a whole zone.
     Keep,

@@ -218,8 +218,8 @@ impl Rings {
         build::build(&file::parse(text)?, algorithm, replication_factor, false)
     }
 
-    /// Builds rings of which some may lack endpoints, as when a controller lists only ready pods. Such a ring gets a
-    /// warning, and fewer owners for each series.
+    /// Builds the rings, allowing some to have too few endpoints, as when a controller lists only ready pods. Such a
+    /// ring gets a warning, and fewer owners for each series.
     pub fn allowing_short(configs: &[RingConfig], algorithm: Algorithm, copies: usize) -> Result<Self, RingsError> {
         build::build(configs, algorithm, copies, true)
     }
@@ -273,7 +273,7 @@ impl Rings {
         })
     }
 
-    /// [`Self::external_labels`] of every tenant that a ring names.
+    /// Returns the [`Self::external_labels`] of every tenant that a ring names.
     pub fn labels_by_tenant(&self) -> BTreeMap<String, BTreeMap<String, String>> {
         let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         let named = self.rings.iter().flat_map(|ring| &ring.named);

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A reservation up to this size is small.
 const SMALL_BYTES: usize = 1 << 20;
 
-/// Oversized reservations at a time: the body of one request, and what it is decoded to.
+/// Maximum number of oversized reservations at a time. Two allow for one request: its body and its decoded form.
 const OVERSIZED_MAX: usize = 2;
 
 /// Tenants are hashed to this many counters, so that the accounting needs neither a lock nor a clean-up.
@@ -43,7 +43,7 @@ pub(crate) enum Overload {
     Process(#[from] Exhausted),
 }
 
-/// What all writes in progress hold.
+/// The memory used by all writes in progress.
 #[derive(Debug)]
 pub(crate) struct Budget {
     pool: Pool,
@@ -89,8 +89,8 @@ pub(crate) struct Reservation<'a> {
     budget: &'a Budget,
     of_tenant: &'a AtomicUsize,
     bytes: usize,
-    /// Whether it is charged to the process only. On a small node, a request of the allowed size can exceed the share
-    /// of writes, and would otherwise be retried for ever.
+    /// Whether the reservation bypasses the share for writes and is charged only to the process budget. On a small
+    /// node, a request of the allowed size can exceed that share and would otherwise be retried forever.
     is_oversized: bool,
 }
 
@@ -118,7 +118,7 @@ impl Reservation<'_> {
             process.count_refusal(Demand::Write);
             return Err(overload);
         }
-        // The last of the process's memory is for tenants that hold little.
+        // When the process is nearly out of memory, admit only tenants that hold little.
         let own = self.of_tenant.load(Relaxed).saturating_add(more);
         if own > SMALL_BYTES.max(self.budget.max() / 8) && more > process.available(Demand::GrowingSeries) {
             process.count_refusal(Demand::Write);
@@ -136,7 +136,8 @@ impl Reservation<'_> {
         Ok(())
     }
 
-    /// Concurrent callers may together exceed a share by one step each. The process's budget is exact.
+    /// Checks that `more` bytes fit the shares of all writes and of this tenant. Concurrent callers may together exceed
+    /// a share by one step each; only the process budget is exact.
     fn check_share(&self, more: usize) -> Result<(), Overload> {
         let (used, max) = (self.budget.pool.used(), self.budget.max());
         let (own, wanted) = (self.of_tenant.load(Relaxed), self.bytes.saturating_add(more));
@@ -154,7 +155,8 @@ impl Reservation<'_> {
         }
     }
 
-    /// Moves a reservation that needs a large part of the pool out of it, if the process has room.
+    /// Marks a reservation as oversized, taking it out of the pool, if it needs a large part of the pool and the
+    /// process has room. Otherwise fails.
     #[cold]
     fn oversize(&mut self, more: usize, overload: Overload) -> Result<(), Overload> {
         let (budget, process) = (self.budget, self.budget.charge.budget());
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_nearly_full_serves_tenants_that_hold_little() {
+    fn nearly_full_process_refuses_large_tenants_but_admits_small_ones() {
         let budget = budget(80 * MIB, 500 * MIB);
         budget.charge.budget().record_resident(400 * MIB);
         let [noisy, quiet] = ["noisy", "quiet"].map(|id| Tenant::new(id).unwrap());

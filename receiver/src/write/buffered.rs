@@ -1,4 +1,4 @@
-//! For requests that are read as a whole before any sample is written.
+//! Support for requests that are read completely before any sample is written, such as Pushgateway pushes.
 
 use super::{
     Receiver, Stop, WriteRequest, budget::Reservation, outcome::Tally, protocol::Protocol, response::WriteResponse,

@@ -50,7 +50,7 @@ impl Receiver {
             if let Some(origin) = slice.origins.get(*series as usize)
                 && let Some((resource, is_delta)) = document.resource_of(origin.locator())
             {
-                // The totals number their series themselves.
+                // Delta totals have their own series references, so invert those to keep them distinct.
                 let series = if is_delta { !reference.0 } else { reference.0 };
                 let describe = || request.describe(origin);
                 self.resources
@@ -69,7 +69,7 @@ impl Receiver {
     }
 }
 
-/// Names the cause if a remote write request failed because `body` is OTLP.
+/// Replaces the error of a failed remote write request with a clear message if `body` is actually OTLP.
 #[cold]
 pub(super) fn explain_misdirected(stop: Stop, body: &[u8]) -> Stop {
     match stop {

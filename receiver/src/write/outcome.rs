@@ -31,7 +31,7 @@ pub(crate) struct Tally {
     pub(crate) received: Timestamp,
     /// Number of OTLP data points in the request.
     pub(crate) points: u64,
-    /// What the sender should know although its samples are stored.
+    /// A warning for the sender about a request whose samples were stored.
     pub(crate) warning: Option<String>,
 }
 

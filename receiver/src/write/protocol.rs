@@ -59,7 +59,8 @@ impl Protocol<'_> {
         }
     }
 
-    /// Without a header, remote write is snappy. The others are plain, or gzip if they begin like it.
+    /// Returns the body's compression. Without a header, remote write is snappy; other protocols are uncompressed, or
+    /// gzip if the body starts with its magic bytes.
     #[inline]
     pub(super) fn encoding(self, headers: &HeaderMap, body: &[u8]) -> Result<Encoding, Refusal> {
         Ok(match headers::encoding(headers)? {
@@ -77,7 +78,8 @@ impl Protocol<'_> {
         }
     }
 
-    /// The decoder of a decompressed body, none for remote write, and the memory that it holds.
+    /// Creates the decoder for a decompressed body (`None` for remote write), and returns it with the memory that it
+    /// uses.
     pub(super) fn open<'a>(
         self,
         body: &'a [u8],

@@ -12,7 +12,7 @@ const POOLED_BYTES_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct Scratch {
     pub(super) decompressor: Decompressor,
-    /// OTLP/JSON as protobuf.
+    /// An OTLP/JSON body converted to protobuf.
     pub(super) transcoded: Vec<u8>,
     pub(super) symbols: SymbolTable,
     pub(super) slice: Slice,
@@ -56,7 +56,7 @@ pub(super) struct Pooled<'a> {
 
 impl Drop for Pooled<'_> {
     fn drop(&mut self) {
-        // The labels and histograms of the last slice are not part of the retained bytes.
+        // Clear the slice first, because its labels and histograms are not counted in the retained bytes.
         self.inner.slice.clear();
         let size = self.inner.retained_bytes();
         let (idle, bytes) = &mut *self.pool.idle.lock();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 /// How long a refusal counts.
 const THROTTLED_MS: u64 = 30_000;
 
-/// The time of the last refusal, for each slot of tenants.
+/// The time of the last refusal per tenant slot. Tenants are hashed to slots.
 pub(super) struct Throttle(Box<[AtomicI64]>);
 
 impl Default for Throttle {

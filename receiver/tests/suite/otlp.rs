@@ -142,7 +142,7 @@ fn post_json(fixture: &Fixture, body: String) -> (u16, String) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(57), ..ProptestConfig::default() })]
 
-    /// Each step is an interval, a node, and an event before it.
+    /// Each step sends the delta of one interval to one node, optionally after a restart or a failed write.
     #[test]
     fn each_delta_counts_once_in_any_order_on_any_node(
         values in prop::collection::vec(0..4u32, 12),
@@ -189,7 +189,7 @@ fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
 }
 
 #[test]
-fn sources_are_told_apart_after_others_have_added() {
+fn retries_are_told_from_other_sources_after_several_sources_have_added() {
     let fixture = fixture();
     let node = member(&fixture);
     let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
@@ -213,7 +213,7 @@ fn a_delta_at_the_zero_before_a_total_counts_once() {
 }
 
 #[test]
-fn a_cached_total_ends_after_an_hour_and_is_handed_over_once() {
+fn cached_total_expires_after_an_hour_and_can_be_handed_over_only_once() {
     let fixture = fixture();
     let node = member(&fixture);
     for (interval, value) in [(-400, 10), (0, 3)] {
@@ -262,7 +262,7 @@ fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
 }
 
 #[test]
-fn resources_that_share_a_series_get_a_warning_or_an_instance() {
+fn resources_sharing_a_series_cause_a_warning_unless_the_host_becomes_the_instance() {
     let fixture = fixture();
     let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&fixture, delta(host, at, 1)));
     assert_eq!(responses[1], (200, "{}".to_owned()));

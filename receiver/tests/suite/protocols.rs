@@ -85,7 +85,7 @@ fn a_body_of_several_slices_is_stored_whole() {
 }
 
 #[test]
-fn a_failed_push_is_retried_by_the_sender() {
+fn failed_push_returns_503_and_the_retry_is_stored() {
     for protocol in ALL {
         let fixture = Fixture::default();
         fixture.sink.fail(Some(PushError::Unavailable {
@@ -107,7 +107,7 @@ fn a_failed_push_is_retried_by_the_sender() {
 }
 
 #[test]
-fn relabelling_and_the_tenant_label_apply() {
+fn relabelling_and_the_tenant_label_apply_to_otlp_and_text_formats() {
     for protocol in ALL {
         let fixture = Fixture::default();
         let rules = serde_json::from_str(r#"[{"source_labels":["team"],"regex":"gone","action":"drop"}]"#).unwrap();
@@ -148,7 +148,7 @@ impl LimitSource for OneSample {
 }
 
 #[test]
-fn tenant_limits_apply() {
+fn tenant_sample_limit_applies_to_otlp_and_text_formats() {
     for protocol in ALL {
         let fixture = Fixture::default();
         fixture.receiver.set_limit_source(Arc::new(OneSample));

@@ -254,7 +254,7 @@ fn missing_metric_name_and_duplicate_or_empty_labels_are_rejected() {
 }
 
 #[test]
-fn references_to_zero_are_the_empty_string() {
+fn symbol_reference_zero_resolves_to_the_empty_string() {
     let fixture = Fixture::default();
     check(
         &fixture.v2(&raw(&SYMBOLS, &[raw_series(&[1, 2, 3, 0])])),

@@ -40,7 +40,7 @@ impl NewSeries {
         self.slots.len()
     }
 
-    /// How many labels they have together.
+    /// Returns the total number of labels of the added series.
     pub(crate) fn label_count(&self) -> usize {
         self.pairs.len()
     }

@@ -159,8 +159,8 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn earlier_scans_change_no_digest() {
-        // One shard is scanned at every sample, one at times, and each of the others once, over several chunks.
+    fn digest_does_not_depend_on_earlier_scans() {
+        // Compares shards scanned after every sample, after every 37th, and only at the end, over several chunks.
         let filled = |count: i64, scan_every: i64| {
             let mut shard = Shard::counting(Arc::default());
             shard.insert(0, Hot::new(1, 0));

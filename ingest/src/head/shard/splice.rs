@@ -68,11 +68,12 @@ impl Shard {
         self.encode_again(row, first, &samples, header);
     }
 
-    /// Replaces the chunks from `first` on. `header` is the [`RESET_HEADER`] to keep if a histogram comes first.
+    /// Replaces the series' chunks from index `first` on with chunks encoded from `samples`. If the first sample is a
+    /// histogram, its chunk keeps `header` as its [`RESET_HEADER`].
     fn encode_again(&mut self, row: usize, first: usize, samples: &[Sample], mut header: Option<u8>) {
         self.take_starts(row);
         let (hot, cold) = (&mut self.hot[row], &mut self.cold[row]);
-        // The WAL encodes the next float against this one.
+        // Preserve `last_bits`: the WAL encodes the series' next float relative to it.
         let last_bits = hot.last_bits;
         hot.close(&mut self.blocks, cold.first_block);
         hot.flags &= !(FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS);
@@ -93,7 +94,8 @@ impl Shard {
     }
 }
 
-/// A chunk that begins with a known [`RESET_HEADER`], which came from a previous chunk that may have left the head.
+/// Starts a histogram chunk with the given [`RESET_HEADER`]. The header cannot be recomputed, because it depends on the
+/// previous chunk, which may have left the head.
 fn begin_with_header(at: Timestamp, histogram: &Histogram, header: u8) -> Option<HistogramChunk> {
     let reset = Histogram {
         reset_hint: ResetHint::Reset,
@@ -159,7 +161,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
         #[test]
-        fn filled_chunks_equal_those_without_a_hole(
+        fn splicing_missed_samples_gives_the_same_chunks_as_appending_in_order(
             runs in proptest::collection::vec((any::<bool>(), 4usize..400), 1..4),
             holes in proptest::collection::vec((0usize..1200, 1usize..40), 1..4),
             (jitter, later) in (0i64..3, 0usize..100),
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn known_cut_and_newer_timestamps_are_left_out() {
+    fn splice_skips_samples_that_are_present_already_cut_or_newer_than_the_series() {
         let float = |at: Timestamp, bits| (at, OooValue::Float(bits));
         let mut shard = shard_of(&[float(10, 1), float(30, 1)]);
         shard.mark_window(0, &[0], (0, 100), 7);

@@ -22,7 +22,7 @@ impl Shard {
         }
     }
 
-    /// [`Self::append_float`] with a start, 0 for none.
+    /// Like [`Self::append_float`], with a start timestamp (0 for none).
     pub(crate) fn append_started_float(&mut self, row: usize, at: Timestamp, bits: u64, start: Timestamp) -> bool {
         let hot = &mut self.hot[row];
         let previous = hot.last_at;
@@ -36,7 +36,7 @@ impl Shard {
         begins
     }
 
-    /// Records the start of the sample that was just appended to the open chunk, at `index`.
+    /// Records the start timestamp of the sample that was just appended to the open chunk at `index`.
     #[inline]
     pub(super) fn note_start(&mut self, row: usize, index: u16, times: (Timestamp, Timestamp), start: Timestamp) {
         let hot = &mut self.hot[row];
@@ -67,7 +67,7 @@ impl Shard {
         }
     }
 
-    /// [`Self::append_started_histogram`] without a start.
+    /// Like [`Self::append_started_histogram`], without a start timestamp.
     pub(crate) fn append_histogram(&mut self, row: usize, at: Timestamp, histogram: &Histogram) -> bool {
         self.append_started_histogram(row, at, histogram, 0)
     }

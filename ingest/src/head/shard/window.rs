@@ -89,7 +89,7 @@ impl Shard {
         out.len() > in_order
     }
 
-    /// Moves the chunks of a series from one block to another, or to none with 0.
+    /// Reassigns the series' chunks from the block mark `block` to `to`. Mark 0 means that a chunk is in no block.
     pub(crate) fn remark_series(&mut self, row: usize, block: u32, to: u32) {
         let sealed = self.cold.get_mut(row).map(|cold| &mut cold.sealed);
         sealed

@@ -13,15 +13,16 @@ const SERIES_BYTES: usize = 40;
 const LABEL_BYTES: usize = 8;
 const SYMBOL_BYTES: usize = 64;
 
-/// A text is in the ranks, in the index writer, and in its offset table, which grows by doubling.
+/// Number of copies of each label text during a cut: in the symbol ranks, in the index writer, and in its offset table,
+/// which grows by doubling.
 const TEXT_COPIES: usize = 4;
 
 /// Series or symbols that are read under one lock.
 const STEP: usize = 256;
 
-/// The memory of one round of cuts.
+/// The working memory reserved for one round of cuts.
 pub(crate) struct Workspace {
-    /// The ranks of all symbols, if a block of the whole head would fit.
+    /// The sort order of all symbols. `None` if writing the whole head as one block would exceed the budget.
     ranks: Option<Ranks>,
     /// The memory that one block may use.
     charge: Charge,
@@ -29,7 +30,7 @@ pub(crate) struct Workspace {
 
 impl Workspace {
     pub(crate) fn new(head: &Head, budget: &Arc<Budget>) -> Self {
-        // The thresholds of the budget leave a tenth for this.
+        // A tenth of the budget is always available for cuts, because the budget's thresholds leave it free.
         let room = budget.available(Demand::LargeRead).max(budget.limit() / 10);
         let needed = match budget.limit() {
             usize::MAX => 0,

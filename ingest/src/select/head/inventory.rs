@@ -14,7 +14,7 @@ use std::{collections::VecDeque, convert::Infallible, mem::take, sync::Arc};
 use storage::{chunk::digest, index::Describer};
 
 pub(in crate::select) struct HeadInventory {
-    /// Finds the series without their labels while they are listed.
+    /// The source of the series. While listing, it does not build their labels.
     series: HeadSeries,
     /// Moved into `series` at the first load.
     projection: Option<Projection>,
@@ -124,7 +124,7 @@ impl Inventory for HeadInventory {
         if let Some(projection) = self.projection.take() {
             scan.projection = projection;
         }
-        // The selection skips a later series in the same slot.
+        // If a slot was reused by a newer series, the selection skips it and the count below falls short.
         scan.candidates = Vec::from_iter(numbers.iter().map(|number| self.slots[*number as usize])).into_iter();
         while self.series.series_max() > 0 {
             out.extend(self.series.take());

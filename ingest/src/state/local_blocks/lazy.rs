@@ -34,14 +34,15 @@ const OPEN_BYTES: usize = 24 << 10;
 /// The compaction hint of a block that was made from an undo copy.
 pub(crate) const RESTORED_HINT: &str = "narthex-restored";
 
-/// Starts the compaction hint of a block that a purge has rewritten after its upload. The uploaded ULID follows.
+/// Prefix of the compaction hint on a block that a purge rewrote after its upload. It is followed by the ULID of the
+/// uploaded block.
 pub(crate) const UPLOADED_AS_HINT: &str = "narthex-uploaded-as:";
 
 /// The part of a block's `meta.json` that stays in memory.
 pub(crate) struct Summary {
     pub(crate) ulid: Ulid,
     pub(crate) min_time: Timestamp,
-    /// Exclusive.
+    /// The exclusive end of the block's time range.
     pub(crate) max_time: Timestamp,
     pub(crate) samples: u64,
     pub(crate) series: u64,
@@ -112,7 +113,7 @@ impl OpenBlocks {
         self.queue.lock().len() >= self.capacity()
     }
 
-    /// Tries to close up to `attempts` of the blocks beyond the capacity.
+    /// Closes unused blocks while more than the capacity are open, examining at most `attempts` blocks.
     pub(super) fn trim(&self, attempts: usize) {
         let excess = self.queue.lock().len().saturating_sub(self.capacity());
         for _ in 0..attempts.min(excess) {
@@ -191,7 +192,7 @@ impl LazyBlock {
         Ok(block)
     }
 
-    /// Like [`Self::open`], within the limits that queries have together.
+    /// Like [`Self::open`], but fails if queries already have too many blocks open or memory is short.
     pub(crate) fn open_for_query(&self) -> Result<Block, SelectError> {
         let blocks = &self.shared.blocks;
         let is_closed = self.shared.open.lock().is_none();
@@ -231,7 +232,7 @@ impl LazyBlock {
         open.as_ref().is_some_and(Block::is_damaged) || self.shared.damaged.load(Relaxed)
     }
 
-    /// Records damage.
+    /// Marks the block as damaged.
     pub(super) fn suspect(&self, reason: &str) {
         self.shared
             .open

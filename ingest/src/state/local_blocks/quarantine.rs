@@ -29,13 +29,13 @@ type Span = (Timestamp, Timestamp);
 
 /// The samples that reads lack because of one block.
 struct Loss {
-    /// `None` if it is unknown.
+    /// The block's tenant, or `None` if it is unknown.
     tenant: Option<Tenant>,
     ranges: Vec<TimeRange>,
 }
 
 impl Loss {
-    /// Without `spans`, any sample of the block may be lost.
+    /// Describes the loss of `spans` of a block. If `spans` is empty, the whole block counts as lost.
     fn new(ulid: Ulid, meta: Option<&BlockMeta>, spans: &[Span]) -> Self {
         let written = Timestamp::try_from(ulid.timestamp_ms()).unwrap_or(Timestamp::MAX);
         let range = meta.map(|meta| TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1)));
@@ -114,7 +114,7 @@ impl Quarantine {
         }
     }
 
-    /// [`Self::mark_lost`] for parts of a block's time range.
+    /// Like [`Self::mark_lost`], but only for the given parts of the block's time range.
     pub(crate) fn mark_spans_lost(&self, ulid: Ulid, spans: &[Span]) -> io::Result<()> {
         let loss = Loss::new(ulid, self.meta(ulid).as_ref(), spans);
         self.lost.write().insert(ulid, loss);

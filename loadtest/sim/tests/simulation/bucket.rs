@@ -16,7 +16,7 @@ use std::{
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {
-    /// Half of the failed requests take effect.
+    /// Percentage of requests that fail. Half of the failed requests still take effect.
     pub(crate) error_percent: u64,
     pub(crate) extra_delay_ms: u64,
     /// Requests wait until the fault is over.
@@ -26,13 +26,13 @@ pub(crate) struct Faults {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Bucket {
     objects: Arc<InMemory>,
-    /// In simulated wall time; [`InMemory`] uses the real one.
+    /// Modification time of each object in simulated wall time. [`InMemory`] would report the real time.
     modified: Arc<Mutex<BTreeMap<Path, i64>>>,
     pub(crate) faults: Arc<Mutex<Faults>>,
 }
 
 impl Bucket {
-    /// A connection with faults of its own.
+    /// Returns another connection to the same objects, with its own faults.
     pub(crate) fn connect(&self) -> Self {
         Self {
             faults: Arc::default(),
@@ -45,7 +45,7 @@ impl Bucket {
         FaultyBucket::new(&self.objects, self.clone())
     }
 
-    /// Every `meta.json`.
+    /// Returns the parsed `meta.json` of every block, by path.
     pub(crate) async fn blocks(&self) -> BTreeMap<Path, Value> {
         let listed: Vec<_> = self.objects.list(None).try_collect().await.unwrap();
         let mut blocks = BTreeMap::new();
@@ -57,7 +57,8 @@ impl Bucket {
         blocks
     }
 
-    /// No run has a retention, so other blocks must contain the sources of this one, unless all its samples were deleted.
+    /// Asserts that deleting this block loses no data. Runs have no retention, so other blocks must contain its
+    /// sources, unless all its samples were deleted.
     async fn check_block_deletion(&self, meta: &Path) {
         let mut blocks = self.blocks().await;
         let Some(deleted) = blocks.remove(meta) else { return };

@@ -23,18 +23,18 @@ const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: record
 const ALERTS: &str =
     "groups: [{name: hot, interval: 4s, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
 
-/// Delays in wall time are [`world::WALL_SPEED`] times shorter on the timers' scale.
+/// Flags of all processes. Wall-time delays pass [`world::WALL_SPEED`] times faster than timer intervals.
 const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
     --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
 
 const RECEIVER_FLAGS: &str =
     "--cluster.replication-factor=3 --web.enable-admin-api --rule.tenant-dir=/etc/rules --rule.catch-up=0s";
 
-/// Only the loop that steps the simulation can do these.
+/// A change to a machine, queued because only the loop that steps the simulation can apply it.
 enum Switch {
     Off(Crash),
     On,
-    /// Replaces the guest of a machine that is off.
+    /// Sets or removes the guest: another process that runs at the machine's address while the machine is off.
     Guest(Option<Rc<Machine>>),
 }
 
@@ -43,7 +43,7 @@ enum Switch {
 pub(crate) struct Layout {
     pub(crate) has_ring_file: bool,
     pub(crate) has_zones: bool,
-    /// Six members for [drills](crate::drill), instead of three and a spare receiver.
+    /// Whether the run performs [drills](crate::drill). It then has six members instead of three and a spare receiver.
     pub(crate) is_drilled: bool,
 }
 
@@ -55,9 +55,9 @@ pub(crate) struct Cluster {
     pub(crate) members: RefCell<Vec<Rc<Machine>>>,
     pub(crate) has_ring_file: bool,
     pub(crate) is_drilled: bool,
-    /// A machine that never runs, so that a guest can have a new address.
+    /// A machine that never runs. It provides an unused address for a guest process.
     pub(crate) vacant: Rc<Machine>,
-    /// When a guest last had a receiver's address.
+    /// The last time at which a guest process was running at a receiver's address.
     pub(crate) last_intrusion: Cell<Option<Duration>>,
     pub(crate) bucket: Bucket,
     switches: RefCell<Vec<(Rc<Machine>, Switch)>>,

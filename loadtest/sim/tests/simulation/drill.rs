@@ -1,4 +1,5 @@
-//! Outages that the ring must ride out, one at a time. In each, writes, strict queries and alerts must keep working.
+//! Drills: outages that the ring must tolerate, run one at a time. During each, writes, queries without partial
+//! responses and alerts must keep working.
 
 use crate::{
     bucket::Faults,
@@ -15,14 +16,15 @@ use axum::http::StatusCode;
 use config::Role;
 use std::{rc::Rc, time::Duration};
 
-/// Within this time the ring has noticed an outage. A bucket that hangs takes three sync periods and 5 s.
+/// Time allowed for the ring to notice an outage. Noticing a hanging bucket takes three sync periods plus 5 s.
 const NOTICE: Duration = Duration::from_secs(6);
 const NOTICE_OF_HANG: Duration = Duration::from_secs(15);
 
-/// After this time, a recent query reads no sample that was written while the ring was getting its zones.
+/// Time to wait after startup, so that queries of recent data read no samples from before all zones had joined the
+/// ring.
 const FORMATION: Duration = Duration::from_secs(14);
 
-/// Within this time another member has taken over a rule group, and evaluated it.
+/// Time allowed for another member to take over a rule group and evaluate it.
 const ALERT_DELAY: Duration = Duration::from_secs(30);
 
 /// The fault injected into all members of one zone.
@@ -32,16 +34,16 @@ enum ZoneFault {
     Killed,
     Partitioned,
     Frozen,
-    /// Other rings have their addresses.
+    /// The zone's members are killed, and nodes of other rings take their addresses.
     Replaced,
-    /// They start again while the bucket's fault lasts, and another zone is killed.
+    /// The zone's members restart while the bucket is still faulty, and then another zone is killed.
     Restarted,
 }
 
 /// Runs drills until `end`.
 pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Duration) -> Result<()> {
     let cluster = operator.cluster;
-    // The ring is whole as soon as it has three members.
+    // Wait for all receivers, because the ring already reports full redundancy with three members.
     while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
         operator.wait_for_redundancy().await;
     }
@@ -73,7 +75,7 @@ fn links(cluster: &Cluster, zone: &str, change: impl Fn(&Machine, &Machine)) {
     }
 }
 
-/// Leaves `zone` alone for a while. What it acknowledges meanwhile would be missing once it fails.
+/// Kills all other zones for a while. Any write that `zone` acknowledged alone would be missing when it fails later.
 async fn isolate(cluster: &Cluster, zone: &str) {
     world::trace("zone_alone", zone);
     let others = Vec::from_iter(cluster.receivers.iter().filter(|machine| machine.zone != zone));

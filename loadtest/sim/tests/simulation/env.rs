@@ -16,7 +16,7 @@ use std::{
 use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
-/// `skew` is how far the wall clock is ahead, in milliseconds.
+/// Returns the environment of a simulated process. `skew` is how far its wall clock is ahead, in milliseconds.
 pub(crate) fn env(fs: MemoryFs, skew: Arc<AtomicI64>) -> Env {
     let started = Instant::now();
     let process = Arc::new(Process { started, skew });

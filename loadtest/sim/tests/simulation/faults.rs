@@ -10,7 +10,7 @@ use crate::{
 use config::Role;
 use std::{rc::Rc, sync::atomic::Ordering};
 
-/// Below `--write.future-max` and the delays of the compactor.
+/// Maximum clock skew. It is less than `--write.future-max` and the compactor's delays.
 const SKEW_MAX: i64 = 4 * MINUTE;
 
 async fn last() {
@@ -57,11 +57,12 @@ async fn reuse_address(cluster: &Cluster, machine: &Rc<Machine>) {
     }
 }
 
-/// Kills a member, and starts a node of another ring at its address. That node is empty or has foreign samples.
+/// Kills a member, and starts a node of another ring at its address. That node is empty or has unrelated samples.
 pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     cluster.crash(machine, Crash::Kill);
     let role = world::pick(&[Role::Receive, Role::All, Role::All]);
-    // A node with an empty disk cannot tell its ring from another, and only drills have no such nodes.
+    // A receiver with an empty disk cannot tell its own ring from another. Only drills have no empty receivers, so
+    // other runs use a standalone node.
     let role = if cluster.is_drilled { role } else { Role::All };
     world::trace("address_reused", format_args!("{} {role:?}", machine.ip));
     let flags = vec!["--objstore.config=other".to_owned()];
@@ -74,7 +75,8 @@ pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     }
 }
 
-/// Blocking work runs in one piece, so only the disk can interrupt it.
+/// Cuts the power in the middle of a disk write. The disk itself must stop, because simulated blocking work cannot be
+/// interrupted otherwise.
 async fn lose_power_in_a_write(cluster: &Cluster, machine: &Rc<Machine>) {
     if !machine.is_on.get() {
         return;

@@ -32,7 +32,8 @@ impl History {
         }
     }
 
-    /// Each has a bit of its own, so that their sum shows one that is missing or counted twice.
+    /// Returns the samples. Each value is a different power of two times a tenant's factor, so the sum reveals a
+    /// missing or duplicated sample.
     fn samples(&self) -> impl Iterator<Item = (i64, f64)> {
         let scale = f64::from(1 + 2 * self.tenant as u32);
         (0..SAMPLES).map(move |number| {
@@ -43,7 +44,8 @@ impl History {
         })
     }
 
-    /// Repeats one request until it is acknowledged, so every copy is whole.
+    /// Sends all samples in one request, repeated until it is acknowledged, so that every replica has all of them or
+    /// none.
     pub(crate) async fn write(&self, cluster: &Cluster) -> Result<()> {
         let series = [Series::float(
             "old",

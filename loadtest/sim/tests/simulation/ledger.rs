@@ -44,7 +44,7 @@ impl Ledger {
         }
     }
 
-    /// Identifies the tenant, the series and the timestamp.
+    /// Returns the value to write for a sample. It encodes the tenant, the series and the timestamp.
     pub(crate) fn value(&self, (series, at): Sample) -> f64 {
         ((self.tenant + 1) * 1_000_000_000_000 + series * 1_000_000_000 + (at - EPOCH) as u64) as f64
     }
@@ -57,7 +57,7 @@ impl Ledger {
         self.sent.entry(sample).or_default().get_or_insert(now);
     }
 
-    /// Returns the number by which the deletion is confirmed.
+    /// Records a deletion request, and returns the number to pass to `confirm_deletion`.
     pub(crate) fn request_deletion(&mut self, series: u64, until: i64) -> usize {
         self.deletions.push(Deletion {
             series,
@@ -71,7 +71,8 @@ impl Ledger {
         self.deletions[number].confirmed = Some(now);
     }
 
-    /// Each sent sample, and the duty of a query that began at `started` and has just ended.
+    /// Returns each sent sample with whether a query must include it, must omit it or may do either. The query began at
+    /// `started` and has just ended.
     fn duties(&self, started: Duration) -> impl Iterator<Item = (Sample, Duty)> {
         self.sent.iter().map(move |(&(series, at), acknowledged)| {
             let deletions = || self.deletions.iter().filter(|d| d.series == series && at <= d.until);

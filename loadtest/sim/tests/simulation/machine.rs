@@ -1,4 +1,4 @@
-//! A simulated machine: its disk, its clock and the real assembly that runs on it.
+//! A simulated machine: its disk, its clock and the real server code that runs on it.
 
 use crate::{bucket::Bucket, env, world};
 use anyhow::Context as _;
@@ -41,19 +41,20 @@ pub(crate) enum Crash {
 
 pub(crate) struct Machine {
     pub(crate) ip: IpAddr,
-    /// `None` for the compactor.
+    /// The role of the process; `None` for the compactor.
     pub(crate) role: Option<Role>,
-    /// Empty in a ring without zones.
+    /// The machine's zone; empty in a ring without zones.
     pub(crate) zone: &'static str,
     flags: Vec<String>,
-    /// Also a real directory below the working directory, because sled bypasses the simulated disk.
+    /// The data directory. It also exists on the real disk, below the working directory, because sled bypasses the
+    /// simulated one.
     data_dir: RefCell<PathBuf>,
     /// Another process that has this address while the machine is off.
     pub(crate) guest: RefCell<Option<Rc<Machine>>>,
     pub(crate) fs: RefCell<MemoryFs>,
     pub(crate) skew: Arc<AtomicI64>,
     pub(crate) bucket: Bucket,
-    /// Whether it is meant to be on.
+    /// Whether the machine should be running.
     pub(crate) is_on: Cell<bool>,
     pub(crate) has_exited: Cell<bool>,
     /// Whether the operator has taken it out of service, so that no fault restarts it.
@@ -101,7 +102,7 @@ impl Machine {
         self.data_dir.swap(&other.data_dir);
     }
 
-    /// A machine at `ip` with the flags of this one, which is off, and a copy of its data directory.
+    /// Creates a machine at `ip` with this machine's flags and a copy of its data directory. This machine must be off.
     pub(crate) fn clone_to(&self, ip: IpAddr) -> std::io::Result<Self> {
         let clone = Self::new(ip, self.role, self.flags.clone(), self.bucket.connect());
         let (from, to) = (self.data_dir(), clone.data_dir());
@@ -127,7 +128,7 @@ impl Machine {
         fs.tamper(path, |bytes| *bytes = text.into()).unwrap();
     }
 
-    /// `stop` drops the process. Nothing that it writes while being dropped reaches the disk.
+    /// Crashes the machine. `stop` must drop the process; nothing that it writes while being dropped reaches the disk.
     pub(crate) fn crash(&self, crash: Crash, stop: impl FnOnce()) -> std::io::Result<()> {
         self.calls.take();
         self.has_exited.set(false);
@@ -142,7 +143,7 @@ impl Machine {
         }
         stop();
         if ring.exists() {
-            // Copies are also free of the lock of a database that was leaked.
+            // Replace the files with copies, which also gets rid of the file lock of a leaked database.
             std::fs::remove_dir_all(&ring)?;
         }
         for (path, bytes) in files {
@@ -151,7 +152,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Runs the process until it crashes, unless it cannot start.
+    /// Runs the machine's process, or its guest, until the simulation crashes the host. A failure to start is recorded
+    /// in `has_exited`.
     pub(crate) async fn run(&self) {
         let guest = self.guest.borrow().clone();
         if let Some(guest) = guest {
@@ -203,7 +205,7 @@ impl Machine {
         self.call(Request::get(path).body(Body::empty()).unwrap()).await
     }
 
-    /// `None` if the process is down, crashes meanwhile or does not respond in time.
+    /// Sends an HTTP request to the process. Returns `None` if it is down, crashes or does not respond in time.
     pub(crate) async fn call(&self, request: Request) -> Option<Response> {
         let (client, response) = oneshot::channel();
         self.calls.borrow().as_ref()?.send((request, client)).ok()?;

@@ -38,7 +38,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Begins the line in which a run reports its digest and its counters.
 const REPORT: &str = "report:";
 
-/// `NARTHEX_SEEDS` is a count or `FROM..TO`.
+/// Returns the seeds to run, from `NARTHEX_SEEDS`, which is a count or `FROM..TO`.
 fn seeds() -> Range<u64> {
     let text = std::env::var("NARTHEX_SEEDS").unwrap_or_else(|_| "4".to_owned());
     let (from, to) = text.split_once("..").unwrap_or(("0", &text));
@@ -46,7 +46,7 @@ fn seeds() -> Range<u64> {
     number(from)..number(to)
 }
 
-/// The report of a seed, or why it failed.
+/// Runs a seed in a child process. Returns its report, or the reason why it failed.
 fn run_in_child(seed: u64) -> Result<String, String> {
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "one_seed", "--ignored", "--nocapture"])
@@ -96,7 +96,7 @@ fn seeds_pass() {
 }
 
 #[test]
-fn a_seed_replays_its_run() {
+fn the_same_seed_gives_the_same_report_twice() {
     let seed = seeds().end;
     assert_eq!(run_in_child(seed).unwrap(), run_in_child(seed).unwrap());
 }
@@ -109,7 +109,7 @@ fn one_seed() {
     let directory = tempfile::tempdir().unwrap();
     std::env::set_current_dir(directory.path()).unwrap();
     scenario::set_up_process().unwrap();
-    // A new thread takes new hash keys, whatever the set-up has done.
+    // Run on a new thread, so that its hash keys do not depend on what the set-up did.
     let thread = std::thread::Builder::new().stack_size(64 << 20);
     let outcome = thread.spawn(move || scenario::run(seed)).unwrap().join().unwrap();
     drop(directory);

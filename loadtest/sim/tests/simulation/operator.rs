@@ -11,14 +11,14 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 
 pub(crate) struct Operator<'a> {
     pub(crate) cluster: &'a Cluster,
-    /// Replaces a second disk without waiting for the repair of the first, which may lose samples.
+    /// Whether to replace a second disk without waiting for the repair of the first, which may lose samples.
     pub(crate) is_reckless: bool,
     /// The last response, to show what a stuck run was waiting for.
     pub(crate) last_response: RefCell<String>,
 }
 
 impl Operator<'_> {
-    /// Begins changes until `end`, and finishes the last one.
+    /// Makes random ring changes, one after another. None is started after `end`.
     pub(crate) async fn run(&self, end: Duration) {
         self.wait_for_redundancy().await;
         loop {
@@ -69,7 +69,7 @@ impl Operator<'_> {
     /// The equivalent of `narthex tools ring wait`.
     pub(crate) async fn wait_for_redundancy(&self) {
         let is_whole = |ring: &Value| {
-            // The warning about a loss is one of the reasons, and stays.
+            // After a data loss, its warning stays in the list of reasons permanently.
             let lasting = usize::from(self.is_reckless && ring["incomplete"] == true);
             ring["under_replicated"].as_array().unwrap().len() <= lasting
         };
@@ -77,7 +77,8 @@ impl Operator<'_> {
         world::trace("redundancy_whole", "");
     }
 
-    /// Losing a majority of the voters would need `narthex tools ring recover`.
+    /// Waits until the ring has three active voters. Losing a majority of them would require `narthex tools ring
+    /// recover`.
     async fn wait_for_voters(&self) {
         let has_three = |ring: &Value| {
             let members = ring["members"].as_array().into_iter().flatten();
@@ -95,7 +96,7 @@ impl Operator<'_> {
         member.call(request.unwrap()).await;
     }
 
-    /// Each machine gets the new file at another time.
+    /// Writes the current ring file to each receiver at a different time, and waits until they have read it.
     async fn distribute_ring_file(&self) {
         for machine in &self.cluster.receivers {
             world::sleep_ms(0..2000).await;
@@ -141,7 +142,8 @@ impl Operator<'_> {
     async fn take_out(&self, member: &Machine, change: &str, force: bool) {
         let body = json!({"member": grpc_address(member.ip), "force": force});
         let is_gone = |ring: &Value| !is_listed(ring, member, &["JOINING", "ACTIVE", "LEAVING"]);
-        // A member that lags may not know the member yet, so a change must be agreed on first.
+        // A lagging node may not know the member yet and report it as gone. Committing a no-op change first rules that
+        // out.
         let barrier = json!({"replication_factor": 3});
         self.until("replication-factor", barrier.clone(), |_| true).await;
         tokio::select! {

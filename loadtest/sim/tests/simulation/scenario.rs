@@ -30,7 +30,7 @@ const DEADLINE: Duration = Duration::from_secs(400);
 const CACHE_HITS: &str = "narthex_frontend_cache_hits_total ";
 const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total ";
 
-/// Returns the report of a run that kept all guarantees.
+/// Runs the simulation with one seed. Returns its report, or the guarantee that was violated.
 pub(crate) fn run(seed: u64) -> Result<String> {
     world::seed(seed);
     system::isolate(!seed);
@@ -100,7 +100,7 @@ pub(crate) fn set_up_process() -> Result<()> {
     Ok(proto::grpc::network::install(env::dial)?)
 }
 
-/// Acts as the service manager until the [`DEADLINE`].
+/// Restarts processes that have exited, like a service manager, until the [`DEADLINE`].
 async fn restart_exited(cluster: &Cluster) {
     while world::elapsed() < DEADLINE {
         world::sleep_ms(1000..1001).await;
@@ -146,7 +146,7 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
             world::trace("holes_filled", machine.ip);
         }
     }
-    // A run that has not come this far would prove little.
+    // Wait for compaction and downsampling, without which the run would test little.
     operator
         .last_response
         .replace("waiting for compaction and downsampling".to_owned());

@@ -14,7 +14,8 @@ pub(crate) fn isolate(seed: u64) {
     RANDOM.set(Some(seed));
 }
 
-/// Seeds hash maps, `select!` and Raft's election timers.
+/// Replaces `getrandom` with a seeded generator, which makes hash maps, `select!` and Raft's election timers
+/// deterministic.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: u32) -> isize {
     let Some(state) = RANDOM.get().map(Cell::new) else {
@@ -29,7 +30,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: u32) -> isize
     len as isize
 }
 
-/// HTTP/2 expires reset streams by this clock.
+/// Replaces `clock_gettime` with simulated time, because HTTP/2 uses it to expire reset streams.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> i32 {
     if RANDOM.get().is_none() {

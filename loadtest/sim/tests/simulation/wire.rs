@@ -30,7 +30,7 @@ impl Series {
     }
 }
 
-/// The observations of the histogram with this sum, which are all in one bucket.
+/// Returns the observation count of the test histogram with this sum. All observations are in one bucket.
 pub(crate) fn histogram_count(sum: f64) -> u64 {
     1 + sum as u64 / 1200 % 7
 }

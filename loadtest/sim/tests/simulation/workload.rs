@@ -22,10 +22,10 @@ const CHURN: i64 = 15 * MINUTE;
 /// A write is given up after this time, and may then be stored or not.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
-/// Deletions leave out newer samples, since a write that arrives after a deletion survives it.
+/// Only samples older than this are deleted, because a write that arrives after a deletion survives it.
 const DELETION_AGE: i64 = 60 * MINUTE;
 
-/// Short enough that a run has many cells in the result cache.
+/// Step of the count queries. It is short, so that a run spans many time slices of the result cache.
 const COUNT_STEP: i64 = 2 * MINUTE;
 
 /// How far back a [`Query::Recent`] reads.
@@ -168,7 +168,7 @@ impl<'a> Tenant<'a> {
         Ok(())
     }
 
-    /// Fails on a violation.
+    /// Runs a query and checks its result against the ledger. Fails if a guarantee is violated.
     pub(crate) async fn query(&self, machine: &Machine, kind: Query) -> Result<Outcome> {
         let (started, end) = (world::elapsed(), world::now() + 10 * MINUTE);
         let instant = |query: String, partial: bool| {

@@ -42,7 +42,7 @@ pub(crate) fn now() -> i64 {
     EPOCH + elapsed().as_millis() as i64 * WALL_SPEED
 }
 
-/// SplitMix64.
+/// Returns the next number of a SplitMix64 generator.
 pub(crate) fn next(state: &Cell<u64>) -> u64 {
     state.set(state.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
     let mixed = (state.get() ^ (state.get() >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -70,7 +70,7 @@ pub(crate) async fn sleep_ms(range: Range<u64>) {
     tokio::time::sleep(Duration::from_millis(between(range))).await;
 }
 
-/// Adds an event to the digest, which is equal for equal runs, and to the log.
+/// Logs and counts an event, and adds it to the digest that identifies the run.
 pub(crate) fn trace(kind: &'static str, detail: impl Display) {
     let detail = detail.to_string();
     DIGEST.with_borrow_mut(|digest| (elapsed(), kind, &detail).hash(digest));

@@ -88,7 +88,7 @@ fn plan(url: Url) -> Plan {
 }
 
 #[test]
-fn every_sample_is_sent_once_in_any_order_and_protocol() {
+fn every_sample_is_sent_exactly_once_for_each_order_and_protocol() {
     for (order, protocol, samples_each, snappy) in [
         (Order::Steady, Protocol::V1, 1, Snappy::Standard),
         (Order::Steady, Protocol::V1, 1, Snappy::Patched),

@@ -1,4 +1,4 @@
-//! Faults of the bucket, as store gateways and compactors meet them.
+//! Alert scenarios for bucket faults that affect store gateways and compactors.
 
 use super::{
     faults::{Bucket, Delay, erase, history, signal},
@@ -60,7 +60,7 @@ pub(super) fn slow_bucket(rig: &Rig) -> Result<()> {
             Ok(delay)
         },
     )?;
-    // Queries are under way when the querier gets no CPU for longer than the thresholds.
+    // Pause the querier with queries in flight, for longer than the latency thresholds.
     rig.fires("ThanosQueryInstantLatencyHigh ThanosQueryRangeLatencyHigh", || {
         signal(&querier, "STOP")?;
         std::thread::sleep(Duration::from_secs(91));
@@ -113,7 +113,8 @@ pub(super) fn damaged_blocks(rig: &Rig) -> Result<()> {
     })
 }
 
-/// Starts a compactor 25 hours ago by its own clock, calls `then` after its first pass, and lets those hours pass.
+/// Starts a compactor with its clock set back 25 hours, calls `then` after its first pass, and then resets the clock to
+/// the present.
 fn since_yesterday(rig: &Rig, bucket: &Bucket, then: impl FnOnce() -> Result<()>) -> Result<Server> {
     let library = format!(
         "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",

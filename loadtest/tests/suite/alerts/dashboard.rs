@@ -31,13 +31,13 @@ fn check_dashboard(rig: &Rig) -> Result<()> {
         shown.extend(rig.values(query)?.into_iter().map(|value| (&**title, value)));
     }
     let value = |wanted: &str| shown.iter().find(|(title, _)| *title == wanted).map(|found| found.1);
-    // The host has no exporter here.
+    // Panels of node exporter metrics are exempt, because none runs in this test.
     let empty = (queries.iter()).filter(|(title, query)| !query.contains("node_") && value(title).is_none());
     let empty = Vec::from_iter(empty.map(|(title, _)| title));
     ensure!(empty.is_empty(), "panels without data: {empty:?}");
-    // 60 series with three copies each, and the ruler's.
+    // The 60 written series, each counted once despite its three copies, plus the ruler's series.
     ensure!(value("Active series") == Some(61.0), "{shown:?}");
-    // Two writes a second at most.
+    // The test sends at most two writes of 60 samples per second.
     let rate = value("Samples per second").unwrap();
     ensure!((60.0..130.0).contains(&rate), "{rate} samples per second");
     Ok(())
@@ -63,7 +63,8 @@ pub(super) fn healthy_cluster(rig: &Rig) -> Result<()> {
     eventually(|| check_dashboard(rig))?;
     eventually(|| {
         let mut active = &rig.alerts(false)? | &rig.problems();
-        // Only its `for` of three hours keeps this one from firing before the first upload.
+        // This alert is expected: in production, only its `for` of three hours keeps it from firing before the first
+        // upload.
         active.remove("ThanosReceiveNoUpload");
         ensure!(active.is_empty(), "active without a fault: {active:?}");
         Ok(())
@@ -106,7 +107,8 @@ pub(super) fn ingesters_behind_a_router(rig: &Rig) -> Result<()> {
 
 #[test]
 fn the_dashboard_reads_only_metrics_that_exist() -> Result<()> {
-    // These have labels, and no value in the processes from which the reference is generated.
+    // These labelled metrics are missing from `docs/metrics.md`, because they have no series in the processes from
+    // which it is generated.
     let late = [
         "narthex_bucket_operation_failures",
         "narthex_compact_jobs",

@@ -23,7 +23,7 @@ pub(super) fn signal(server: &Server, name: &str) -> Result<()> {
     run(Command::new("kill").args([format!("-{name}"), server.pid().to_string()]))
 }
 
-/// A small file system.
+/// A small tmpfs mount that a test can fill up.
 pub(super) struct Disk(PathBuf);
 
 impl Disk {
@@ -50,7 +50,7 @@ impl Drop for Disk {
     }
 }
 
-/// Delays system calls of a process until it is dropped.
+/// Delays system calls of a process with `strace`, until this value is dropped.
 pub(super) struct Delay(Child);
 
 impl Delay {
@@ -75,7 +75,7 @@ impl Drop for Delay {
 /// A directory bucket.
 pub(super) struct Bucket {
     pub(super) dir: PathBuf,
-    /// `--objstore.config`.
+    /// The `--objstore.config` flag for this bucket.
     pub(super) flag: String,
 }
 
@@ -106,7 +106,7 @@ impl Bucket {
         let (mut link, mut away) = (self.dir.clone(), self.dir.clone());
         link.as_mut_os_string().push("-link");
         std::os::unix::fs::symlink(&self.dir, &link)?;
-        // A running process may create the directory again in between.
+        // Retry, because a running process may recreate the directory between the two renames.
         for _ in 0..10 {
             away.as_mut_os_string().push("-");
             fs::rename(&self.dir, &away)?;

@@ -32,7 +32,7 @@ pub(super) fn frontend_without_querier(rig: &Rig) -> Result<()> {
     rig.fires("NarthexQueriesFailing", || querier.kill())
 }
 
-/// Nothing listens at the name server's address in the namespace of `make alerts`.
+/// Causes DNS failures. This relies on the network namespace of `make alerts`, in which no name server is reachable.
 pub(super) fn no_name_server(rig: &Rig) -> Result<()> {
     let _querier = rig.fires("NarthexDnsFailing ThanosQueryHighDNSFailures", || {
         rig.watch(rig.launch("query", &["--endpoint=dns+store.test:10901"])?.spawn()?)

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 pub(super) const SHIPPED: &str = include_str!("../../../../deploy/compose/config/alerts.yml");
 
-/// These need the view of the Prometheus that scrapes all processes.
+/// Alerts that the Overview page cannot list, because only a Prometheus that scrapes all processes can detect them.
 const NOT_ON_OVERVIEW: [&str; 2] = ["NarthexDown", "NarthexNoCompactor"];
 
 const TIMEOUT: Duration = Duration::from_secs(270);
@@ -35,7 +35,7 @@ pub(super) struct Rig {
     /// The job and the address of each process.
     targets: RefCell<Vec<(String, Url)>>,
     seen: RefCell<BTreeSet<String>>,
-    /// Background requests go on while this exists.
+    /// Background requests continue until this is dropped.
     running: Arc<()>,
     dir: TempDir,
 }
@@ -99,7 +99,7 @@ impl Rig {
         Ok(tempfile::tempdir_in(self.dir.path())?.keep())
     }
 
-    /// A process that exports Thanos's metrics too.
+    /// Returns the launch settings of a process in `role`, with Thanos-compatible metrics enabled.
     pub(super) fn launch(&self, role: &str, flags: &[&str]) -> Result<Launch> {
         let mut launch = Launch::narthex(&self.home()?)?.with("--compat.thanos");
         launch.log.set_file_name(format!("{role}.log"));
@@ -114,17 +114,17 @@ impl Rig {
         Ok(flags.iter().copied().fold(launch, Launch::with))
     }
 
-    /// Starts a process and has it scraped.
+    /// Starts a process and adds it to Prometheus's targets.
     pub(super) fn node(&self, role: &str, flags: &[&str]) -> Result<Server> {
         self.watch(self.launch(role, flags)?.start()?)
     }
 
-    /// Has `server` scraped under the job name that the mixin expects.
+    /// Adds `server` to Prometheus's targets, under the job name that the mixin expects.
     pub(super) fn watch(&self, server: Server) -> Result<Server> {
         self.watch_as(&server.launch().name.clone(), server)
     }
 
-    /// Has `server` scraped under the job `thanos-NAME`.
+    /// Adds `server` to Prometheus's targets, under the job `thanos-NAME`.
     pub(super) fn watch_as(&self, name: &str, server: Server) -> Result<Server> {
         let mut targets = self.targets.borrow_mut();
         targets.push((format!("thanos-{name}"), server.launch().url.clone()));

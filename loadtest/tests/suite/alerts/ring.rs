@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use loadtest::harness::process::{Launch, Server, narthex_binary};
 use std::process::Command;
 
-/// The founder of a ring with `copies` of each series.
+/// Starts the first member of a ring with replication factor `copies`.
 pub(super) fn founder(rig: &Rig, bucket: &Bucket, copies: usize) -> Result<Server> {
     let factor = format!("--cluster.replication-factor={copies}");
     let flags = [
@@ -68,7 +68,7 @@ pub(super) fn member_with_full_disk(rig: &Rig) -> Result<()> {
             .inspect(|()| rig.repeat(move || write(&url, "large", 0..500)))
     })?;
     rig.fires("NarthexConsensusStopped", || {
-        // The last page of the consensus log still has room.
+        // Make many changes, because the last page of the consensus log still has room on the full disk.
         (101..140).try_for_each(|weight| {
             disk.fill()?;
             run(Command::new(narthex_binary()?)

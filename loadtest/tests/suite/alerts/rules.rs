@@ -18,7 +18,7 @@ use std::{
 
 const RECORDING: &str = "{name: g, interval: 1s, rules: [{record: r, expr: vector(1)}]}";
 
-/// `--rule-file` for these groups. It is the same file at each call.
+/// Writes these groups to the rule file, replacing its content, and returns the `--rule-file` flag.
 pub(super) fn rule_file(rig: &Rig, groups: &str) -> Result<String> {
     let file = rig.file("rules.yml", &format!("groups: [{groups}]"))?;
     Ok(format!("--rule-file={file}"))
@@ -53,7 +53,8 @@ pub(super) fn hanging_querier(rig: &Rig) -> Result<()> {
         ThanosRuleNoEvaluationFor10Intervals",
         || signal(&querier, "STOP"),
     )?;
-    // This one waits for its first response. The other would have to wait for the whole range of the alert.
+    // Start a new ruler, which never gets its first response. The running one would only trigger the alert after the
+    // alert's whole range.
     rig.fires("ThanosNoRuleEvaluations", || {
         rig.node("rule", &[&query, &file, "--query.timeout=10m"])
     })

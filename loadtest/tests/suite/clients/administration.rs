@@ -152,7 +152,7 @@ fn read_remotely(server: &Server, fleet: &Fleet) -> anyhow::Result<(Vec<String>,
 }
 
 #[test]
-fn a_prometheus_starts_on_a_snapshot() -> anyhow::Result<()> {
+fn prometheus_started_on_a_snapshot_returns_the_same_results() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[ADMIN_FLAG])?;
     let response = client(&fleet.server).post(SNAPSHOT, "", b"")?;

@@ -40,7 +40,7 @@ fn backfill_is_replicated_and_survives_a_crash_of_every_node() -> Result<()> {
     }
     (0..2).try_for_each(|number| cluster.kill(number))?;
     (0..3).try_for_each(|number| cluster.nodes[number].start())?;
-    // The third node missed half of it, and must get that from the others.
+    // The third node missed half of the writes, so its query must read them from the other nodes.
     let server = cluster.nodes[2].server.as_ref().expect("the node runs");
     let query = "sum(count_over_time(live[1y])) == 480 and sum(count_over_time(site[1y])) == 240";
     let started = Instant::now();
@@ -55,7 +55,7 @@ fn backfill_is_replicated_and_survives_a_crash_of_every_node() -> Result<()> {
 }
 
 #[test]
-fn a_window_that_is_set_to_its_default_value_still_applies() -> Result<()> {
+fn explicit_out_of_order_window_rejects_backfill_even_at_the_default_value() -> Result<()> {
     let (dir, now) = (tempfile::tempdir()?, now_ms());
     let server = Launch::narthex(dir.path())?
         .with("--write.out-of-order-window=2h")

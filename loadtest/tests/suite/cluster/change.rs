@@ -65,7 +65,7 @@ fn join_reweight_and_drain_under_load_lose_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_lost_node_is_replaced_under_load() -> anyhow::Result<()> {
+fn killing_and_replacing_a_node_under_load_loses_no_write() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     let load = Load {
         retries: 2,

@@ -28,7 +28,8 @@ pub(super) fn expect(node: &Node, query: &str, expected: u32) -> Result<()> {
     }
 }
 
-/// Runs 15 rounds, whose numbers add up to 120. A node is killed in the second five, and misses the rest.
+/// Has the clients push 15 rounds, whose values add up to 120. A node is killed during rounds 6 to 10 and misses the
+/// rest. Returns `None` if the clients are not installed.
 fn write_through_a_kill() -> Result<Option<Cluster>> {
     let mut cluster = Cluster::start_with(
         3,
@@ -64,7 +65,7 @@ fn write_through_a_kill() -> Result<Option<Cluster>> {
 }
 
 #[test]
-fn totals_of_the_official_clients_are_exact_through_a_kill() -> Result<()> {
+fn totals_pushed_by_python_clients_stay_exact_when_a_node_is_killed() -> Result<()> {
     let Some(mut cluster) = write_through_a_kill()? else {
         return Ok(());
     };
@@ -76,7 +77,7 @@ fn totals_of_the_official_clients_are_exact_through_a_kill() -> Result<()> {
         expect(node, "count(push_time_seconds)", 2)
     };
     check_groups(&cluster.nodes[1])?;
-    // The node returns with a group that was deleted and one that was replaced.
+    // The restarted node still has old versions of two groups: one was deleted and one replaced while it was down.
     cluster.restart(0)?;
     cluster.kill(1)?;
     let node = &cluster.nodes[0];

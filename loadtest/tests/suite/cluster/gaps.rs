@@ -1,4 +1,5 @@
-//! A response has every acknowledged sample or says that it may not: removed nodes, replaced disks, stale discovery.
+//! Tests that a query response either has every acknowledged sample or warns that it may not, with removed nodes,
+//! replaced disks and stale discovery.
 
 use crate::cluster::{
     balancer::Balancer,
@@ -54,7 +55,7 @@ pub(super) fn count(server: &Server, name: &str) -> Result<usize> {
     Ok(response.series.len())
 }
 
-/// Every read API warns with `phrase`, and fails where the response must be complete.
+/// Checks that every read API warns with `phrase`, and fails if partial responses are not allowed.
 fn warns(server: &Server, phrase: &str) -> Result<()> {
     for path in [
         "query?query=m",
@@ -157,7 +158,7 @@ fn remove(cluster: &Cluster, id: &Value) -> Result<()> {
 }
 
 #[test]
-fn a_member_removed_while_down_hands_over_and_routes_until_it_is_joined() -> Result<()> {
+fn member_removed_while_down_uploads_its_data_and_only_routes_until_it_rejoins() -> Result<()> {
     let mut cluster = Cluster::start(3, 1)?;
     wait_for_voters(&cluster)?;
     wait_for_records(&cluster)?;
@@ -171,7 +172,7 @@ fn a_member_removed_while_down_hands_over_and_routes_until_it_is_joined() -> Res
         "it is down"
     );
 
-    // A changed zone would normally make it announce itself.
+    // With a changed zone, a member would normally announce itself to the ring again.
     cluster.nodes[2]
         .launch
         .arguments
@@ -193,7 +194,7 @@ fn a_member_removed_while_down_hands_over_and_routes_until_it_is_joined() -> Res
 }
 
 #[test]
-fn a_drained_member_stays_out_and_follows_the_ring() -> Result<()> {
+fn drained_member_does_not_rejoin_on_restart_but_serves_queries_from_the_current_ring() -> Result<()> {
     let mut cluster = Cluster::start(2, 1)?;
     write(server(&cluster, 1), "m")?;
     cluster.nodes[0].tools_ring(&["drain", &cluster.nodes[1].grpc])?;
@@ -214,7 +215,7 @@ fn a_drained_member_stays_out_and_follows_the_ring() -> Result<()> {
     Ok(())
 }
 
-/// With three copies, one replaced disk loses nothing and a second one may.
+/// Replaces two disks of a ring with three copies. Checks that the first causes no warning and that the second does.
 fn replace_two_disks(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
     write(server(&cluster, 0), "m")?;
     wait_for_records(&cluster)?;
@@ -263,7 +264,7 @@ fn replaced_disks_under_a_ring_file_warn_until_the_loss_is_accepted() -> Result<
 }
 
 #[test]
-fn a_node_dropped_from_the_ring_file_hands_over_and_stores_nothing() -> Result<()> {
+fn node_removed_from_the_ring_file_uploads_its_data_and_stores_no_more_writes() -> Result<()> {
     let mut cluster = file_ring(2, 1)?;
     write(server(&cluster, 1), "m")?;
     cluster.nodes[1].kill()?;
@@ -296,7 +297,7 @@ fn a_node_dropped_from_the_ring_file_hands_over_and_stores_nothing() -> Result<(
 }
 
 #[test]
-fn a_node_listed_under_another_name_is_a_member() -> Result<()> {
+fn node_listed_as_localhost_in_the_ring_file_recognises_itself() -> Result<()> {
     let mut cluster = file_ring(1, 1)?;
     cluster.nodes[0].kill()?;
     write_ring_file(&cluster, &[&cluster.nodes[0].grpc.replace("127.0.0.1", "localhost")])?;
@@ -307,7 +308,7 @@ fn a_node_listed_under_another_name_is_a_member() -> Result<()> {
 }
 
 #[test]
-fn unread_endpoint_files_warn_through_stacked_queriers() -> Result<()> {
+fn missing_or_invalid_endpoint_file_causes_a_warning_through_stacked_queriers() -> Result<()> {
     let cluster = Cluster::start(1, 1)?;
     let dir = cluster.dir.path();
     write(server(&cluster, 0), "m")?;
@@ -349,7 +350,7 @@ fn a_store_with_a_stale_listing_warns_outside_its_known_blocks() -> Result<()> {
 }
 
 #[test]
-fn a_node_with_an_outdated_ring_file_warns_of_the_members_that_it_lacks() -> Result<()> {
+fn node_with_an_outdated_ring_file_warns_about_undiscovered_members() -> Result<()> {
     let mut cluster = file_ring(3, 1)?;
     write(server(&cluster, 1), "m")?;
     let (current, outdated) = (

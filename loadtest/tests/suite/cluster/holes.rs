@@ -57,7 +57,7 @@ fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Result<f64> {
 }
 
 #[test]
-fn series_are_aggregated_in_place_after_a_rolling_restart() -> anyhow::Result<()> {
+fn push_down_aggregation_resumes_after_a_rolling_restart_fills_missed_writes() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     wait_connected(&cluster)?;
     let load = Load {
@@ -98,7 +98,7 @@ fn series_are_aggregated_in_place_after_a_rolling_restart() -> anyhow::Result<()
 }
 
 #[test]
-fn a_member_waits_for_a_dead_peer_and_leaves_out_deleted_samples() -> anyhow::Result<()> {
+fn filling_missed_writes_waits_for_a_dead_peer_and_skips_deleted_samples() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     wait_connected(&cluster)?;
     let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());

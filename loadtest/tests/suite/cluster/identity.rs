@@ -1,4 +1,5 @@
-//! A ring knows its members: strangers at their addresses, copied data directories, new addresses, and buckets.
+//! Tests how a ring identifies its members: unrelated processes at their addresses, copied data directories, changed
+//! addresses, and different buckets.
 
 use crate::cluster::{
     gaps::{
@@ -83,17 +84,17 @@ fn a_stranger_is_a_failed_member(mut cluster: Cluster, by_consensus: bool) -> Re
 }
 
 #[test]
-fn a_stranger_in_a_consensus_ring_is_neither_read_nor_written_to() -> Result<()> {
+fn unrelated_process_at_a_consensus_members_address_is_neither_read_nor_written_to() -> Result<()> {
     a_stranger_is_a_failed_member(Cluster::start(2, 1)?, true)
 }
 
 #[test]
-fn a_stranger_under_a_ring_file_is_neither_read_nor_written_to() -> Result<()> {
+fn unrelated_process_at_a_ring_file_address_is_neither_read_nor_written_to() -> Result<()> {
     a_stranger_is_a_failed_member(file_ring(2, 1)?, false)
 }
 
 #[test]
-fn an_outdated_copy_is_refused_whether_or_not_the_original_runs() -> Result<()> {
+fn outdated_copy_of_a_data_directory_is_refused_whether_or_not_the_original_runs() -> Result<()> {
     let mut cluster = Cluster::start(2, 1)?;
     cluster.kill(1)?;
     let copy = copy_of(&cluster, 1)?;
@@ -116,13 +117,13 @@ fn an_outdated_copy_is_refused_whether_or_not_the_original_runs() -> Result<()> 
 }
 
 #[test]
-fn an_original_that_returns_after_its_copy_took_over_uploads_what_the_copy_lacks() -> Result<()> {
+fn member_replaced_by_a_copy_of_its_directory_uploads_the_samples_that_the_copy_lacks() -> Result<()> {
     let mut cluster = Cluster::start(2, 1)?;
     wait_for_records(&cluster)?;
     cluster.kill(0)?;
     cluster.kill(1)?;
     let copy = copy_of(&cluster, 1)?;
-    // No peer learns of this run.
+    // The only peer is down, so it never learns that the original ran again.
     cluster.restart(1)?;
     write(server(&cluster, 1), "m")?;
     cluster.kill(1)?;
@@ -138,7 +139,7 @@ fn an_original_that_returns_after_its_copy_took_over_uploads_what_the_copy_lacks
 }
 
 #[test]
-fn a_member_that_is_restored_in_place_counts_as_a_lost_disk() -> Result<()> {
+fn member_restored_from_an_old_backup_counts_as_a_lost_disk() -> Result<()> {
     let mut cluster = Cluster::start(2, 1)?;
     wait_for_records(&cluster)?;
     cluster.kill(1)?;
@@ -156,7 +157,7 @@ fn a_member_that_is_restored_in_place_counts_as_a_lost_disk() -> Result<()> {
 }
 
 #[test]
-fn all_members_can_move_at_once_also_to_each_others_addresses() -> Result<()> {
+fn ring_keeps_working_when_all_members_change_or_swap_addresses_at_once() -> Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     wait_for_voters(&cluster)?;
     write(server(&cluster, 0), "before")?;
@@ -181,7 +182,7 @@ fn all_members_can_move_at_once_also_to_each_others_addresses() -> Result<()> {
 }
 
 #[test]
-fn a_cut_off_member_warns_soon_and_sends_its_senders_elsewhere() -> Result<()> {
+fn partitioned_member_warns_quickly_and_refuses_writes_with_connection_close() -> Result<()> {
     let wires = Wires::default();
     let cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     let alone = server(&cluster, 0);
@@ -206,7 +207,7 @@ fn a_cut_off_member_warns_soon_and_sends_its_senders_elsewhere() -> Result<()> {
 }
 
 #[test]
-fn members_with_their_own_buckets_warn_and_delete_from_each() -> Result<()> {
+fn members_with_different_buckets_warn_and_deletions_reach_both_buckets() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let member = |name| anyhow::Ok(launch(dir.path(), name, "receive")?.with("--web.enable-admin-api"));
     let first = member("first")?.start()?;
@@ -226,7 +227,7 @@ fn members_with_their_own_buckets_warn_and_delete_from_each() -> Result<()> {
 }
 
 #[test]
-fn two_rings_that_write_one_stream_to_one_bucket_warn() -> Result<()> {
+fn two_rings_with_the_same_labels_and_bucket_warn_about_each_other() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let ring = |name| {
         let launch = launch(dir.path(), name, "receive")?.with(&bucket_flag(dir.path()));

@@ -50,7 +50,8 @@ fn start_ring(dir: &Path, flags: &[String]) -> anyhow::Result<Vec<Server>> {
     Ok(members)
 }
 
-/// Each outage lasts `outage` before its target fails, and `hold` after the alert has arrived.
+/// Checks that alerts arrive during a bucket outage and then a zone outage. The bucket is down for `outage` before a
+/// target fails, and each alert must keep firing for `hold`.
 fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> anyhow::Result<()> {
     if !installed("alerts through outages", &[PROMETHEUS, ALERTMANAGER, NODE_EXPORTER]) {
         return Ok(());

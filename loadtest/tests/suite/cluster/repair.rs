@@ -87,14 +87,14 @@ fn a_consensus_ring_survives_the_replacement_of_every_disk() -> Result<()> {
 }
 
 #[test]
-fn a_ring_file_survives_the_replacement_of_every_disk() -> Result<()> {
+fn ring_defined_by_a_file_survives_the_replacement_of_every_disk() -> Result<()> {
     let cluster = file_ring(3, 3)?;
     cluster.nodes.iter().for_each(|node| cluster.balancer.add(node.http()));
     replace_every_disk(cluster, false)
 }
 
 #[test]
-fn a_member_may_be_down_without_a_warning_only_after_the_repair() -> Result<()> {
+fn down_member_causes_a_warning_until_a_replaced_disk_is_repaired() -> Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     let join = format!("--cluster.join={}", cluster.nodes[0].grpc);
     let querier = launch(cluster.dir.path(), "querier", "query")?.with(&join).start()?;
@@ -122,7 +122,7 @@ fn a_member_may_be_down_without_a_warning_only_after_the_repair() -> Result<()> 
 }
 
 #[test]
-fn a_repair_that_was_reported_survives_a_crash_of_all_members() -> Result<()> {
+fn completed_repair_is_remembered_after_all_members_crash() -> Result<()> {
     let mut cluster = file_ring(3, 3)?;
     write(server(&cluster, 0), "m")?;
     wait_for_records(&cluster)?;
@@ -192,7 +192,7 @@ fn a_repair_does_not_upload_deleted_series() -> Result<()> {
 
 #[test]
 #[ignore = "waits a minute for the timer; run by `make cluster`"]
-fn a_lost_disk_and_missed_writes_are_repaired_without_a_request() -> Result<()> {
+fn lost_disk_and_missed_writes_are_repaired_automatically() -> Result<()> {
     let (mut lost, mut missed) = (file_ring(3, 3)?, file_ring(3, 3)?);
     write(server(&lost, 0), "m")?;
     wait_for_records(&lost)?;

@@ -238,7 +238,7 @@ impl<'a> Generator<'a> {
         self.part(text)
     }
 
-    /// A selector; `shifted` allows offsets and `@`.
+    /// Generates an instant vector selector. `shifted` allows offsets and `@`.
     fn selector(&mut self, shifted: bool) -> String {
         let metric = if self.dialect.modern && self.rng.percent(25) {
             self.rng.of(NATIVE_METRICS)

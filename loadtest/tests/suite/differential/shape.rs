@@ -87,7 +87,7 @@ impl Case {
         &self.difference.detail
     }
 
-    /// Whether the difference is an annotation that both sides have, apart from what `normalize` removes.
+    /// Returns whether both sides have the differing annotation once `normalize` is applied to it.
     pub(crate) fn same_annotation(&self, normalize: fn(&str) -> Option<String>) -> bool {
         let note = self.detail().split_once(": ").and_then(|(_, note)| normalize(note));
         let has_note = |outcome: &Outcome| match outcome {

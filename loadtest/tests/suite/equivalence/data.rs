@@ -188,8 +188,8 @@ impl DataSet {
         selected
     }
 
-    /// The series that an external label makes equal to another, and the rest. The former conflict, so their values
-    /// depend on how many copies each has.
+    /// Splits the data set into the series that become equal to another once external labels are applied, and the rest.
+    /// The former conflict, so their values depend on how many copies each has.
     pub(crate) fn split_by_collision(&self) -> [Self; 2] {
         let collides = |series: &Written| {
             let is_same =

@@ -25,7 +25,7 @@ impl Deployment {
         Ok(dir)
     }
 
-    /// A process with its own data directory. An empty `role` is all-in-one.
+    /// Returns the launch settings of a process with its own data directory. An empty `role` means all-in-one.
     pub(crate) fn process(&self, role: &str, number: usize) -> anyhow::Result<Launch> {
         let mut launch = Launch::narthex(&self.dir(&format!("{role}{number}"))?)?.with("--tenant.default=main");
         if !role.is_empty() {
@@ -68,7 +68,7 @@ impl Deployment {
             eventually(|| {
                 let page = server.api().get("/ring")?.text();
                 ensure!(page.matches("ACTIVE").count() == 3, "{page}");
-                // The page shows a change shortly before writes follow it.
+                // Also wait for the peer connections: the ring page shows a change shortly before writes use it.
                 let metrics = server.api().get("/metrics")?.text();
                 let is_up = |line: &&str| line.starts_with("narthex_receiver_peer_up{") && line.ends_with(" 1");
                 ensure!(

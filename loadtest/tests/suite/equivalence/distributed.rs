@@ -1,4 +1,5 @@
-//! Distributed reads: push-down with holes in replicas, during a join, and over several store gateways.
+//! Tests distributed reads: push-down with replicas that missed samples, during a join, and over several store
+//! gateways.
 
 use super::{
     Reference,
@@ -21,7 +22,8 @@ fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyho
 const WINDOW_MS: i64 = 2 * 3_600_000;
 const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 
-/// The store gateways behind `querier` must not have read any chunk yet.
+/// Checks the query plan and statistics of a pushed-down query. The store gateways behind `querier` must not have read
+/// any chunk yet.
 fn check_explanation(querier: &Server, at: i64) -> anyhow::Result<()> {
     let time = loadtest::harness::api::seconds(at);
     let call = |path: &str, more: &[(&str, &str)]| {
@@ -58,12 +60,12 @@ fn check_explanation(querier: &Server, at: i64) -> anyhow::Result<()> {
 }
 
 #[test]
-fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Result<()> {
+fn push_down_matches_a_single_node_with_missed_samples_and_during_a_join() -> anyhow::Result<()> {
     let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
     let deployment = Deployment::new()?;
     let mut ring = deployment.ring(|_| vec!["--cluster.fill-holes=false".to_owned()])?;
     let join = format!("--cluster.join={}", grpc(ring[0].launch()));
-    // One member misses the late samples of both tenants, and stays in the ring with those holes.
+    // One member misses the late samples of both tenants, and never fills them in.
     reference.data.write(&ring[2], false)?;
     let absent = ring.remove(2);
     let launch = absent.launch().clone();
@@ -74,7 +76,8 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
     reference.check("replica with holes", &querier)?;
 
     let [colliding, others] = reference.data.split_by_collision();
-    // The kill may also have cut off the third copy of the first write.
+    // Rewrite the conflicting series through every member, because the kill may have interrupted the third copy of the
+    // first write.
     for late in [false, true] {
         ring.iter().try_for_each(|member| colliding.write(member, late))?;
     }
@@ -89,7 +92,7 @@ fn push_down_agrees_with_one_head_with_holes_and_during_a_join() -> anyhow::Resu
         Ok(())
     })?;
     ring.push(newcomer);
-    // Repeated under the new placement, the samples fill some holes and give the newcomer copies.
+    // Writing the samples again under the new placement fills some gaps and gives the new member copies.
     for late in [false, true] {
         others.write(&ring[3], late)?;
     }

@@ -117,7 +117,7 @@ fn check_deletions(at: i64, purge_range: &str) -> anyhow::Result<()> {
     )?;
     expect(&node, "main", "ab")?;
     finish(compact(&deployment, "0s", &[])?, "deleted")?;
-    // Without the requests, only the files decide.
+    // Remove the deletion requests, so that the result shows what the block files contain.
     std::fs::remove_dir_all(deployment.dir("bucket")?.join("narthex-deletions"))?;
     let fresh = deployment.process("", 2)?.start()?;
     expect(&fresh, "main", "ab")?;
@@ -151,7 +151,7 @@ fn exemplars_outlive_raw_samples_until_their_own_retention() -> anyhow::Result<(
 }
 
 #[test]
-fn the_limit_applies_per_tenant_and_damage_is_reported() -> anyhow::Result<()> {
+fn exemplar_limit_applies_per_tenant_and_a_corrupt_exemplar_file_causes_a_warning() -> anyhow::Result<()> {
     let deployment = Deployment::new()?;
     let limits = deployment.dir("limits")?.join("limits.yml");
     std::fs::write(&limits, "tenants: {acme: {exemplars_max: 1}}")?;
@@ -162,7 +162,7 @@ fn the_limit_applies_per_tenant_and_damage_is_reported() -> anyhow::Result<()> {
         expect(&node, tenant, left)?;
     }
     cut(&node)?;
-    // These evict only exemplars that a block has.
+    // These evict only exemplars that are already in a block.
     write(&node, "main", now_ms(), &["d", "e"])?;
     expect(&node, "main", "bcde")?;
     ensure!(

@@ -103,7 +103,8 @@ pub(crate) fn read_everything(server: &Server, data: &DataSet) -> anyhow::Result
             }
             let federated = client.get(&format!("/federate?{}", form(&[("match[]", &text), ("dedup", dedup)])))?;
             ensure!(federated.status == 200, "{}", federated.text());
-            // Federation reads up to the current time, at which a replica's last scrape becomes a gap.
+            // Compare federation only without deduplication. It reads up to the current time, where the end of a
+            // replica's data would count as a gap.
             if dedup == "false" {
                 record(format!("federate {text}"), federated.text());
             }

@@ -12,7 +12,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const FEATURES: &str = "--enable-feature=otlp-native-delta-ingestion,st-storage,promql-experimental-functions";
 
-/// Deltas of 5, 7 and 3 as a sum and as a histogram, the second one late, and a counter that is 4 from its first sample.
+/// Writes deltas of 5, 7 and 3 as a sum and as a histogram, with the second arriving late. Also writes a counter that
+/// is 4 from its first sample on.
 fn write(server: &Server, end: u64) -> anyhow::Result<()> {
     let post = |path: &str, kind: &str, body: String| {
         let response = client(server, "main").post(path, &format!("Content-Type: {kind}\r\n"), body.as_bytes())?;

@@ -1,4 +1,5 @@
-//! Narthex's tools and Thanos's compactor take turns on one bucket. No turn may lose a sample or bring one back.
+//! Runs Narthex's tools and Thanos's compactor alternately on one bucket. No step may lose a sample or restore a
+//! deleted one.
 
 use crate::{
     compaction::history,
@@ -39,7 +40,7 @@ impl Bucket {
         }
     }
 
-    /// The second run deletes what the first has marked.
+    /// Runs Thanos's compactor twice; the second run deletes the blocks that the first has marked.
     fn thanos_compacts(&self) -> Result<()> {
         let flag = self.site.flag("objstore");
         (0..2).try_for_each(|_| Node::thanos("compact")?.run(&[&[&*flag], &NO_DELAYS[..]].concat()))
@@ -93,7 +94,7 @@ impl Bucket {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn narthex_tools_and_the_thanos_compactor_lose_nothing_in_turns() -> Result<()> {
+fn alternating_narthex_tools_and_the_thanos_compactor_loses_no_samples() -> Result<()> {
     let (dir, all) = (tempfile::tempdir()?, ["0s", "5m", "1h"]);
     let mut bucket = Bucket {
         site: Site::new(dir.path(), "site")?,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 const CAPNPROTO: &str = "--receive.replication-protocol=capnproto";
 
-/// Narthex on the command line of a Thanos receiver.
+/// Returns a node that runs Narthex with the command line of a Thanos receiver.
 fn swapped() -> Result<Node> {
     let mut node = Node::thanos("receive")?;
     (node.launch.binary, node.launch.name) = (narthex_binary()?, "narthex".to_owned());
@@ -121,7 +121,7 @@ fn a_thanos_router_writes_to_narthex_with_capnproto() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos; run `make interop`"]
-fn a_shared_hashring_replicates_in_both_directions() -> Result<()> {
+fn mixed_thanos_and_narthex_hashring_replicates_in_both_directions() -> Result<()> {
     let nodes = [Node::thanos("receive")?, swapped()?];
     let ring = hashring(&[&nodes[0], &nodes[1]]);
     let [thanos, narthex] = nodes.map(|node| {
@@ -130,7 +130,7 @@ fn a_shared_hashring_replicates_in_both_directions() -> Result<()> {
     });
     let (thanos, narthex, data) = (thanos?, narthex?, Data::recent());
     data.write_scrapes(&thanos, &[1])?;
-    // Thanos's quorum of two is one, so its second copy may still be on its way.
+    // With replication factor 2, Thanos acknowledges after one copy, so the second may still be in flight.
     eventually(|| {
         ensure!(accepted(&narthex)?);
         Ok(())

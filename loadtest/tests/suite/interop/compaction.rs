@@ -10,7 +10,7 @@ use loadtest::harness::api::Api;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Eleven days, because Thanos writes the 1h resolution only for blocks of ten days or more.
+/// Returns eleven days of history, because Thanos writes the 1h resolution only for blocks of ten days or more.
 fn data(copies: i64) -> History {
     History {
         interval_ms: 60_000,
@@ -47,7 +47,8 @@ impl Reader {
         Ok(reader)
     }
 
-    /// One value per day. The windows end a millisecond before midnight, as those of downsampling do.
+    /// Runs a range query and returns one value per day. The steps are a millisecond before midnight, where downsampled
+    /// windows end.
     fn values(&self, query: &str, resolution: &'static str) -> Result<Vec<f64>> {
         let (history, day) = (data(1), 24 * HOUR_MS);
         let api = Api::new(&self.querier.launch.url, &[], TIMEOUT);
@@ -102,7 +103,7 @@ fn thanos_reads_compacted_and_downsampled_blocks() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn thanos_downsamples_our_5m_blocks() -> Result<()> {
+fn thanos_downsamples_narthex_5m_blocks_to_1h_correctly() -> Result<()> {
     let ((original, original_flag), (dir, flag)) = (bucket()?, bucket()?);
     data(1).write(original.path())?;
     data(1).write(dir.path())?;

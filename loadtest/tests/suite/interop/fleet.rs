@@ -113,7 +113,7 @@ impl Node {
         Ok(())
     }
 
-    /// Stops it gracefully; a Thanos receiver uploads its head then.
+    /// Stops the process gracefully, which makes a Thanos receiver upload its head.
     pub(crate) fn stop(mut self) -> Result<()> {
         self.server.take().context("not started")?.terminate(TIMEOUT).map(drop)
     }

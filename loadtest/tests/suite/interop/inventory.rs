@@ -54,7 +54,7 @@ fn thanos_queries_our_sidecars_and_rulers() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn we_list_the_rules_and_targets_of_thanos() -> Result<()> {
+fn narthex_querier_lists_the_rules_and_targets_of_thanos_sidecars_and_rulers() -> Result<()> {
     check_fleet(Node::narthex(Some("query"))?, Node::thanos)
 }
 

@@ -40,7 +40,7 @@ fn blocks(bucket: &Path) -> Result<Vec<Value>> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn router_querier_and_frontend_are_recorded() -> Result<()> {
+fn requests_of_thanos_router_querier_and_frontend_can_be_recorded_and_replayed() -> Result<()> {
     let (node, recorder) = (replay::target()?, Recorder::new()?);
     let (grpc, http) = (recorder.proxy(&node.grpc)?, recorder.proxy(&node.launch.url.authority)?);
     RECORDED.write_scrapes(&router(&[&grpc], &[])?, &[1, 3, 2])?;
@@ -57,7 +57,7 @@ fn router_querier_and_frontend_are_recorded() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn querier_reads_head_late_samples_and_bucket() -> Result<()> {
+fn thanos_querier_reads_narthex_head_out_of_order_samples_and_bucket() -> Result<()> {
     let (data, (_dir, bucket)) = (Data::recent(), bucket()?);
     let team = Data {
         tenant: Some("team"),
@@ -86,7 +86,7 @@ fn querier_reads_head_late_samples_and_bucket() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn querier_sees_all_tenants_on_request() -> Result<()> {
+fn thanos_querier_sees_all_tenants_with_the_all_tenants_flag() -> Result<()> {
     let data = Data::recent();
     let team = Data {
         tenant: Some("team"),
@@ -116,7 +116,7 @@ fn querier_sees_all_tenants_on_request() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn querier_reads_imported_xor2_chunks() -> Result<()> {
+fn thanos_querier_reads_imported_xor2_chunks() -> Result<()> {
     let (data, (_dir, bucket)) = (Data::recent(), bucket()?);
     let prometheus = Node::prometheus("storage: {tsdb: {chunk_encoding: {floats: xor2}}}")?
         .start(&["--enable-feature=xor2-encoding"])?;
@@ -139,7 +139,7 @@ fn querier_reads_imported_xor2_chunks() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn narthex_reads_receiver_querier_store_and_bucket() -> Result<()> {
+fn narthex_reads_thanos_receiver_querier_store_and_bucket() -> Result<()> {
     let (data, (_dir, bucket)) = (Data::recent(), bucket()?);
     let receiver = Node::thanos("receive")?.start(&[&bucket])?;
     data.write(&receiver)?;
@@ -160,7 +160,7 @@ fn narthex_reads_receiver_querier_store_and_bucket() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn narthex_reads_sidecar_and_ruler() -> Result<()> {
+fn narthex_reads_thanos_sidecar_and_ruler() -> Result<()> {
     let data = Data::recent();
     let prometheus =
         Node::prometheus("global: {external_labels: {cluster: eu}}")?.start(&["--enable-feature=exemplar-storage"])?;
@@ -190,7 +190,7 @@ fn narthex_reads_sidecar_and_ruler() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn router_replicates_and_splits_tenants() -> Result<()> {
+fn thanos_router_replicates_and_splits_tenants_to_narthex_nodes() -> Result<()> {
     let data = Data {
         tenant: Some("team"),
         ..Data::recent()
@@ -249,7 +249,7 @@ fn ring_file_places_series_as_thanos_does() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn store_and_compactor_handle_our_bucket() -> Result<()> {
+fn thanos_store_and_compactor_work_on_a_narthex_bucket() -> Result<()> {
     let (dir, bucket) = bucket()?;
     // Blocks that span two days are compacted and downsampled. The compactor leaves the newest ones alone.
     let start = (RECORDED.end / (48 * HOUR_MS)) * 48 * HOUR_MS;
@@ -292,7 +292,7 @@ fn store_and_compactor_handle_our_bucket() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn downsampled_data_crosses_store_api_in_both_directions() -> Result<()> {
+fn downsampled_data_is_read_over_store_api_between_thanos_and_narthex_both_ways() -> Result<()> {
     let (dir, bucket) = bucket()?;
     downsampled::write_stream(dir.path(), 1, &[("zone", "a")], 0..0)?;
     let theirs = Node::thanos("store")?.start(&[&bucket])?;
@@ -324,7 +324,7 @@ fn downsampled_data_crosses_store_api_in_both_directions() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn frontend_queries_narthex() -> Result<()> {
+fn thanos_frontend_gets_correct_results_from_narthex() -> Result<()> {
     let (node, data) = (Node::narthex(None)?.start(&[])?, Data::recent());
     let team = Data {
         end: data.end - HOUR_MS,

@@ -135,14 +135,14 @@ fn replace_ring(copies: usize, stop_node: fn(Server) -> Result<()>) -> Result<()
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn a_replicated_ring_is_replaced_node_by_node() -> Result<()> {
+fn replacing_thanos_receivers_one_by_one_under_load_loses_no_sample() -> Result<()> {
     replace_ring(3, |server| server.terminate(TIMEOUT).map(drop))
 }
 
-/// The only copy of each sample is in the WAL of Thanos.
+/// Without replication, the only copy of each sample is in the WAL of the killed Thanos node.
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn killed_nodes_without_replicas_are_replaced_from_their_wal() -> Result<()> {
+fn replacing_killed_unreplicated_thanos_receivers_recovers_their_wal() -> Result<()> {
     replace_ring(1, Server::kill)
 }
 

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// The order of docs/migrating-from-thanos.md.
+/// The components, in the order in which `docs/migrating-from-thanos.md` replaces them.
 const GUIDE: [&str; 10] = [
     "compactor",
     "store",
@@ -44,7 +44,7 @@ const ENDPOINTS: std::ops::Range<usize> = 1..7;
 
 const FAILURE: &str = "failure";
 
-/// Each with the value of its series.
+/// The tenants, each with the constant value of its series.
 const TENANTS: [(Option<&str>, f64); 3] = [(None, 1.0), (Some("north"), 10.0), (Some("south"), 100.0)];
 
 const REPLICA_LABELS: [&str; 2] = ["--query.replica-label=replica", "--query.replica-label=receive_replica"];
@@ -289,7 +289,7 @@ impl Installation {
         })
     }
 
-    /// Changes the program of a component as the guide says, and lets the compactor make a pass.
+    /// Switches a component between Thanos and Narthex as the migration guide describes, then runs the compactor once.
     fn swap(&mut self, name: &'static str, to_narthex: bool) -> Result<()> {
         let launch = &mut self.nodes.get_mut(name).context("unknown component")?.launch;
         if !to_narthex && !launch.environment.is_empty() {
@@ -381,7 +381,8 @@ impl Installation {
             ("label/tenant_id/values", everything.clone()),
             ("label/__name__/values", everything.clone()),
         ];
-        // A native querier hides the copy labels of Narthex's components once no Thanos component shows them.
+        // Skip these for the native querier: it hides the replica labels of Narthex components once no Thanos component
+        // has them.
         if server != "native querier" {
             let copies = requests
                 .iter()
@@ -407,9 +408,9 @@ impl Installation {
             .collect())
     }
 
-    /// Writes new samples and waits for the `recorded` results. Meanwhile a request may fail or warn, but one wrong
-    /// result about a fixed time fails the test. Only a Thanos querier is excused until it has probed its endpoints
-    /// again, because it silently skips those that were down at its last probe.
+    /// Writes new samples and waits until the results equal the `recorded` ones. Meanwhile a request may fail or warn,
+    /// but a single wrong result for a fixed time fails the test. The exception is a Thanos querier that has not probed
+    /// its endpoints again, because it silently skips those that were down at its last probe.
     fn check(&self, recorded: &Results) -> Result<()> {
         let mut excused = BTreeMap::new();
         for name in ["querier", "enforcing querier"] {
@@ -423,7 +424,7 @@ impl Installation {
                 let is_new = |(address, at): &(String, Value)| before.get(address) != Some(at);
                 self.probes(name).unwrap_or_default().into_iter().filter(is_new).count() < ENDPOINTS.len()
             });
-            // The first round starts at once, and the ruler evaluates every second.
+            // Query once immediately, and again after the ruler, which evaluates every second, has seen the write.
             let since = now_ms();
             self.write("live", &[since])?;
             let mut changed = Vec::new();
@@ -514,12 +515,12 @@ fn swap_and_return(order: &[&'static str]) -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn no_answer_changes_in_the_order_of_the_guide() -> Result<()> {
+fn results_stay_the_same_while_components_are_swapped_in_the_documented_order() -> Result<()> {
     swap_and_return(&GUIDE)
 }
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn no_answer_changes_in_the_reverse_order() -> Result<()> {
+fn results_stay_the_same_while_components_are_swapped_in_reverse_order() -> Result<()> {
     swap_and_return(&Vec::from_iter(GUIDE.into_iter().rev()))
 }

@@ -101,7 +101,7 @@ fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result
     let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
     upload_four_blocks(&node)?;
     node.kill()?;
-    // Like a sidecar's blocks, which belong to the default tenant of the node.
+    // Remove the tenant label, as in a sidecar's blocks, which belong to the node's default tenant.
     for (block, mut meta) in site.live_blocks()? {
         meta["thanos"]["labels"] = json!({"cluster": "x"});
         std::fs::remove_file(block.join("meta.json"))?;
@@ -134,7 +134,7 @@ fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result
 }
 
 #[test]
-fn a_restored_deletion_can_be_cancelled_and_purged_samples_stay_away() -> Result<()> {
+fn deletion_restored_from_a_backup_can_be_cancelled_without_restoring_purged_samples() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, standby, copy, again, last] =
         ["a", "b", "c", "d", "e", "f"].map(|name| Site::new(dir.path(), name).unwrap());
@@ -152,7 +152,7 @@ fn a_restored_deletion_can_be_cancelled_and_purged_samples_stay_away() -> Result
     let (first, second) = (delete(&node, "")?, delete(&node, &only(0))?);
     back_up(&site, &node, &to)?;
     assert!(!has_files(&site.bucket.join("narthex-undo")));
-    // The site has the undo blocks itself.
+    // The original site still has its own undo blocks, so it lacks nothing.
     assert_fails(site.run("tools restore", &[&to]), "nothing to restore");
     standby.run("tools restore", &[&to])?;
     delete(&node, &format!("{}&purge=true", only(1)))?;
@@ -239,7 +239,7 @@ fn a_backup_is_incomplete_while_it_has_no_intact_copy_of_a_quarantined_block() -
 }
 
 #[test]
-fn a_ring_with_a_dead_member_comes_back_with_its_head_rules_limits_and_deletions() -> Result<()> {
+fn backup_of_a_ring_with_a_dead_member_restores_head_rules_limits_and_deletions() -> Result<()> {
     let deployment = Deployment::new()?;
     let (dir, now) = (deployment.dir("")?, now_ms());
     let limits = dir.join("limits.yml");
@@ -321,7 +321,7 @@ fn a_ring_with_a_dead_member_comes_back_with_its_head_rules_limits_and_deletions
 }
 
 #[test]
-fn a_restore_takes_one_tenant_or_time_range_and_fails_on_nothing() -> Result<()> {
+fn restore_filters_by_tenant_or_time_range_and_fails_if_nothing_matches() -> Result<()> {
     let (dir, now) = (tempfile::tempdir()?, now_ms());
     let [source, backups, target] = ["source", "backups", "target"].map(|name| Site::new(dir.path(), name).unwrap());
     let (node, to) = (source.launch()?.start()?, backups.flag("objstore-backup"));
@@ -395,7 +395,7 @@ fn a_restore_takes_one_tenant_or_time_range_and_fails_on_nothing() -> Result<()>
 }
 
 #[test]
-fn expired_and_damaged_blocks_return_and_old_backups_go() -> Result<()> {
+fn restore_brings_back_expired_and_damaged_blocks_and_old_backups_are_pruned() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, copy] = ["site", "backups", "copy"].map(|name| Site::new(dir.path(), name).unwrap());
     history(8, 1).write(&site.bucket)?;
@@ -440,7 +440,7 @@ fn expired_and_damaged_blocks_return_and_old_backups_go() -> Result<()> {
 }
 
 #[test]
-fn a_backup_takes_the_replaced_blocks_whose_successor_is_lost() -> Result<()> {
+fn backup_includes_source_blocks_if_their_compacted_block_is_lost() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, target] = ["site", "backups", "target"].map(|name| Site::new(dir.path(), name).unwrap());
     history(8, 1).write(&site.bucket)?;

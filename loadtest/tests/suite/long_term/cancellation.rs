@@ -87,7 +87,7 @@ fn has_text(dir: &Path, text: &str) -> Result<bool> {
 }
 
 #[test]
-fn a_node_shows_deletes_and_restores_across_cuts_compactions_and_restarts() -> Result<()> {
+fn deletion_can_be_previewed_applied_and_cancelled_across_cuts_compactions_and_restarts() -> Result<()> {
     let deployment = Deployment::new()?;
     let flags = ["--compact.enable", "--wait-interval=200ms", "--consistency-delay=0s"];
     let launch = flags
@@ -150,7 +150,7 @@ fn a_node_shows_deletes_and_restores_across_cuts_compactions_and_restarts() -> R
 }
 
 #[test]
-fn a_purge_leaves_the_disk_and_the_bucket_at_once() -> Result<()> {
+fn purge_removes_the_data_from_disk_and_bucket_without_delay() -> Result<()> {
     let deployment = Deployment::new()?;
     let flags = [
         "--compact.enable",
@@ -181,7 +181,7 @@ fn a_purge_leaves_the_disk_and_the_bucket_at_once() -> Result<()> {
 }
 
 #[test]
-fn a_request_that_missed_the_bucket_keeps_its_id_when_repeated() -> Result<()> {
+fn deletion_retried_after_a_bucket_failure_is_undone_by_one_cancellation() -> Result<()> {
     let deployment = Deployment::new()?;
     let (node, at) = (deployment.process("", 0)?.start()?, now_ms() - 60_000);
     write(&node, "a", at, 1.0)?;
@@ -194,7 +194,7 @@ fn a_request_that_missed_the_bucket_keeps_its_id_when_repeated() -> Result<()> {
 }
 
 #[test]
-fn a_member_that_was_down_catches_up_before_it_serves() -> Result<()> {
+fn member_that_was_down_applies_missed_deletions_before_serving_queries() -> Result<()> {
     let deployment = Deployment::new()?;
     let (mut ring, at) = (deployment.ring(|_| Vec::new())?, now_ms() - 60_000);
     for (user, value) in [("a", 1.0), ("b", 2.0), ("c", 4.0)] {
@@ -223,7 +223,7 @@ fn a_member_that_was_down_catches_up_before_it_serves() -> Result<()> {
     cut(&back)?;
     expect(&ring[1], "14")?;
 
-    // Without peers, the bucket does.
+    // If no peer is running, the member learns of missed deletions from the bucket.
     back.kill()?;
     delete(&ring[0], "c", 200, &[])?;
     cancel(&ring[1], &missed, 200)?;

@@ -57,7 +57,7 @@ fn expect(server: &Server, users: &[&str], sum: &str) -> Result<()> {
 }
 
 #[test]
-fn labels_and_exemplars_go_with_their_samples_and_stay_gone_after_a_restart() -> Result<()> {
+fn deletion_removes_labels_and_exemplars_also_after_a_restart() -> Result<()> {
     let deployment = Deployment::new()?;
     let launch = deployment.process("", 0)?;
     let (node, at) = (launch.start()?, now_ms() - 60_000);
@@ -80,7 +80,7 @@ fn labels_and_exemplars_go_with_their_samples_and_stay_gone_after_a_restart() ->
 }
 
 #[test]
-fn a_corrected_value_stays_on_ring_members_and_store_gateways() -> Result<()> {
+fn value_rewritten_after_a_deletion_is_visible_on_ring_members_and_store_gateways() -> Result<()> {
     let deployment = Deployment::new()?;
     let fast = "--store.sync-interval=200ms";
     let (ring, at) = (deployment.ring(|_| vec![fast.to_owned()])?, now_ms() - 60_000);

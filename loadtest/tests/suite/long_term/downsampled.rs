@@ -21,7 +21,7 @@ const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
-/// A multiple of two days.
+/// Start of the history, aligned to two days.
 const START: i64 = 1_700_006_400_000;
 
 /// One sample a minute: a counter and a histogram that grow by one a second and are reset once, and a sawtooth.
@@ -55,7 +55,8 @@ fn series(minutes: impl Iterator<Item = i64>, delay: i64) -> [(&'static str, Sam
     ]
 }
 
-/// Writes one stream of blocks, which lacks the minutes of `outage`. `number` tells its block ids from other streams'.
+/// Writes the blocks of one source with the external `labels`, omitting the minutes of `outage`. `number` makes the
+/// block ids unique to this source.
 pub(crate) fn write_stream(bucket: &Path, number: u8, labels: &[(&str, &str)], outage: Range<i64>) -> Result<()> {
     let id = |first_day: i64, level: i64| format!("01HF{number:02}{first_day}{:019}", level / MINUTE).parse();
     let delay = if labels.contains(&("ha", "b")) { 25_000 } else { 5_000 };
@@ -144,7 +145,7 @@ pub(crate) fn check(node: &Node) -> Result<()> {
             );
         }
     }
-    // Raw data is used where it exists, and a stated limit holds.
+    // Raw data is used where it exists, and an explicit `max_source_resolution` is respected.
     ensure!(graph(node, "temperature", 54..60, &[])? == (vec![59.0; 2], "null".to_owned()));
     let limited = |limit| graph(node, "temperature", 42..54, &[("max_source_resolution", limit)]).map(|graph| graph.0);
     ensure!(limited("0s")? == [59.0] && limited("5m")? == [57.0] && limited("1h")? == [29.5; 3]);

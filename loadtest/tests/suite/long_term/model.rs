@@ -120,7 +120,8 @@ impl World {
         (0..4).try_for_each(|_| self.write(self.newest - span, span))
     }
 
-    /// A timestamp is written only once, because windows cannot tell a repeated sample from a new one.
+    /// Writes random samples in a time span. Each timestamp is written only once, because downsampled data cannot tell
+    /// a repeated sample from a new one.
     fn write(&mut self, from: i64, span: i64) -> Result<()> {
         let (tenant, metric) = (self.rng.of(&TENANTS), self.rng.of(&METRICS));
         let mut samples = BTreeMap::new();
@@ -159,7 +160,8 @@ impl World {
         Ok(ids.map(str::to_owned).collect())
     }
 
-    /// Windows are hidden whole until they are rebuilt, so a range that cuts one is purged and compacted at once.
+    /// Deletes a random range. A downsampled window is hidden entirely until it is rebuilt, so a range that splits one
+    /// is purged and compacted at once.
     fn delete(&mut self) -> Result<()> {
         let (tenant, metric) = (self.rng.of(&TENANTS), self.rng.of(&METRICS));
         let (mut min, hours) = (self.start + self.below(DAYS * 24) * HOUR, self.rng.of(&[1, 7, 40]));
@@ -193,7 +195,8 @@ impl World {
             deletions.insert(id.clone().unwrap_or_default());
         }
         if purges {
-            // It also erases what earlier deletions have kept, and the compactor may take those along.
+            // A purge also erases the undo data of earlier deletions, and the compactor may apply those too, so make
+            // them all final.
             return self.compact(true, &[]);
         }
         self.model.cancellable.extend(id.map(|id| (tenant, id)));
@@ -238,7 +241,7 @@ impl World {
                 .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
         };
         if count == 2 {
-            // Each may leave work to the other, or lose an input to it.
+            // Concurrent compactors may skip each other's work or lose an input block, so a final run follows.
             for child in [start(0)?, start(1)?] {
                 child.wait_with_output()?;
             }
@@ -246,7 +249,7 @@ impl World {
         output_of(start(0)?).map(drop)
     }
 
-    /// The retention that ends the first `days` of the data.
+    /// Returns a retention flag that expires the first `days` of the data.
     fn retention(&self, flag: &str, days: i64) -> String {
         format!("--{flag}={}h", (now_ms() - self.start - days * DAY) / HOUR - 1)
     }
@@ -265,7 +268,8 @@ impl World {
         self.compact(false, &[])
     }
 
-    /// Damages a block that can be had again: from the blocks that it was merged from, or from raw data.
+    /// Damages and repairs a block that can be rebuilt, either from the blocks that it was merged from or from raw
+    /// data.
     fn repair(&mut self) -> Result<()> {
         let exists = |parent: &Value| {
             let id = parent["ulid"].as_str().unwrap_or_default();
@@ -397,7 +401,7 @@ impl World {
         compare(&self.query(tenant, "query", &fields)?, &expected)
     }
 
-    /// Gives the node the time to list the bucket.
+    /// Checks all resolutions against the model, retrying until the node has listed the bucket.
     fn check(&self) -> Result<()> {
         let check_tenant = |tenant| {
             if !self.model.lacks_raw {
@@ -405,7 +409,7 @@ impl World {
                     .with_context(|| format!("raw samples of {tenant}"))?;
             }
             for resolution in ["", "5m", "auto", "1h"] {
-                // A stated limit excludes coarser blocks, which may be all that is left.
+                // An explicit maximum resolution excludes coarser blocks, which may be all that is left.
                 if resolution != "5m" || !self.model.lacks_raw {
                     let checked = self.check_windows(tenant, resolution);
                     checked.with_context(|| format!("{tenant} at resolution {resolution:?}"))?;

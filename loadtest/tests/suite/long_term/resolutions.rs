@@ -34,7 +34,7 @@ use storage::{
 const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
 
-/// A multiple of two days.
+/// Start of the data, aligned to two days.
 const START: i64 = 1_700_006_400_000;
 
 type Series = BTreeMap<Labels, SampleBuffer>;
@@ -110,7 +110,7 @@ fn response(node: &Node, query: &str, at: i64) -> Result<Value> {
     )?)
 }
 
-/// The sorted values of an instant query without warnings, and whether it read windows.
+/// Returns the sorted values of an instant query that must not warn, and whether it read downsampled data.
 fn query(node: &Node, query: &str, at: i64) -> Result<(Vec<f64>, bool)> {
     let body = response(node, query, at)?;
     ensure!(
@@ -187,7 +187,7 @@ fn check_history(node: &Node) -> Result<()> {
 }
 
 #[test]
-fn raw_data_and_windows_are_chosen_across_stores() -> Result<()> {
+fn querier_picks_raw_or_downsampled_data_across_separate_stores() -> Result<()> {
     let ((raw_dir, raw), (downsampled_dir, downsampled)) = (bucket()?, bucket()?);
     write_history(raw_dir.path(), downsampled_dir.path())?;
     let first = Node::narthex(Some("store"))?.start(&[&raw])?;
@@ -200,7 +200,7 @@ fn raw_data_and_windows_are_chosen_across_stores() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn raw_data_and_windows_are_chosen_across_thanos_stores() -> Result<()> {
+fn querier_picks_raw_or_downsampled_data_across_thanos_stores() -> Result<()> {
     let ((dir, whole), (raw_dir, raw), (downsampled_dir, downsampled)) = (bucket()?, bucket()?, bucket()?);
     write_history(dir.path(), dir.path())?;
     write_history(raw_dir.path(), downsampled_dir.path())?;
@@ -217,7 +217,7 @@ fn raw_data_and_windows_are_chosen_across_thanos_stores() -> Result<()> {
 }
 
 #[test]
-fn backfill_counts_once_before_and_after_it_is_added_to_the_windows() -> Result<()> {
+fn backfill_is_counted_once_before_and_after_it_is_merged_into_downsampled_blocks() -> Result<()> {
     let (dir, bucket) = bucket()?;
     write(
         dir.path(),
@@ -261,7 +261,7 @@ fn write_expired(dir: &Path, bucket: &str, label: (&str, &str)) -> Result<()> {
 // Constant samples with a different scrape offset cannot be detected in downsampled windows, so only the block's
 // lineage shows that they are included.
 #[test]
-fn a_local_block_is_left_out_once_its_samples_are_in_the_windows() -> Result<()> {
+fn local_block_is_skipped_once_its_samples_are_in_a_downsampled_block() -> Result<()> {
     let (dir, bucket) = bucket()?;
     write_expired(dir.path(), &bucket, ("tenant_id", "default-tenant"))?;
     let node = Node::narthex(None)?.start(&[&bucket, "--store.sync-interval=1s"])?;
@@ -289,7 +289,8 @@ fn a_local_block_is_left_out_once_its_samples_are_in_the_windows() -> Result<()>
     compact(&bucket, &["--retention.resolution-raw=1d"])?;
     let querier = Node::narthex(Some("query"))?.start(&[&node.endpoint()])?;
     for node in [&node, &querier] {
-        // The first read of the new windows must be right; seconds later the receiver stops serving the block itself.
+        // Check the first query that reads the new downsampled data: seconds later, the receiver stops serving its
+        // local block anyway.
         eventually(|| {
             let (_, reads_windows) = query(node, "count_over_time(up[10m])", 85 * MINUTE)?;
             ensure!(reads_windows, "{} has not seen the windows", node.launch.name);
@@ -313,7 +314,7 @@ fn copies_of_backfill_that_are_compacted_one_by_one_count_once() -> Result<()> {
 }
 
 #[test]
-fn backfill_that_repeats_part_of_a_window_causes_a_warning() -> Result<()> {
+fn backfill_that_partly_repeats_downsampled_samples_causes_a_warning() -> Result<()> {
     let (dir, bucket) = bucket()?;
     write_expired(dir.path(), &bucket, ZONE)?;
     write(dir.path(), (&[2], 0), 61..110, ZONE, &constant(61..110, 5_000)?)?;
@@ -328,7 +329,7 @@ fn backfill_that_repeats_part_of_a_window_causes_a_warning() -> Result<()> {
 }
 
 #[test]
-fn a_raw_block_that_is_merged_across_expired_data_does_not_hide_its_windows() -> Result<()> {
+fn raw_block_merged_across_an_expired_range_does_not_hide_downsampled_data_there() -> Result<()> {
     let (dir, bucket) = bucket()?;
     write(
         dir.path(),
@@ -400,7 +401,8 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
             "rate(other_total[10m])",
             "histogram_count(rate(latency[10m]))",
         ] {
-            // Where a merge sees only one end of a gap, the step between the replicas (82 s) moves to the other end.
+            // The tolerance is needed where a merge sees only one end of a gap: the 82 s offset between the replicas
+            // then appears at the other end.
             expect(&node, text, minute * MINUTE, 1.0, 0.16)?;
         }
         expect(&node, "increase(idle_total[10m])", minute * MINUTE, 0.0, 0.0)?;
@@ -435,7 +437,7 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
 }
 
 #[test]
-fn series_that_one_scraper_saw_are_not_merged_as_replicas() -> Result<()> {
+fn series_scraped_at_the_same_timestamps_are_not_merged_as_ha_replicas() -> Result<()> {
     let (dir, bucket) = bucket()?;
     for block in 0..3 {
         let (mut series, minute) = (Series::new(), i64::from(block) * 120);

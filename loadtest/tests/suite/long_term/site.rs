@@ -58,7 +58,7 @@ impl Site {
         Ok(command.stderr(Stdio::piped()).spawn()?)
     }
 
-    /// The output of a command; as an error if it fails.
+    /// Runs a command and returns its output. If the command fails, the output is returned as the error.
     pub(crate) fn run(&self, words: &str, flags: &[&str]) -> Result<String> {
         output_of(self.spawn(words, flags)?)
     }

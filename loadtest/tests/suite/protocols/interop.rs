@@ -27,7 +27,8 @@ fn start(section: &Value, features: &str) -> Result<[Node; 2]> {
 fn compare(nodes: &[Node; 2], case: &str) -> Result<()> {
     let read = |node: &Node| -> Result<Vec<String>> {
         let samples = get(&node.launch, "/api/v1/query", r#"{__name__=~".+"}[1h]"#, "")?;
-        // Prometheus keeps only the exemplars of the first delta of a total.
+        // When converting deltas, Prometheus keeps only the exemplars of a series' first delta, so they are not
+        // compared.
         let with_exemplars = if case.contains("deltatocumulative") {
             "none"
         } else {

@@ -66,7 +66,7 @@ fn groups_are_replaced_checked_limited_and_deleted_per_tenant() -> Result<()> {
 }
 
 #[test]
-fn a_text_histogram_gets_its_last_bucket() -> Result<()> {
+fn pushed_text_histogram_without_an_inf_bucket_gets_one() -> Result<()> {
     let node = with_tokens(&["a"], &[])?;
     let body =
         b"# TYPE h histogram\nh_bucket{le=\"1\"} 1\nh_count 4\nh_count{k=\"1\"} 2\nh_bucket{k=\"1\",le=\"+Inf\"} 2\n";
@@ -84,7 +84,7 @@ fn a_text_histogram_gets_its_last_bucket() -> Result<()> {
 }
 
 #[test]
-fn influx_routes_take_the_credentials_of_influxdb() -> Result<()> {
+fn influx_routes_accept_influxdb_style_credentials() -> Result<()> {
     let node = with_tokens(&["a"], &[])?;
     let mut client = Client::new(&node.launch.url, &[], TIMEOUT);
     assert_eq!(client.send("GET", "/health", "", b"")?.status, 200);

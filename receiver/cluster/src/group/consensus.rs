@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 pub(super) type GroupMetrics = RaftMetrics<MemberId, BasicNode>;
 
-/// The running consensus, or why there is none.
+/// The running Raft instance, or the reason why it is stopped.
 pub(super) type Consensus = Result<Raft<TypeConfig>, String>;
 
 pub(super) const DISK_FULL: &str = "the disk is full; consensus resumes when space is freed";
@@ -98,7 +98,7 @@ impl Inner {
         }
         let opened = store::open(dir, Arc::clone(&env.spawn), &*env.rng).await;
         let opened = opened.map_err(|error| error.to_string())?;
-        // Under its old id, a member that has forgotten its votes could elect a second leader.
+        // Refuse a replaced database: a member that kept its id but lost its votes could help elect a second leader.
         if opened.id != self.id {
             return Err("the ring database was replaced; restart this node".into());
         }

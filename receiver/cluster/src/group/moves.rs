@@ -1,4 +1,4 @@
-//! Consensus among members that are not where the document lists them.
+//! Keeps consensus working while members are at other addresses than the ring document lists.
 //!
 //! A new address is committed like any other change, which takes a majority. When a majority has moved, its members
 //! must first reach each other at addresses that the document does not have yet.
@@ -13,7 +13,7 @@ impl Group {
         *self.inner.network.detours.write() = addresses;
     }
 
-    /// The addresses of the last [`Self::set_detours`].
+    /// Returns the address overrides set by the last [`Self::set_detours`].
     pub fn detours(&self) -> BTreeMap<MemberId, String> {
         self.inner.network.detours.read().clone()
     }

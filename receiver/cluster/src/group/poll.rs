@@ -39,7 +39,7 @@ impl Group {
     }
 
     async fn poll_one(&self, known: &Document, peer: Destination) -> Polled {
-        // A seed may belong to no ring, so it has to show its document.
+        // A seed may belong to another ring or to none, so always request its full document.
         let is_member = peer.id.is_some();
         let newer_than = if is_member { known.epoch } else { 0 };
         match self

@@ -1,8 +1,9 @@
 //! Applies the deletions and cancellations that this node missed, and drops undo copies that are no longer needed.
 //!
-//! A request names the members that it is meant for, so another ring in the same bucket, or a new member, ignores it. A
-//! member finds requests in the bucket and at its peers; either is enough. It looks before it serves, before it uploads,
-//! and periodically. If neither responds it serves anyway, so that an outage does not stop alerting.
+//! A request names the members that it is meant for, so a new member or another ring in the same bucket ignores it. A
+//! member finds requests in the bucket and at its peers; either source is enough. It checks before it starts serving,
+//! before each upload, and periodically. If neither source responds, it serves anyway, so that an outage does not stop
+//! alerting.
 
 use super::{Deletions, messages::Message, text};
 use futures::future::join_all;
@@ -25,29 +26,30 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
-/// How long a starting member waits for the bucket and its peers, and how long a running one.
+/// Timeouts for checking for missed deletions: for the bucket and peers at startup, then for each of them later on.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Changing the bucket's requests takes a listing of all blocks.
+/// Timeout for updating the deletion requests in the bucket. It is long because an update lists all blocks.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How often peers are asked, how soon if none responded, and how many of them.
+/// The interval between polls of peers, the pause before a retry if none responded, and the number of peers per poll.
 const PEER_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PEERS_POLLED: usize = 3;
 
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A node makes a deletion final this long after its cancellable time, to allow for clock skew.
+/// A deletion is made final this long after its cancellation deadline, to allow for clock skew.
 const FINAL_AFTER_MS: i64 = 60_000;
 
-/// While no peer responds it waits this long instead: a peer with another bucket may know of a cancellation.
+/// Replaces `FINAL_AFTER_MS` while no peer responds, because a peer with another bucket may know of a cancellation.
 const FINAL_ALONE_AFTER_MS: i64 = 7 * 24 * 3_600_000;
 
 pub(super) struct State {
-    /// The deletion that each request in the bucket belongs to; `None` if it does not concern this node.
+    /// Maps each request already read from the bucket to the id of its deletion, or to `None` if it is not meant for
+    /// this node.
     seen: Mutex<BTreeMap<Ulid, Option<Ulid>>>,
     wake: Notify,
     /// Deletions and cancellations that could not be applied in the last attempt.
@@ -71,26 +73,26 @@ impl State {
     }
 }
 
-/// What the bucket and the peers know beyond this node's records.
+/// Deletions and decisions (cancelled or final) found in the bucket or at peers, which this node's records may lack.
 #[derive(Default)]
 struct News {
     /// Deletions that are meant for this node.
     requests: BTreeMap<Ulid, DeletionRequest>,
     decisions: BTreeMap<Ulid, Decision>,
-    /// The deletions that have a request in the bucket which readers apply.
+    /// Ids of the deletions whose request in the bucket is currently applied by readers.
     active: BTreeSet<Ulid>,
 }
 
-/// What one check leaves for the next.
+/// State that is carried from one check to the next.
 #[derive(Default)]
 struct Progress {
-    /// Of the last list from a peer.
+    /// Digest of the last list of deletions received from a peer.
     digest: Option<u64>,
-    /// What could not be applied, for the next attempt.
+    /// Deletions and cancellations that failed to apply and are retried in the next check.
     failed: Vec<(DeletionRequest, Option<Decision>)>,
     /// Rotates the peers that are asked.
     peer_offset: usize,
-    /// When the bucket is due, by the monotonic clock.
+    /// When the bucket is next checked, on the monotonic clock.
     bucket_at: Duration,
     /// Cancelled deletions that are final in this node's bucket.
     irreversible: BTreeSet<Ulid>,
@@ -134,8 +136,9 @@ impl Deletions {
         }
     }
 
-    /// Holds uploads while the bucket has a deletion that is not applied here. If the bucket does not tell, or the
-    /// deletion cannot be applied, as on a full disk that only uploads can free, a later check covers the new blocks.
+    /// Fails, which delays uploads, while the bucket has a deletion that this node has not applied. Uploads continue if
+    /// the bucket cannot be read or applying the deletion fails, for example on a full disk that only uploads can free.
+    /// A later check then extends the deletion to the new blocks.
     async fn check_uploads(&self) -> Result<(), String> {
         if !self.ingester.is_replayed() || self.catch_up.failing.get() > 0 {
             return Ok(());
@@ -172,7 +175,7 @@ impl Deletions {
             }
             let request = match read_deletion(&*bucket, id).await {
                 Ok(Some(request)) => request.whole(),
-                // The store gateway reports an unreadable request.
+                // Skip an unreadable request; the store gateway reports it.
                 Ok(None) | Err(BucketError::Invalid { .. }) => continue,
                 Err(error) => return Err(text(error)),
             };
@@ -193,7 +196,8 @@ impl Deletions {
         Ok(news)
     }
 
-    /// Adds what peers know. Returns the digest of a list, and whether any peer responded or there is none.
+    /// Fetches the deletions that peers know. Returns them, the digest of a peer's list, and whether any peer responded
+    /// (true if there are no peers).
     async fn poll_peers(&self, progress: &Progress, is_start: bool) -> (News, Option<u64>, bool) {
         let (mut news, mut digest) = (News::default(), None);
         let peers = Vec::from_iter(self.follows_ring().then(|| self.others()).into_iter().flatten());
@@ -228,7 +232,8 @@ impl Deletions {
         (news, digest, digest.is_some())
     }
 
-    /// Looks for news and applies them. Returns whether a peer responded.
+    /// Checks the bucket and peers for missed deletions and cancellations, and applies them. Returns whether a peer
+    /// responded.
     async fn check(&self, progress: &mut Progress, is_start: bool) -> bool {
         let records = self.ingester.deletion_records();
         let is_needed = self.follows_ring() || !records.is_empty();
@@ -246,7 +251,8 @@ impl Deletions {
             let found = records.binary_search_by_key(id, |record| record.request.id());
             found.ok().map(|position| records[position].state)
         };
-        // Only the bucket knows which samples replace those that a cancellation restores.
+        // If a peer reports a new decision, read the bucket too: only it records which newer samples take precedence
+        // over restored ones.
         let is_new = |id: &Ulid| state_of(id) == Some(DeletionState::Undecided);
         if !is_due && news.decisions.keys().any(is_new) {
             from_bucket = self
@@ -311,7 +317,8 @@ impl Deletions {
         is_reached
     }
 
-    /// Applies news to the head and the local blocks. Returns the deletions for which that failed.
+    /// Applies the deletions and cancellations in `news` to the head and the local blocks. Returns the requests that
+    /// failed.
     async fn apply(&self, news: &News) -> Vec<DeletionRequest> {
         let records = self.ingester.deletion_records();
         let records = BTreeMap::from_iter(records.iter().map(|record| (record.request.id(), record)));
@@ -345,7 +352,8 @@ impl Deletions {
                 }
             }
         };
-        // Deletions come first, so that no restored sample is visible that one of them covers.
+        // Apply deletions before cancellations, so that a restored sample that another deletion covers is never
+        // visible.
         for (request, state) in deletions {
             let applied = self.ingester.apply_missed_deletion(request, state).await;
             note(request, "deletion", applied.map_err(text));
@@ -359,7 +367,8 @@ impl Deletions {
         failed
     }
 
-    /// Covers this node's uploads, passes cancellations on to its bucket, and makes deletions final.
+    /// Extends deletion requests to the blocks that this node uploaded, records cancellations in its bucket, and makes
+    /// expired deletions final.
     async fn update_bucket(
         &self,
         news: &News,
@@ -402,7 +411,7 @@ impl Deletions {
                 }
                 if state == Some(DeletionState::Final) {
                     if record.has_undo() {
-                        // An interrupted backup may have left copies.
+                        // Remove any copies of the undo blocks that an interrupted backup left in the bucket.
                         let (bucket, name) = (self.ingester.bucket(), id.to_string());
                         clear_undo_staging(&*bucket, &[request.tenant(), &name])
                             .await

@@ -39,7 +39,7 @@ pub(super) struct Outcome {
     pub(super) series: u64,
     /// Warnings about data that the operation did not reach.
     pub(super) unreached: Vec<String>,
-    /// Whether the receiver's bucket was included.
+    /// Whether the receiving node also deleted from its own bucket.
     pub(super) bucket: bool,
     /// Whether the receiver recorded the deletion under its id. False from earlier releases.
     pub(super) recorded: bool,
@@ -127,7 +127,8 @@ impl Deletions {
                         _ => {}
                     }
                 } else {
-                    // This member's queries must not wait for its next sync.
+                    // Sync now, so that this member's queries reflect the change without waiting for the next periodic
+                    // sync.
                     let sync = async { self.gateway.sync().await.map_err(text) };
                     drop(self.within(super::LOOKUP_TIMEOUT, sync).await);
                 }

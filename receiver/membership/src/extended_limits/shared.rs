@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of all entries as JSON.
 const BYTES_MAX: usize = 4 << 20;
 
-/// A cleared entry stays, without keys, so that it outranks older copies.
+/// The extended limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
     /// A time in milliseconds that never decreases, and the member that received the change.
@@ -45,7 +45,7 @@ struct Entry {
 
 type Entries = BTreeMap<String, Entry>;
 
-/// A request, a response or the file.
+/// The JSON form of a request, a response and the saved file.
 #[derive(Default, Serialize, Deserialize)]
 struct Message {
     founder: Option<MemberId>,
@@ -67,7 +67,7 @@ pub(crate) struct SharedLimits {
     state: RwLock<State>,
     /// The digest of what the file holds.
     saved: Mutex<u64>,
-    /// A process that only follows the ring has no file.
+    /// The file in which the entries are saved. `None` in a process that only follows the ring.
     path: Option<PathBuf>,
     env: Env,
 }
@@ -163,7 +163,7 @@ impl SharedLimits {
                 members.addresses = vec![members.addresses.swap_remove(round % members.addresses.len())];
                 self.fetch(members).await;
             }
-            // A process that has just started learns of the ring within moments.
+            // Poll faster until the ring is known, which is normally just after startup.
             let pause = POLL_INTERVAL / if document.epoch == 0 { 10 } else { 1 };
             self.env.clock.sleep(pause).await;
         }
@@ -184,7 +184,7 @@ impl SharedLimits {
         to_json(&self.message(founder, Some(request.digest))).into()
     }
 
-    /// All entries, unless the receiver's `digest` shows that it has them.
+    /// Builds a message with all entries, or with none if the recipient's `digest` shows that it already has them.
     fn message(&self, founder: Option<MemberId>, digest: Option<u64>) -> Message {
         let state = self.state.read();
         let entries = (digest != Some(state.digest)).then(|| state.entries.clone());
@@ -195,7 +195,7 @@ impl SharedLimits {
         }
     }
 
-    /// Sends `entries` and merges the responses. Returns the addresses that gave none.
+    /// Sends `entries` to `members` and merges their responses. Returns the addresses that did not respond validly.
     async fn exchange(&self, members: Members<'_>, entries: Entries) -> Vec<String> {
         let Some(peers) = members.peers else {
             return members.addresses;

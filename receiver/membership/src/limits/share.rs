@@ -10,9 +10,11 @@ const FRACTION_MARGIN: f64 = 1.03;
 /// The allowance for uneven hashing, in standard deviations.
 const DEVIATIONS: f64 = 4.0;
 
-/// The series that a node needs room for if it stores `fraction` of a tenant that is at its `limit`.
+/// Returns a node's part of a cluster-wide series `limit`, given that it stores `fraction` of the tenant's series.
+/// Includes a margin for uneven hashing.
 pub(super) fn part_of(limit: u64, fraction: f64) -> u64 {
-    // A node outside the shard only substitutes for others, whose part it does not know.
+    // A node outside the tenant's shard stores series only as a substitute for others. Its part is unknown, so it gets
+    // the whole limit.
     if fraction <= 0.0 || fraction * FRACTION_MARGIN >= 1.0 {
         return limit;
     }
@@ -20,13 +22,14 @@ pub(super) fn part_of(limit: u64, fraction: f64) -> u64 {
     limit.min((expected + DEVIATIONS * (expected * (1.0 - fraction)).sqrt()).ceil() as u64)
 }
 
-/// The largest recent fraction of each tenant. After the ring changes, the head still holds the series of the old one.
+/// For each tenant, the largest recent fraction of its series that this node stored. After a ring change, the head
+/// still holds the series of the old placement.
 #[derive(Default)]
 pub(super) struct PeakFractions(HashMap<Tenant, Peak>);
 
 struct Peak {
     fraction: f64,
-    /// Since when the current fraction has been lower.
+    /// The time since which the current fraction has been below the peak.
     lower_since: Option<Duration>,
 }
 
@@ -61,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_fraction_applies_once_the_head_is_cut() {
+    fn peak_fraction_drops_only_after_the_window_but_rises_at_once() {
         let (mut peaks, tenant) = (PeakFractions::default(), Tenant::default());
         let mut note = |fraction, hours: u64| peaks.note(&tenant, fraction, Duration::from_secs(hours * 3600));
         assert_eq!(

@@ -54,7 +54,7 @@ mod tests {
     use crate::limits::parse;
 
     #[test]
-    fn it_means_the_same_as_the_native_file() {
+    fn thanos_limits_file_parses_to_the_same_limits_as_the_native_one() {
         let thanos = "write:\n  global: {max_concurrency: 30, meta_monitoring_url: 'http://localhost:9090'}\n  \
                       default: {request: {size_bytes_limit: 1024, series_limit: 9}, head_series_limit: 1000}\n  \
                       tenants: {acme: {request: {series_limit: 0, samples_limit: 5}}}\n";

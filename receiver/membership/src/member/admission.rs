@@ -38,7 +38,7 @@ const SAVE_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long startup or shutdown waits for peers to receive its report.
 const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Why a process is not ready, by the reason of its refusal.
+/// The not-ready messages of a refused process, one for each reason.
 const DUPLICATE: &str = "another process runs as this ring member, on a copy or the original of this data directory; \
      see the log";
 const OUTDATED: &str = "this data directory is an outdated copy of a ring member's; see the log";
@@ -128,7 +128,8 @@ impl Check {
             let is_first = self.admit();
             node.cleared.send_replace(Some(findings.listed));
             if is_first {
-                // Peers learn of this run before it stores anything, so that they recognise every earlier copy.
+                // Save this run and report it to peers before storing anything, so that they can recognise any earlier
+                // copy of the directory as outdated.
                 tokio::select! { _ = node.heartbeats.save() => {}, () = node.env.clock.sleep(SAVE_TIME_MAX) => {} }
                 node.report_lineage().await;
                 node.gate.held.store(false, Ordering::Release);
@@ -140,7 +141,8 @@ impl Check {
         }
     }
 
-    /// The history of this directory, once the WAL is replayed.
+    /// Waits up to `limit` for the WAL replay, then returns the history of this data directory. Returns `None` on
+    /// timeout.
     async fn lineage_within(&self, limit: Duration) -> Option<Lineage> {
         let (node, begun) = (&self.node, self.node.monotonic());
         loop {
@@ -189,7 +191,7 @@ impl Check {
         let node = &self.node;
         let was_admitted = node.heartbeats.state.lock().run.is_some();
         node.gate.held.store(true, Ordering::Release);
-        // A copy may hold samples that the ring has deleted since.
+        // Stop uploads: a copied directory may hold samples that the ring has deleted since.
         node.ingester.set_uploads_paused(true);
         node.heartbeats.admission.send_replace(Admission::Refused);
         node.shut_out(reason);

@@ -39,7 +39,7 @@ pub(super) async fn json_body(request: Request) -> Result<Node, (StatusCode, Str
             error => invalid(&error),
         })?;
     let text = config::decode_text(&bytes).map_err(|error| invalid(&error))?;
-    // The loader alone would also accept YAML, and so an empty body.
+    // Check that the body is JSON, because the config loader would also accept YAML, including an empty body.
     serde_json::from_str::<IgnoredAny>(&text).map_err(|error| invalid(&error))?;
     Node::parse(&text).map_err(|error| invalid(&error))
 }

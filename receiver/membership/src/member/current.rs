@@ -91,7 +91,8 @@ impl Current {
         Members::of(&self.document(), Some(self.group.id()), peers)
     }
 
-    /// Fetches the newest extended limits, so that a change outranks them, and checks that `spec` fits.
+    /// Fetches the newest extended limits from the other members, so that a change gets a higher version, and checks
+    /// that `spec` fits.
     pub(super) async fn prepare_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
         self.limits.fetch(self.other_members()).await;
         self.limits.check_room(key, spec)

@@ -1,4 +1,4 @@
-//! Accounts to the ring for the samples on this node's disk, under consensus and ring files alike.
+//! Keeps the ring informed about the samples on this node's disk, both with consensus and with a ring file.
 //!
 //! A member publishes what its disk holds. A node that finds itself outside the ring uploads its samples and reports
 //! its disk as drained.
@@ -61,8 +61,8 @@ impl Membership {
             changes.mark_unchanged();
             let member = self.storing_as();
             if let Some(member) = member.clone() {
-                // The default bucket is in the data directory and is lost with it. A bucket that others do not read leaves the
-                // ring with this node.
+                // Count uploaded samples as safe only in a shared external bucket. The default bucket is lost with the
+                // data directory, and one that others do not read leaves the ring with this node.
                 let oldest = self
                     .ingester
                     .uploaded_until()
@@ -125,11 +125,12 @@ impl Membership {
         };
         self.gossip.publish(disk).await;
         self.is_displaced.store(true, Ordering::Release);
-        // The next round of gossip repeats it.
+        // Errors are ignored, because the next round of gossip retries.
         let _ = self.share_disks(usize::MAX).await;
     }
 
-    /// How the ring names this node, while it stores samples for the ring.
+    /// Returns this node's name in the ring (member id or ring file address), or `None` if it is not storing samples
+    /// for the ring.
     fn storing_as(&self) -> Option<String> {
         if !self.is_storing() {
             return None;
@@ -219,7 +220,7 @@ impl Membership {
                 Shared::Unknown(reason) => return Err(reason),
             }
         }
-        // After a change the node may have been a member again, with newer samples.
+        // If the ring changed during the upload, the node may have been a member again and received newer samples.
         if self.is_out() && !changes.has_changed().unwrap_or(true) {
             self.report_drained().await;
             tracing::info!("this node is out of the ring; its samples are in the bucket and it can be stopped");
@@ -227,7 +228,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies. The gate must be shut.
+    /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies. The node must
+    /// already be refusing writes.
     pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
         // The second cut catches writes that had already passed the gate.
         for pause in [INTERVAL, sync_interval] {

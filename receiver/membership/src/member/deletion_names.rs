@@ -11,7 +11,8 @@ const MEMBER: &str = "member ";
 const DISK: &str = "disk ";
 
 impl Membership {
-    /// The names of all nodes that may hold samples, given the addresses of the others. None for a standalone node.
+    /// Returns the names of all nodes that may hold samples, given the addresses of the `others`. The set is empty for
+    /// a standalone node.
     pub(crate) fn deletion_names(&self, others: &BTreeSet<String>) -> BTreeSet<String> {
         if let Some(document) = self.document() {
             // A member that was removed while it was down uploads its samples when it returns.

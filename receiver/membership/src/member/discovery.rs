@@ -15,7 +15,7 @@ use futures::future::join_all;
 use receiver::replicate::transport::GrpcPeers;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Peers contacted in one round by a node that has lost its ring.
+/// Number of peers contacted per round by a node that is searching for its ring.
 const PEERS_PER_SEARCH: usize = 16;
 
 type Replies = BTreeMap<String, Result<Reply, PeerError>>;
@@ -25,9 +25,9 @@ type Replies = BTreeMap<String, Result<Reply, PeerError>>;
 pub(super) enum Reach {
     /// A few.
     Some,
-    /// More, and the seeds.
+    /// A larger sample of peers, plus the seeds.
     Search,
-    /// All, and the seeds.
+    /// All peers, plus the seeds.
     All,
 }
 
@@ -36,11 +36,12 @@ pub(super) enum Reach {
 pub(super) struct Findings {
     /// Where the ring expects this node's data directory.
     pub(super) listed: Option<String>,
-    /// The epoch of the newest ring that says so; 0 with a ring file.
+    /// The epoch of the newest ring document that lists that address; 0 with a ring file.
     pub(super) epoch: u64,
     /// Whether that address leads to this process.
     pub(super) is_here: bool,
-    /// Another process with this directory runs there. Its heartbeat is empty if it is an older version.
+    /// The heartbeat of another process that runs at that address with the same data directory. It has only the disk id
+    /// if that process is an older version.
     pub(super) twin: Option<Heartbeat>,
     /// The states of this disk that peers have seen.
     pub(super) seen: Vec<Lineage>,
@@ -49,7 +50,8 @@ pub(super) struct Findings {
 }
 
 impl Membership {
-    /// `home` is the address at which this directory was last admitted.
+    /// Runs one round of heartbeats and returns what it found about this node. `home` is the address at which this
+    /// directory was last admitted.
     pub(super) async fn discover(&self, reach: Reach, seeds: &[String], home: &str) -> Findings {
         let mut listed = self.listed_by_ring(home);
         let limit = match reach {
@@ -63,7 +65,7 @@ impl Membership {
         let seeds = seeds
             .iter()
             .filter(|seed| reach != Reach::Some && !addresses.contains(*seed));
-        // A name may lead to several nodes, so each round connects anew.
+        // Use new connections for the seeds in each round, because a DNS name may resolve to several nodes.
         let fresh = GrpcPeers::new(self.security.clone());
         let (mut replies, of_seeds) = tokio::join!(
             self.send_heartbeats(&*self.peers, addresses.iter()),
@@ -114,8 +116,8 @@ impl Membership {
         join_all(replies).await.into_iter().collect()
     }
 
-    /// The epoch of this node's ring and the address at which it expects this directory. The copy of a ring with a
-    /// single member is a ring of its own, and displaces nobody.
+    /// Returns the ring's epoch and the address at which it expects this data directory. Returns `None` for a ring of
+    /// one member, whose copy is a separate ring and conflicts with nothing.
     fn listed_by_ring(&self, home: &str) -> Option<(u64, String)> {
         let Some(document) = self.document() else {
             let was_listed = self.admission() == Admission::Pending && self.gossip.disks.read().is_member(home);
@@ -152,7 +154,8 @@ impl Membership {
         addresses
     }
 
-    /// Directs consensus to the members that respond at their advertised address and not at their listed one.
+    /// Redirects consensus messages for the members that respond at their advertised address but not at their listed
+    /// one.
     fn take_detours(&self, replies: &Replies) {
         let Some(group) = &self.group else { return };
         let (document, mut detours) = (group.document(), BTreeMap::new());

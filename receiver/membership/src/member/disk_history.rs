@@ -1,26 +1,28 @@
-//! The part of a disk record that says since when the disk's samples are zoned, and up to when it was drained.
+//! The part of a disk record that says since when each of the disk's samples has had a copy in another zone, and up to
+//! when the disk was drained.
 
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Within this time every writer places series by a changed ring.
+/// Time within which every writer is assumed to have applied a ring change.
 const SETTLE_MS: i64 = 120_000;
 
-/// A disk's own account of its samples. Released versions publish none.
+/// What a disk reports about its own samples. Earlier releases do not publish this.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
     pub(super) zone: String,
-    /// The copy label of its blocks.
+    /// The value of the replica label on the disk's blocks.
     #[serde(default)]
     pub(super) replica: String,
-    /// Every write quorum that it took part in, for samples from this time on, had no other member of its zone.
+    /// For samples from this time on, no write quorum that included this disk had another member of the same zone.
     pub(super) zoned_since: Option<Timestamp>,
-    /// Its newest sample, once it is drained.
+    /// The time of the disk's newest sample, set once it is drained.
     pub(super) drained_until: Option<Timestamp>,
 }
 
 impl History {
-    /// The account that follows `before`. `newest` is the time of the disk's newest sample.
+    /// Returns the history that follows `before`, given the current zone and whether the ring places copies in distinct
+    /// zones. `newest` is the time of the disk's newest sample.
     pub(super) fn next(
         before: Option<&Self>,
         zone: &str,
@@ -40,12 +42,12 @@ impl History {
         }
     }
 
-    /// Its zone, if that counts for samples from `at` on.
+    /// Returns the disk's zone, if all its samples from `at` on were replicated across zones.
     pub(super) fn zone_at(&self, at: Timestamp) -> Option<&str> {
         self.zoned_since.filter(|since| *since <= at).map(|_| &*self.zone)
     }
 
-    /// The account of a disk that has uploaded everything, up to `newest`.
+    /// Returns this history marked as drained: all samples, up to `newest`, are uploaded.
     pub(super) fn drained(self, newest: Option<Timestamp>) -> Self {
         Self {
             drained_until: Some(newest.unwrap_or(Timestamp::MIN)),
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_from_before_the_ring_had_its_zones_are_not_zoned() {
+    fn zoned_since_restarts_after_existing_samples_whenever_the_zones_change() {
         let mut before = None;
         // The zone, whether the ring is zoned, the newest sample, the time, and the result.
         let steps = [

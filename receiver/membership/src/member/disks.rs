@@ -26,19 +26,20 @@ pub(super) struct Disk {
     /// How the ring names the owner: its member id, or its address in the ring file.
     pub(super) member: String,
     pub(super) address: String,
-    /// Older samples are in a bucket that outlives the disk.
+    /// The time of the oldest sample that may not be uploaded yet. Older samples are in a bucket that outlives the
+    /// disk.
     pub(super) oldest: Timestamp,
     /// The write quorum: how many disks hold each acknowledged sample.
     pub(super) quorum: usize,
     /// Samples up to this time may be on this disk alone.
     pub(super) sole_until: Option<Timestamp>,
-    /// Everything is in a bucket that the ring reads.
+    /// Whether all of the disk's samples are in a bucket that the ring reads.
     pub(super) drained: bool,
-    /// When it was first found missing. Set by observers.
+    /// When the disk was first found missing. Set by other nodes.
     pub(super) missing_since: Option<Timestamp>,
     /// An operator accepted the loss.
     pub(super) accepted: bool,
-    /// Its samples are in the bucket, from the other members. Set by observers.
+    /// Whether the other members have uploaded their copies of this missing disk's samples. Set by other nodes.
     #[serde(default)]
     pub(super) repaired: bool,
     #[serde(default)]
@@ -50,7 +51,7 @@ pub(super) struct Disk {
     pub(super) history: Option<History>,
 }
 
-/// A member's part in repairs, in its disk record.
+/// A member's progress in repairs, as published in its disk record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
     /// When the member last noticed that replicas may have missed writes.
@@ -122,7 +123,8 @@ impl Disks {
         disks.max_by_key(|(id, disk)| (disk.version, **id)).map(|(id, _)| *id)
     }
 
-    /// Stores the owner's description of its disk. It supersedes earlier disks of that member, whatever their clocks said.
+    /// Stores a node's record of its own disk. It gets a higher version than all earlier disks of that member, even if
+    /// their clocks were ahead.
     pub(super) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
         let earlier = self
             .records
@@ -145,7 +147,8 @@ impl Disks {
         // A router may serve several rings, and must not carry the disks of one into another.
         let from_member = records.get(&sender).is_some_and(|disk| self.is_member(&disk.member));
         for (id, disk) in records {
-            // Former members count towards the damage, on which all members must agree.
+            // Keep the records of former members too: they are part of the `damage` hash, on which all members must
+            // agree.
             let is_former = disk.missing_since.is_some() || disk.drained;
             let is_ours = id == sender || self.is_member(&disk.member) || (from_member && is_former);
             match self.records.get_mut(&id) {
@@ -187,7 +190,8 @@ impl Disks {
             let all_uploaded = !current.is_empty() && current.into_values().all(|disk| disk.is_some_and(is_uploaded));
             let disk = &self.records[&lost.0];
             let span = TimeRange::new(disk.oldest, disk.missing_since.unwrap_or(now));
-            // Samples that were only on missing disks cannot have been uploaded.
+            // The disk counts as repaired only if no sample was solely on missing disks, since nobody could have
+            // uploaded such a sample.
             if all_uploaded && self.gap(span).is_none() {
                 self.records.entry(lost.0).and_modify(|disk| disk.repaired = true);
             }
@@ -243,7 +247,7 @@ impl Disks {
         self.records.values().any(|disk| disk.repair.requested == damage)
     }
 
-    /// For each member that has yet to upload after the last missed copy or lost disk, a sentence that says so.
+    /// Returns a message for each member that has not uploaded its samples since the last missed copy or lost disk.
     pub(super) fn unrepaired(&self) -> Vec<String> {
         let damage = self.damage();
         let state = |(name, disk): (&str, Option<&Disk>)| match disk {
@@ -290,7 +294,8 @@ impl Disks {
                 .filter(|disk| !disk.accepted)
                 .map(|disk| copies(disk))
                 .min()?;
-            // Successive disks at one address never held two copies of a quorum, nor did those of one zone.
+            // Count distinct addresses and zones: successive disks at one address never held two copies of a quorum,
+            // nor did disks in one zone.
             let addresses: BTreeSet<&str> = disks.clone().map(|disk| disk.address.as_str()).collect();
             let zones = disks.map(|disk| disk.history.as_ref()?.zone_at(at));
             let zones = zones
@@ -393,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_needs_a_quorum_of_missing_disks_at_one_time() {
+    fn gap_is_reported_only_for_times_at_which_a_quorum_of_disks_is_missing() {
         let mut disks = ring(2);
         disks.publish(3, disk("b", 100, 2), 200);
         disks.publish(4, disk("b", 100, 2), 210);
@@ -410,7 +415,7 @@ mod tests {
         assert_eq!(disks.gap(TimeRange::ALL), None, "a had uploaded the samples it shared");
     }
 
-    /// The member on disk `id` uploads all it has.
+    /// Records that the member on disk `id` has uploaded all its samples.
     fn upload(disks: &mut Disks, id: u64, now: Timestamp) {
         let mut disk = disks.records[&id].clone();
         disk.repair.uploaded = disks.to_upload();
@@ -465,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_agrees_on_the_damage_that_a_drained_one_reported() {
+    fn new_member_computes_the_same_damage_hash_including_drained_disks() {
         let (mut old, mut new) = (ring(2), Disks::default());
         let mut drained = disk("c", 100, 2);
         (drained.drained, drained.repair.missed_at) = (true, Some(150));

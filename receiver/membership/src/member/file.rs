@@ -104,8 +104,8 @@ pub fn require_full_hashrings(settings: &RingSettings, env: &Env) -> anyhow::Res
     Ok(())
 }
 
-/// The hashrings to use after the file has changed to `text`. The endpoints that a controller has taken out because
-/// they are not ready still hold samples, so a hashring that becomes too short stays as it was.
+/// Returns the hashrings to use after the file has changed to `text`. A hashring that now has too few endpoints stays
+/// as it was, because endpoints that a controller removed for not being ready still hold samples.
 fn next_configs(text: &str, in_use: &[RingConfig], defaults: Defaults) -> anyhow::Result<Vec<RingConfig>> {
     let is_short = |config: &RingConfig| Rings::is_short(config, defaults.algorithm, defaults.copies);
     let mut configs = match schema::parse(if text.trim().is_empty() { "[]" } else { text }) {
@@ -124,7 +124,7 @@ fn next_configs(text: &str, in_use: &[RingConfig], defaults: Defaults) -> anyhow
         }
     }
     if !kept.is_empty() && configs == in_use {
-        // Nothing else has changed, so this is a failed reload, with the reason.
+        // The too-short hashring is the only change, so fail the reload with the validation error.
         Rings::from_json(text, defaults.algorithm, defaults.copies)?;
     }
     for hashring in kept {
@@ -145,7 +145,7 @@ fn warn(rings: &Rings, text: &str) {
     }
 }
 
-/// Unknown keys are not errors here: Thanos ignores them, and both may read the same file.
+/// Logs a warning for each unknown key. They are not errors, because Thanos ignores them and may read the same file.
 fn warn_of_unknown_keys(parent: &str, node: &Node) {
     let known: &[&str] = match parent {
         "" => &[
@@ -221,8 +221,8 @@ fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> 
     names.find(|name| disks.is_member(name)).cloned()
 }
 
-/// Stores samples only while the ring file lists this node, since readers query no other nodes. `found` is an address
-/// that turned out to lead here.
+/// Enables writes if the ring file lists this node and disables them otherwise, since readers query only listed nodes.
+/// `found` is another address that turned out to lead to this node.
 pub(super) fn admit(membership: &Membership, found: Option<String>) {
     let mut alias = membership.alias.lock();
     if found.is_some() && membership.address != STATELESS_ADDRESS {

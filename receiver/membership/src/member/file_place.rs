@@ -1,17 +1,18 @@
-//! Tells apart rings that are defined by files. They have no id, so this goes by the addresses that the files share.
+//! Distinguishes rings that are defined by files. They have no id, so two nodes count as one ring if their files share
+//! addresses.
 
 use super::disks::Disks;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Most other members that a node names.
+/// Maximum number of other members that a node lists.
 const NEIGHBOURS_MAX: usize = 8;
 
-/// A node's place in its ring file, in hashes of addresses.
+/// A summary of a node's ring file: the hashes of its own address and of some other members' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FilePlace {
-    /// `None` for a router.
+    /// The hash of the node's own address; `None` for a router.
     pub(super) name: Option<u32>,
     neighbours: Vec<u32>,
 }
@@ -30,9 +31,9 @@ impl FilePlace {
     }
 }
 
-/// Whether the node at `address` belongs to another ring or to none, going by its `disk` and its `place`.
+/// Returns whether the node at `address` belongs to another ring or to none, judging by its `disk` and its `place`.
 ///
-/// The nodes behind a router may have any ring of their own. So a process that is no member itself rejects one only if
+/// The nodes behind a router may have their own ring. A process that is not a member therefore rejects a node only if
 /// it knows another disk at that address.
 pub(super) fn is_foreign(disks: &Disks, is_member: bool, address: &str, disk: u64, place: Option<&FilePlace>) -> bool {
     let known = disks.disk_of(address);

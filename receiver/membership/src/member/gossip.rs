@@ -33,7 +33,7 @@ const FILE: &str = "ring-disks.json";
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The request, the response and the file.
+/// The JSON form of a gossip request, its response and the saved file.
 #[derive(Serialize, Deserialize)]
 struct Report {
     /// The sender's disk.
@@ -49,12 +49,12 @@ struct Report {
 pub(super) struct Gossip {
     /// Identifies this node's disk.
     id: AtomicU64,
-    /// Whether the file is left as it is.
+    /// Whether saving to the file is disabled.
     is_detached: AtomicBool,
     /// The advertised address of a node with a ring file.
     file_address: Option<String>,
     pub(super) disks: RwLock<Disks>,
-    /// The essentials of the saved records; `None` while there is no file.
+    /// The records as last saved, without their frequently changing fields; `None` while there is no file.
     saved: tokio::sync::Mutex<Option<Records>>,
     path: PathBuf,
     peers: Arc<dyn Peers>,
@@ -98,14 +98,14 @@ impl Gossip {
         self.id.load(Ordering::Acquire)
     }
 
-    /// Continues as another disk. The previous one goes missing once the new one is published.
+    /// Gives this node's disk a new random id. The old id counts as a missing disk once the new one is published.
     pub(super) async fn renew_id(&self) {
         let mut saved = self.saved.lock().await;
         self.id.store(self.env.rng.next_u64(), Ordering::Release);
         *saved = None;
     }
 
-    /// Continues as disk `id` until the process ends, and no longer writes the file.
+    /// Uses the disk id `id` until the process ends, and stops writing the file.
     pub(super) async fn detach(&self, id: u64) {
         let _saving = self.saved.lock().await;
         self.is_detached.store(true, Ordering::Release);
@@ -122,7 +122,7 @@ impl Gossip {
             .cloned()
     }
 
-    /// `None` without a ring file.
+    /// Returns the summary of this node's ring file, or `None` without one.
     pub(super) fn file_place(&self) -> Option<FilePlace> {
         self.file_address.as_ref()?;
         let name = self.file_name();
@@ -134,7 +134,8 @@ impl Gossip {
         self.disks.read().records.get(&self.id()).cloned()
     }
 
-    /// Updates that record. An id that is not durable is not published: a restart would look like a lost disk.
+    /// Updates the record of this node's disk. Does nothing unless the disk id is saved, because a restart would then
+    /// look like a lost disk.
     pub(super) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
@@ -230,12 +231,13 @@ impl Fetched {
         self.epoch == document.epoch && is_under_replication_repaired(&self.records, document)
     }
 
-    /// See [`lost_zone`].
+    /// Returns the zone that all missing disks share, if the records match the document's epoch; see [`lost_zone`].
     pub(crate) fn lost_zone(&self, document: &Document) -> Option<Zone> {
         lost_zone(&self.records, i64::MIN).filter(|_| self.epoch == document.epoch)
     }
 
-    /// See [`restored_until`].
+    /// Returns the time up to which a member restored from an old copy of its disk may lack samples; see
+    /// [`restored_until`].
     pub(crate) fn restored_until(&self, document: &Document) -> Option<model::time::Timestamp> {
         restored_until(&self.records, document)
     }

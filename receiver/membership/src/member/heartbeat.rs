@@ -27,7 +27,7 @@ const FILE: &str = "ring-lineage.json";
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most disks and processes remembered.
+/// Maximum number of disks, and of processes, that are remembered.
 const PEERS_MAX: usize = 2000;
 
 /// Whether a process may act as the member whose data directory it has.
@@ -52,12 +52,12 @@ pub(super) struct Heartbeat {
     pub(super) disk: u64,
     pub(super) admission: Admission,
     is_disk_hanging: bool,
-    /// `None` until its current run is on its disk.
+    /// The history of the sender's data directory. `None` until its current run is saved to disk.
     pub(super) lineage: Option<Lineage>,
 }
 
 impl Heartbeat {
-    /// Stands for a process on `disk` that sends no heartbeats.
+    /// Returns a placeholder heartbeat for a process of an older version that runs on `disk`.
     pub(super) fn of_older_version(disk: u64) -> Self {
         Self {
             disk,
@@ -89,11 +89,11 @@ pub(super) struct Saved {
     seen: BTreeMap<u64, Lineage>,
 }
 
-/// What a peer said last.
+/// The last heartbeat received from a peer.
 pub(super) struct PeerReport {
     pub(super) process: u64,
     pub(super) is_disk_hanging: bool,
-    /// On the monotonic clock.
+    /// When it was received, on the monotonic clock.
     pub(super) at: Duration,
 }
 
@@ -108,9 +108,9 @@ pub(super) struct State {
     saved_run: Option<u64>,
     /// The id of this process's run.
     pub(super) run: Option<u64>,
-    /// The addresses that members advertise, as far as they may differ from the listed ones.
+    /// Addresses that members advertise, which may differ from those in the ring document.
     pub(super) leads: BTreeMap<MemberId, String>,
-    /// By advertised address.
+    /// The last heartbeat of each peer, by advertised address.
     pub(super) heard: BTreeMap<String, PeerReport>,
 }
 
@@ -145,7 +145,7 @@ impl Heartbeats {
         }
     }
 
-    /// Makes the next [`Self::save`] include how far the peers' disks have come.
+    /// Makes the next [`Self::save`] write the file if a peer's WAL position has advanced.
     pub(super) fn include_progress(&self) {
         let state = &mut *self.state.lock();
         state.is_dirty |= std::mem::take(&mut state.has_advanced);
@@ -182,7 +182,8 @@ impl Membership {
 
     fn heartbeat(&self) -> Heartbeat {
         let (durable, state) = (self.ingester.wal_sequences(), self.heartbeats.state.lock());
-        // Peers must never hear of more than a restart would find.
+        // Report only what is durable: if peers saw more than a restart finds, the directory would look like an
+        // outdated copy.
         let durable = durable.filter(|_| state.run.is_some() && state.run == state.saved_run);
         Heartbeat {
             ring: self.founder(),
@@ -203,7 +204,7 @@ impl Membership {
         }
     }
 
-    /// Remembers what a peer says of itself.
+    /// Records a peer's heartbeat: its address, its process and the history of its disk.
     fn hear(&self, peer: &Heartbeat) {
         if peer.admission != Admission::Admitted || peer.disk == self.gossip.id() {
             return;
@@ -231,7 +232,8 @@ impl Membership {
         }
     }
 
-    /// Notes where members may be. What a member says of itself replaces what others say.
+    /// Records addresses at which members may be found. A member's own report (`is_first_hand`) replaces second-hand
+    /// ones.
     fn add_leads(&self, leads: impl IntoIterator<Item = (MemberId, String)>, is_first_hand: bool) {
         let Some(document) = self.document() else { return };
         let known = &mut self.heartbeats.state.lock().leads;

@@ -59,8 +59,8 @@ pub(super) fn restored_until(records: &Records, document: &Document) -> Option<T
     Some(since.saturating_add(CLOCK_MARGIN_MS))
 }
 
-/// The zone of the missing disks, if they all have the same. It counts from when nothing else, nor `other_under_replicated_until`,
-/// has left samples with fewer copies.
+/// Returns the zone of the missing disks, if they are all in one. The zone applies to samples from the time when
+/// nothing else, including `other_under_replicated_until`, reduced their copies.
 pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timestamp) -> Option<Zone> {
     let (mut zone, mut since) = (None, other_under_replicated_until);
     for disk in records.values().filter(|disk| !disk.repaired && !disk.drained) {
@@ -79,7 +79,7 @@ pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timesta
     Some(Zone::new(zone?.clone(), since))
 }
 
-/// The newest sample time that disks outside the ring, or repairs that rely on the bucket, account for.
+/// Returns the time of the newest sample that may need the bucket because its disk was drained, repaired or lost.
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
         Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(CLOCK_MARGIN_MS)),
@@ -95,14 +95,14 @@ fn departed_until(records: &Records) -> Option<Timestamp> {
 }
 
 impl Membership {
-    /// This disk's account under `placement`, in which it is called `member`. Until its first record it has stored
-    /// samples only under that placement, apart from those up to `at_start`.
+    /// Returns the history to publish for this disk under `placement`, in which it is called `member`. Before its first
+    /// record, only samples up to `at_start` can have been stored under another placement.
     pub(super) fn history(&self, placement: &Placement, member: &str, at_start: Option<Timestamp>) -> History {
         let document = self.document();
         let in_document = document.as_ref().and_then(|document| document.find(member));
         let in_file = || placement.nodes().iter().find(|node| node.address == member);
         let zone = in_document.map(|own| &own.zone).or_else(|| Some(&in_file()?.zone));
-        // A released version may send two copies to one zone.
+        // A member of an earlier release may send two copies to one zone.
         let is_released = |disk: &Disk| is_live(disk) && disk.history.is_none() && disk.member != member;
         let is_zoned = placement.is_zoned() && !self.gossip.disks.read().records.values().any(is_released);
         let own = self.gossip.own();
@@ -133,7 +133,7 @@ impl Membership {
         )
     }
 
-    /// See [`lost_zone`].
+    /// Returns the zone that all missing disks share; see [`lost_zone`].
     pub(crate) fn lost_zone(&self) -> Option<Zone> {
         let changed = self
             .file_under_replicated_until
@@ -141,7 +141,7 @@ impl Membership {
         lost_zone(&self.gossip.disks.read().records, changed)
     }
 
-    /// The copy labels of the other members' blocks.
+    /// Returns the replica label values of the other members' blocks.
     pub fn peer_replicas(&self) -> Vec<String> {
         let records = &self.gossip.disks.read().records;
         let live = records.values().filter(|disk| is_live(disk));
@@ -152,7 +152,8 @@ impl Membership {
             .collect()
     }
 
-    /// See [`restored_until`].
+    /// Returns the time up to which a member restored from an old copy of its disk may lack samples; see
+    /// [`restored_until`].
     pub(crate) fn restored_until(&self, document: &Document) -> Option<Timestamp> {
         restored_until(&self.gossip.disks.read().records, document)
     }
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_members_that_confirm_their_zone_have_one() {
+    fn member_has_a_zone_only_if_its_own_record_confirms_it() {
         let disk = |member: &str, zone: Option<&str>| Disk {
             member: member.to_owned(),
             history: zone.map(|zone| History::next(None, zone, true, None, 0)),
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn drained_and_repaired_disks_leave_their_samples_to_the_bucket() {
+    fn departed_until_covers_the_samples_of_drained_repaired_and_lost_disks() {
         let until = |disk: Disk| departed_until(&[(1, disk)].into());
         let drained = |history| Disk {
             version: 9,

@@ -1,7 +1,8 @@
-//! Decides when this member fills the holes in its head, and from whom. [`Ingester::fill_holes`] does the rest.
+//! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
+//! [`Ingester::fill_holes`] does the filling.
 //!
-//! The [disk records](super::disks) tell that some member missed a write, but not which. So every member compares its
-//! head after it starts, and whenever those reports have stopped changing.
+//! The [disk records](super::disks) show that some member missed a write, but not which. Every member therefore
+//! compares its head with its peers after it starts, and whenever those reports have stopped changing.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
@@ -25,13 +26,13 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Older versions refuse requests that begin with it.
+/// Prefix that marks these requests on the ring's gRPC method. Older versions refuse them.
 pub(super) const PREFIX: &[u8] = b"holes:";
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A pass begins when nothing was missed for this long.
+/// A pass begins once no new missed write has been reported for this long.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// A pass that filled nothing is followed by a pause of this many times its duration.
@@ -43,8 +44,8 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 /// Delays after failed passes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
-/// A pass that filled something is repeated this often, because a router that still leaves this member out does not
-/// report it.
+/// Number of times that a pass which filled something is repeated. A router may still be skipping this member, and does
+/// not report that.
 const REPEATS: u32 = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
@@ -79,7 +80,8 @@ impl Schedule {
         self.due.is_some_and(|due| now >= due.max(self.not_before)) && has_paused
     }
 
-    /// Records a pass that filled so many samples; `None` if it failed.
+    /// Records a finished pass and schedules the next. `filled` is the number of samples inserted, or `None` if the
+    /// pass failed.
     fn record(&mut self, (began, now): (Duration, Duration), filled: Option<u64>) {
         self.ended = Some(now);
         if filled.is_none_or(|samples| samples == 0) {
@@ -111,7 +113,8 @@ struct Owners {
 struct Responders {
     /// The peers that were reachable and have not failed since.
     available: BTreeSet<usize>,
-    /// The node as which each process has responded. Two addresses of one process are one copy.
+    /// The peer index under which each process first responded. One process at two addresses must count as only one
+    /// copy.
     processes: BTreeMap<u64, usize>,
     failure: Option<String>,
 }
@@ -219,7 +222,7 @@ impl Membership {
         }
     }
 
-    /// `None` unless this node holds one of several copies.
+    /// Returns the peers to fill holes from, or `None` if this node is not a member or the replication factor is 1.
     fn owners(&self, client: &Arc<dyn Peers>) -> Option<Arc<Owners>> {
         let (placement, own) = self.replicator.own_placement()?;
         let peers = BTreeMap::from_iter(self.replicator.peers());
@@ -306,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn passes_follow_reports_and_are_bounded() {
+    fn passes_start_after_reports_settle_and_back_off_on_failures_and_outages() {
         assert_eq!(passes(|_| (0, 0), Some(0)), [1]);
         assert_eq!(passes(|_| (0, 0), Some(9)), [1, 7, 13]);
         assert_eq!(passes(|_| (0, 0), None), [1, 6, 11, 20, 37, 70]);

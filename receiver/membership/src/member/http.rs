@@ -220,7 +220,8 @@ fn missing_disks(shown: &Value) -> String {
 }
 
 async fn accept_loss(membership: &Membership) -> Response {
-    // An acceptance applies to one version of a record, so fetch the latest first. The second round saves again.
+    // Fetch the latest records first, because an acceptance applies to one version of a record. A failed save is
+    // retried by the second exchange.
     let _ = membership.share_disks(usize::MAX).await;
     membership.gossip.disks.write().accept_loss();
     match membership.share_disks(usize::MAX).await {

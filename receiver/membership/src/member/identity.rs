@@ -29,7 +29,7 @@ use std::{
     sync::{Arc, OnceLock, Weak},
 };
 
-/// The services that return stored data.
+/// Path prefixes of the gRPC services that return stored data.
 const READ_SERVICES: [&str; 5] = [
     "/thanos.Store/",
     "/narthex.v1.Reads/",
@@ -127,7 +127,8 @@ pub(super) struct MemberVerifier {
     rejections: Counter,
 }
 
-/// The members of a ring file that have sent an identity. They must send one until they report an older version.
+/// The members of a ring file that have sent an identity. From then on it is required of them, unless their disk record
+/// shows a rollback to an older version.
 #[derive(Default)]
 struct Identified {
     addresses: BTreeSet<String>,
@@ -175,7 +176,8 @@ impl MemberVerifier {
 }
 
 impl Identified {
-    /// The check in a consensus ring. An address that it does not list is that of a former member.
+    /// Checks a response's identity against a consensus ring. An address that the ring does not list is treated as a
+    /// former member's.
     fn check_member(document: &Document, address: &str, identity: Option<&Identity>) -> Check {
         let expected = document.present().find(|member| member.address == address);
         let expected = expected.or_else(|| {
@@ -203,7 +205,7 @@ impl Identified {
         Check::Reject(format!("expected {expected} at this address, but found {found}"))
     }
 
-    /// The check under a ring file. `is_member` says whether it lists this node.
+    /// Checks a response's identity against a ring file. `is_member` says whether the file lists this node.
     fn check_listed(&mut self, disks: &Disks, is_member: bool, address: &str, identity: Option<&Identity>) -> Check {
         let reject = |found: &str| Check::Reject(format!("expected a ring member at this address, but found {found}"));
         let Some(identity) = identity else {
@@ -222,7 +224,7 @@ impl Identified {
         if is_foreign(disks, is_member, address, identity.disk, identity.file.as_ref()) {
             return reject("a node of another ring, or a standalone one");
         }
-        // Once it has reported its disk, the previous one counts as lost.
+        // Reject a new disk until it has been reported, because only then does the previous one count as lost.
         if disks.disk_of(address).is_some_and(|known| known != identity.disk) {
             return reject("a node with another data directory, which has not reported it yet");
         }
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_listed_member_of_the_same_ring_counts() {
+    fn consensus_ring_accepts_only_the_listed_member_of_the_same_ring() {
         let ring = r#"{"epoch":7,"founder":1,"replication_factor":1,"members":[
             {"id":1,"address":"a:1","state":"ACTIVE"},{"id":2,"address":"b:1","state":"ACTIVE"}]}"#;
         let ring = Document::from_json(ring.as_bytes()).unwrap();
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_file_goes_by_disks_and_shared_addresses() {
+    fn ring_file_identifies_members_by_disk_and_shared_addresses() {
         let mut disks = Disks::default();
         disks.set_members(["a", "b", "c"].map(String::from).into(), 0);
         let member = "b".to_owned();

@@ -85,7 +85,7 @@ impl Lifecycle {
         tokio::join!(act, self.apply_placement(), poll);
     }
 
-    /// Announces this node whenever the ring lists it differently than it should.
+    /// Announces this node to the ring whenever the document's entry for it is out of date.
     async fn stay_listed(&self, others: &[String]) {
         loop {
             let seen = self.current.document();
@@ -94,8 +94,8 @@ impl Lifecycle {
         }
     }
 
-    /// The spelling of this node's address that no other member is listed under. Members that swap addresses could
-    /// otherwise never announce them.
+    /// Returns an equivalent spelling of this node's address that no other member is listed under. Members that swap
+    /// addresses could otherwise never announce them.
     fn free_address(&self, document: &Document) -> String {
         let mut address = self.membership.address.clone();
         let id = self.group.id();

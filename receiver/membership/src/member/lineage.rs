@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Most runs remembered.
+/// Maximum number of runs that are remembered.
 const RUNS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub(super) struct Lineage {
     end: u64,
 }
 
-/// One run stands for everything before a directory kept its history.
+/// The default has one placeholder run, which represents the time before the directory kept a history.
 impl Default for Lineage {
     fn default() -> Self {
         Self {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_lacks_later_runs_and_later_records() {
+    fn copy_does_not_cover_later_runs_or_later_records_of_the_original() {
         let original = restarted(&Lineage::default(), 1, 100);
         assert!(original.covers(&original) && original.covers(&Lineage::default()));
         assert!(!original.covers(&restarted(&original, 2, 0)), "copied before a restart");
@@ -95,7 +95,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_directory_covers_its_past_and_not_its_future(writes in prop::collection::vec(0..3_u64, 1..40)) {
+        fn lineage_covers_its_earlier_states_but_not_later_ones(writes in prop::collection::vec(0..3_u64, 1..40)) {
             let mut states = vec![Lineage::default()];
             for (id, written) in (1..).zip(writes) {
                 states.push(restarted(&states[states.len() - 1], id, written));

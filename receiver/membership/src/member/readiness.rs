@@ -10,13 +10,14 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use receiver::replicate::{Link, quorum::Rule};
 use std::{collections::BTreeSet, time::Duration};
 
-/// A quorum may be out of reach this long, for instance while a connection is opened again.
+/// How long a node stays ready after losing its quorum, for example while a connection is reopened.
 const LOSS_TOLERATED: Duration = Duration::from_secs(2);
 
-/// A node that has just started is ready this long without a quorum, so that the next one is started.
+/// How long a newly started node is ready without a quorum, so that an orchestrator starts the next one.
 const START_GRACE: Duration = Duration::from_secs(30);
 
-/// When the missing members have not been running for this long, they may be waiting for this node to be ready.
+/// A node becomes ready again once the missing members have not been running for this long, because their start may be
+/// waiting for its readiness.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How long a peer's report of a hanging disk applies.
@@ -24,11 +25,11 @@ const REPORT_TTL: Duration = Duration::from_secs(5);
 
 const DISK_HANGS: &str = "its disk does not respond";
 
-/// What a node reaches at one moment, in members, or in zones where a quorum must span zones.
+/// How much of the ring a node can reach at one moment. It counts members, or zones if a quorum must span zones.
 #[derive(Debug, Clone, Copy)]
 struct Reach {
     needed: usize,
-    /// How many the ring has.
+    /// Number of members or zones in the ring.
     total: usize,
     connected: usize,
     /// Whether no process runs at the address of any member that is not connected.
@@ -44,7 +45,7 @@ struct Quorum {
 }
 
 impl Quorum {
-    /// Whether the node is ready at `now`.
+    /// Records the current `reach` and returns whether the node is ready at `now`.
     fn update(&mut self, reach: Reach, now: Duration) -> bool {
         if reach.connected >= reach.needed || reach.total < reach.needed {
             self.was_reached |= reach.connected >= reach.needed;
@@ -62,7 +63,7 @@ impl Quorum {
 }
 
 pub(super) struct Readiness {
-    /// With the reason why the node is not ready, if it is not.
+    /// The quorum history, and the reason why the node is not ready, if any.
     quorum: Mutex<(Quorum, Option<String>)>,
     quorum_reachable: Gauge,
     disk_hanging: Gauge,
@@ -100,7 +101,8 @@ impl Membership {
             return false;
         };
         let (quorum, reason) = &mut *self.readiness.quorum.lock();
-        // The grace period after a start begins when the node could be ready.
+        // Do not update the quorum history before the ingester is ready, so that the startup grace period begins only
+        // then.
         let is_ready = !self.ingester.is_ready() || quorum.update(reach, self.monotonic());
         let (needed, connected, total) = (reach.needed, reach.connected, reach.total);
         *reason = (!is_ready)
@@ -109,7 +111,8 @@ impl Membership {
         connected >= needed
     }
 
-    /// `None` until the ring is known.
+    /// Returns how much of the ring this node reaches, and the unit ("members" or "zones"). Returns `None` until the
+    /// ring is known.
     fn reach(&self, is_hanging: bool) -> Option<(Reach, &'static str)> {
         let placement = self.replicator.placement()?;
         let (links, now) = (self.replicator.links(), self.monotonic());
@@ -121,7 +124,8 @@ impl Membership {
         };
         let is_zoned = placement.is_zoned();
         let (mut all, mut connected) = (BTreeSet::new(), BTreeSet::new());
-        // The old addresses of a ring that has moved say nothing about its members.
+        // If this node has moved, the others may have too, so finding no process at their listed addresses proves
+        // nothing.
         let mut are_others_absent = is_same_address(&self.listed_address(), &self.address);
         for (node, link) in &links {
             let unit = if is_zoned { &node.zone } else { &node.address };
@@ -182,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn no_node_waits_for_others_to_start() {
+    fn starting_node_is_ready_without_a_quorum_while_the_others_are_absent_or_for_30s() {
         check(1, &[(0, 1, true, true), (9000, 1, true, true)]);
         check(3, &[(0, 1, true, true), (9000, 1, true, true)]);
         check(3, &[(0, 1, false, true), (29, 1, false, true), (30, 1, false, false)]);
     }
 
     #[test]
-    fn the_survivor_of_stopped_members_becomes_ready_again() {
+    fn node_becomes_ready_again_once_the_others_have_been_stopped_for_a_minute() {
         check(
             3,
             &[

@@ -21,19 +21,19 @@ use tokio_util::sync::CancellationToken;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// An unrequested repair starts this long after a disk was lost, or after the last missed copy.
+/// An automatic repair starts this long after a disk was lost, or after the last missed copy.
 const DELAY: Duration = Duration::from_secs(60);
 
-/// Missed copies cause at most one unrequested repair in this time, because each makes small blocks.
+/// Minimum time between automatic repairs for missed copies, because each repair creates small blocks.
 const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
 
 /// The pause after a failed repair.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// In this time every writer has learned of a change of the ring.
+/// Time within which every writer is assumed to have learned of a ring change.
 const PROPAGATION: Duration = Duration::from_secs(2);
 
-/// In this time every live member publishes its record again.
+/// Time within which every live member publishes its disk record again.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// The repair state of this process.
@@ -74,7 +74,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 impl Membership {
     fn note_missed_copies(&self) {
         let missed_at = &mut self.repair.progress.lock().missed_at;
-        // It must change even if the clock does not.
+        // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         *missed_at = Some(self.env.clock.now().max(missed_at.map_or(0, |at| at + 1)));
     }
 
@@ -163,8 +163,8 @@ impl Membership {
         reasons
     }
 
-    /// Starts a repair now if one is needed, and returns why the next node may not go yet. Unlike
-    /// [`Self::under_replicated`], it requires fresh word from every member.
+    /// Starts a repair now if one is needed, and returns the reasons why it is not yet safe to take another node down.
+    /// Unlike [`Self::under_replicated`], it requires a fresh report from every member.
     pub(super) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
         self.share_disks(usize::MAX).await?;
         let (before, earlier) = (self.gossip.disks.read().versions(), self.under_replicated());
@@ -182,20 +182,21 @@ impl Membership {
         let changing = changing.filter(|member| member.state != State::Active);
         reasons.extend(changing.map(|member| format!("member {} is {}", member.address, member.state)));
         let (copies, nodes) = self.copies_and_nodes();
-        // Two members share one vote, and losing its holder would block all changes of the ring.
+        // With fewer than three voters there is only one, and losing it would block all ring changes.
         if nodes >= 3 && self.group.as_ref().is_some_and(|group| group.status().voters.len() < 3) {
             reasons.push("the ring has fewer than three voters".to_owned());
         }
         if nodes < copies || after.is_empty() {
             reasons.push(format!("the ring has {nodes} active members for {copies} copies"));
         }
-        // While a member is away, every write would need another repair.
+        // Request a repair only if all members are present; otherwise every new write would need another one.
         if reasons.is_empty() {
             let damage = self.gossip.disks.read().damage();
             self.repair.progress.lock().requested = Some(damage);
         }
         reasons.extend(self.under_replicated());
-        // Members save a finished repair with their next heartbeat. Until then a power loss would make them forget it.
+        // Report success only if the repair had already finished before the wait. Members save it with their next
+        // heartbeat, and until then a power loss would lose it.
         Ok(if reasons.is_empty() { earlier } else { reasons })
     }
 }

@@ -19,13 +19,14 @@ const RECHECK_AFTER: Duration = Duration::from_secs(3600);
 /// The pause after a check without a result.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Most addresses in one warning.
+/// Maximum number of addresses named in one warning.
 const NAMED_MAX: usize = 5;
 
 pub(super) struct Sharing {
     /// The members that do not read this node's bucket.
     separate: Mutex<BTreeSet<String>>,
-    /// The nodes of other rings that write the same streams to it, with those tenants.
+    /// Nodes of other rings that write to this bucket with the same tenant and external labels, each with the affected
+    /// tenants.
     rivals: Mutex<BTreeMap<String, BTreeSet<String>>>,
     separate_count: Gauge,
     rival_count: Gauge,
@@ -88,7 +89,8 @@ impl Membership {
         ))
     }
 
-    /// A warning if another ring writes the stream of `tenant`, or of any tenant.
+    /// Returns a warning if another ring writes to the bucket with the same external labels for `tenant`, or for any
+    /// tenant if that is `None`.
     pub(crate) fn rival_warning(&self, tenant: Option<&str>) -> Option<String> {
         let rivals = self.sharing.rivals.lock();
         let affected = rivals

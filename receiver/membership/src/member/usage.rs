@@ -27,10 +27,10 @@ const TENANTS_MAX: usize = 10_000;
 /// Marks requests for rates on the ring's gRPC method. Older versions refuse them.
 const PREFIX: &[u8] = b"rates:";
 
-/// How often an owner is asked, and how long it may take.
+/// Interval between rate requests to an owner, and the timeout of each.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A tenant that has not written here for this long is no longer asked about.
+/// A tenant's rate is no longer polled once it has not written to this node for this long.
 const POLLED_FOR: Duration = Duration::from_secs(60);
 
 /// One tenant's sample counts in the current and the previous window.
@@ -53,12 +53,12 @@ impl WindowCounts {
     }
 }
 
-/// What this node knows of the tenants' sample rates.
+/// The sample rates of tenants, as observed or polled by this node.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// What other nodes replicate to this one.
+    /// Rates of the samples that other nodes replicate to this one.
     replicated: Rates,
-    /// What this node accepts from senders with a rate limit.
+    /// Rates of the samples that this node accepts from tenants with a rate limit.
     accepted: Rates,
     /// For tenants without series here: when they last wrote, and the rate of other nodes as an owner reports it.
     polled: Mutex<BTreeMap<Tenant, (Duration, f64)>>,

@@ -20,10 +20,10 @@ const DIR: &str = "narthex-writers";
 
 const RENEW_MS: i64 = 10 * 60_000;
 
-/// An older claim does not count.
+/// Claims older than this are ignored.
 const EXPIRY_MS: i64 = 3 * RENEW_MS;
 
-/// An older claim is deleted.
+/// Claims older than this are deleted.
 const DELETE_MS: i64 = 86_400_000;
 
 const CLAIM_BYTES_MAX: u64 = 4 << 20;
@@ -67,13 +67,13 @@ pub(super) struct Writers {
     list_every: Duration,
     /// When the claims were last listed, on the monotonic clock.
     listed: Option<Duration>,
-    /// The streams of the last attempt.
+    /// The stream hashes that this node last tried to claim.
     attempted: BTreeSet<u64>,
     /// The time of this process's first claim.
     since: Option<Timestamp>,
     /// This process's current claim; `None` when it must be renewed.
     own: Option<(Name, BTreeSet<u64>)>,
-    /// Claims never change, so each is read once.
+    /// The claims of other rings. Claims never change, so each is read only once.
     foreign: BTreeMap<Name, Claim>,
     rivals: Rivals,
     env: Env,
@@ -171,7 +171,7 @@ impl Writers {
                 continue;
             };
             if name.disk == own.disk || age(&name) > DELETE_MS {
-                // The next round tries again.
+                // Errors are ignored, because the next round tries again.
                 let _ = bucket.delete(&object.location).await;
             } else if name.written > since && age(&name) < EXPIRY_MS && !is_ours(name) && object.size <= CLAIM_BYTES_MAX
             {
@@ -190,7 +190,8 @@ impl Writers {
                 rivals.entry(claim.address.clone()).or_default().insert(tenant.clone());
             }
         }
-        // A rival that started later counts this node only once its claim is renewed.
+        // Renew the claim in the next round: a ring that started later only notices claims written after its own first
+        // one.
         if rivals.keys().any(|address| !self.rivals.contains_key(address)) {
             self.own = None;
         }

@@ -13,7 +13,7 @@ pub(super) struct Unpacker<R> {
     buffer: Box<[u8]>,
     start: usize,
     end: usize,
-    /// Words that are left of the current run.
+    /// Words remaining in the current run of zero words or of unpacked words.
     zeros: u8,
     unpacked: u8,
 }
@@ -58,7 +58,7 @@ impl<R: AsyncRead + Unpin> Unpacker<R> {
         Ok(())
     }
 
-    /// `None` if the buffer ends within the word.
+    /// Unpacks the next word, or returns `None` if the buffer does not hold all of it.
     fn next_word(&mut self) -> Option<[u8; 8]> {
         let (buffered, mut word) = (&self.buffer[self.start..self.end], [0; 8]);
         if self.zeros > 0 {

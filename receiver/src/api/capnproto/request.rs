@@ -26,7 +26,7 @@ use proto::{
 };
 use std::collections::BTreeMap;
 
-/// The most that the tags, lengths and numbers of a small field take.
+/// Upper bound of the encoded size of a protobuf field's tags, lengths and numbers.
 const FIELD_BYTES: usize = 32;
 
 /// The budget is charged in steps of at least this size.
@@ -48,7 +48,8 @@ fn put_float(out: &mut Vec<u8>, field: u32, bits: u64) {
     put_double(out, field, f64::from_bits(bits));
 }
 
-/// The series are copies, to be stored on this node. `charge` grows with the result.
+/// Converts the parameters of a write call into a request whose series are already replicated and are to be stored on
+/// this node. Grows `charge` with the size of the result.
 pub(super) fn read(params: any_pointer::Reader<'_>, charge: &Charge) -> Result<RemoteWrite, Error> {
     let request: Struct = params.get_as::<Struct>()?.get(0)?;
     let symbols: Struct = request.get(0)?;
@@ -84,12 +85,13 @@ struct Encoder<'a> {
     ends: primitive_list::Reader<'a, u32>,
     charge: &'a Charge,
     reserved: usize,
-    /// An upper bound of the result so far.
+    /// Upper bound of the bytes encoded so far.
     written: usize,
 }
 
 impl<'a> Encoder<'a> {
-    /// Call it before a field with `bytes` of content is written: symbols can make it far larger than the message.
+    /// Reserves memory for a field with `bytes` of content. Call it before writing the field, because expanding symbols
+    /// can make the output far larger than the message.
     fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         self.written += bytes + FIELD_BYTES;
         if self.written <= self.reserved {
@@ -103,7 +105,7 @@ impl<'a> Encoder<'a> {
         }
         let step = self.written - self.reserved + STEP_BYTES;
         self.reserved += step;
-        // A series is copied once, and buffers grow by doubling.
+        // Charge double, because each series is copied once and buffers grow by doubling.
         charge_message(self.charge, 2 * step).map_err(|error| Error(WriteRefusal::Unavailable(error.to_string())))
     }
 

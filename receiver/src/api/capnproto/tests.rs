@@ -19,7 +19,8 @@ fn init<'a, T: FromPointerBuilder<'a>>(parent: &'a mut NewStruct<'_>, pointer: u
     T::init_pointer(parent.0.reborrow().get_pointer_field(pointer), length)
 }
 
-/// A bootstrap, and a write of tenant `t` with one sample and `labels` times the label of symbols 0 and `value`.
+/// Encodes a bootstrap message and a write for tenant `t`. Its series has one sample and `labels` copies of the label
+/// made of symbols 0 and `value`.
 fn write(symbol: &str, value: u32, labels: u32) -> Vec<u8> {
     let (mut bootstrap, mut write) = (Builder::new_default(), Builder::new_default());
     bootstrap
@@ -98,7 +99,7 @@ async fn exchange(bytes: &[u8]) -> (Result<u16, String>, Vec<RemoteWrite>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_becomes_a_copy_in_remote_write_format() {
+async fn write_call_is_converted_to_an_already_replicated_remote_write_request() {
     let (mut label, mut sample, mut series, mut body) = Default::default();
     put_bytes(&mut label, 1, b"__name__");
     put_bytes(&mut label, 2, b"up");
@@ -147,7 +148,7 @@ async fn a_damaged_message_never_panics_or_keeps_memory() {
 }
 
 #[tokio::test]
-async fn words_are_unpacked_however_the_stream_is_cut() {
+async fn packed_words_are_decoded_wherever_the_stream_is_split() {
     for seed in 0..200u64 {
         // Runs of zeros, of dense words and of sparse words.
         let hash = |index: usize| xxhash_rust::xxh64::xxh64(&index.to_le_bytes(), seed);

@@ -1,6 +1,8 @@
-//! One connection for the RPC library: packed messages, each charged to the memory budget before it is read.
+//! The transport of one connection for the RPC library. It reads packed messages and charges each to the memory budget
+//! first.
 //!
-//! Only what a caller of one method needs is passed on, so that a peer cannot make the library's tables grow.
+//! Only the message types needed to call one method are passed on, so that a peer cannot make the library's tables
+//! grow.
 
 use super::packed::{BUFFER_BYTES, Unpacker};
 use capnp::{
@@ -28,13 +30,13 @@ use proto::grpc::thanos_write::{MESSAGE_BYTES_MAX, charge_message};
 use std::{collections::HashMap, pin::pin, rc::Rc, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-/// As in the other implementations.
+/// Maximum number of segments in a message, as in other Cap'n Proto implementations.
 const SEGMENTS_MAX: usize = 512;
 
-/// Calls that a peer has not finished yet, and responses that it has not read.
+/// Maximum number of calls that a peer has not finished, and of responses that it has not read.
 const CALLS_MAX: usize = 10_000;
 
-/// What the library keeps for a call until the peer finishes it.
+/// Memory that the library keeps for a call until the peer finishes it.
 const CALL_BYTES: usize = 4 << 10;
 
 /// How long the rest of a message may take after its first byte.
@@ -135,7 +137,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Link<R> {
     }
 
     fn shutdown(&mut self, result: capnp::Result<()>) -> Promise<(), Error> {
-        // It may have ended already.
+        // Sending fails if the connection has already ended, which is fine.
         let _ = self.queue.unbounded_send(result.map(|()| None));
         Promise::ok(())
     }
@@ -218,7 +220,8 @@ impl<R: AsyncRead + Unpin> Source<R> {
         charge_message(&charge, words * 8).map_err(|error| Error::overloaded(error.to_string()))?;
         let mut segments = lengths.into_owned_segments();
         self.input.read(&mut segments).await?;
-        // Each word is read once, unless pointers share their targets.
+        // Limit traversal to about twice the message size. Each word is read once, unless a malicious message has
+        // pointers that share a target.
         let options = *ReaderOptions::new().traversal_limit_in_words(Some(2 * words + 1024));
         Ok(Received {
             message: Reader::new(segments, options),

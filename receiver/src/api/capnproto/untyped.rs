@@ -13,7 +13,8 @@ use capnp::{
 /// The element type of lists of such structs.
 pub(super) struct Untyped;
 
-/// Data fields are addressed by byte offset. Those beyond the struct's end are zero, and such pointers null.
+/// A struct being read. Data fields are addressed by byte offset. Fields beyond the struct's end read as zero, and
+/// pointers as null.
 #[derive(Clone, Copy)]
 pub(super) struct Struct<'a>(StructReader<'a>);
 

@@ -9,7 +9,7 @@ use axum::{
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde_json::{Value, json};
 
-/// The release of InfluxDB that has both write APIs. Clients choose their behaviour by this number.
+/// The InfluxDB version to report. It has both write APIs, and clients choose their behaviour by this number.
 const VERSION: &str = "1.8.10";
 
 /// The size limit of a form with statements.
@@ -71,7 +71,8 @@ pub(super) async fn query(request: Request) -> Response {
     }
 }
 
-/// A database is only the label `db`, so every database exists.
+/// Returns the results of the InfluxQL `statements` that clients send before writing. A database is only the label
+/// `db`, so every database exists and creating one does nothing.
 fn results(statements: &str, database: Option<&str>) -> Result<Vec<Value>, &'static str> {
     const STATEMENTS_MAX: usize = 16;
     let mut is_quoted = false;
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_that_precede_writes_succeed_and_others_are_refused() {
+    fn create_and_show_databases_succeed_and_other_statements_are_refused() {
         let created = results(r#"create database "a;b"; SHOW DATABASES;"#, Some("home")).unwrap();
         assert_eq!(created[0], json!({"statement_id": 0}));
         assert_eq!(created[1]["series"][0]["values"], json!([["home"]]));

@@ -197,7 +197,7 @@ fn ring_smaller_than_the_factor_returns_all_members() {
 }
 
 #[test]
-fn weights_are_honoured() {
+fn series_are_distributed_in_proportion_to_member_weights() {
     let ring = Ring::new(document(1, &[(1, "", 100), (2, "", 200), (3, "", 50), (4, "", 100)]));
     let loads = loads(&ring);
     for (seed, share) in [(1, 100.0), (2, 200.0), (3, 50.0), (4, 100.0)] {

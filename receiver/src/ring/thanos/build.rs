@@ -83,7 +83,8 @@ pub(super) fn is_short(config: &RingConfig, algorithm: Algorithm, copies: usize)
     build_ring(config, algorithm, copies, &mut Nodes::default()).is_err_and(|fault| is_shortage(&fault))
 }
 
-/// A ring without shards. With fewer endpoints than copies, each gets every series.
+/// Builds a ring that has too few endpoints, ignoring its shuffle sharding. With fewer endpoints than copies, each
+/// endpoint gets every series.
 fn build_short(config: &RingConfig, algorithm: Algorithm, copies: usize, nodes: &mut Nodes) -> Result<Hashring, Fault> {
     let mut config = config.clone();
     config.shuffle_sharding = ShuffleConfig::default();

@@ -21,14 +21,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_label_becomes_the_tenant() {
+    fn tenant_label_is_removed_and_its_value_becomes_the_tenant() {
         let mut labels = vec![("tenant_id", "team-a"), ("zz", "1"), ("gone", ""), ("__name__", "up")];
         assert_eq!(split_tenant("tenant_id", &mut labels), Some(Tenant::new("team-a")));
         assert_eq!(labels, [("zz", "1"), ("__name__", "up")]);
     }
 
     #[test]
-    fn without_the_label_nothing_changes() {
+    fn labels_are_unchanged_if_the_tenant_label_is_missing_or_empty() {
         for labels in [vec![("a", ""), ("__name__", "up")], vec![("tenant_id", ""), ("a", "")]] {
             let mut kept = labels.clone();
             assert_eq!(split_tenant("tenant_id", &mut kept), None);

@@ -135,7 +135,7 @@ impl TenantCache {
         std::mem::replace(&mut generations.old, young)
     }
 
-    /// Rotates, unless that has happened since the last call.
+    /// Starts a new generation and returns the evicted one, unless that has already happened since the last call.
     pub(super) fn age(&self) -> Option<Generation> {
         let has_rotated = self.generations.read().has_rotated;
         let forgotten = (!has_rotated).then(|| self.rotate());
