@@ -393,7 +393,6 @@ impl<'a, W: Workload> Connection<'a, W> {
 
     fn post_with_retries(&mut self, body: &[u8], tenant: Option<usize>) -> Ending {
         let backoff = Backoff::new(Duration::from_millis(30), self.plan.backoff_max);
-        let mut retry = 0;
         let mut always = self.plan.protocol.headers().to_owned();
         if let Some(tenant) = tenant {
             always.push_str(&format!("{}: {}\r\n", self.plan.tenant_header, tenant_name(tenant)));
@@ -404,7 +403,7 @@ impl<'a, W: Workload> Connection<'a, W> {
                 headers.push_str(&format!("Retry-Attempt: {attempt}\r\n"));
             }
             let response = self.client.post(&self.plan.url.path, &headers, body);
-            let mut wait = backoff.delay(retry);
+            let mut wait = backoff.delay(attempt);
             match response {
                 Ok(response) if (200..300).contains(&response.status) => return Ending::Acknowledged,
                 Ok(response) if response.status >= 500 || response.status == 429 => {
@@ -422,7 +421,6 @@ impl<'a, W: Workload> Connection<'a, W> {
             if attempt == self.plan.retries || !self.wait_until(Instant::now() + wait) {
                 break;
             }
-            retry += 1;
         }
         Ending::Unknown
     }
