@@ -1,6 +1,6 @@
 //! Queries several sources at the same time and merges their responses.
 //!
-//! The node builds one over its head, its bucket and the other nodes. [`plan`] chooses how each selector is read. A failure
+//! The node builds one over its head, its bucket and the other nodes. `plan` chooses how each selector is read. A failure
 //! is never silent: the read fails or carries a warning that names the source, unless the completeness rule finds that
 //! other sources make up for it. A slow source that the rule can do without is not waited for.
 

@@ -1,6 +1,6 @@
 //! The query frontend: splits range queries, caches their results, and merges identical concurrent ones.
 //!
-//! It sits above a [`Backend`], which is the local evaluator or a remote Prometheus API. A query is divided into
+//! It sits above a `Backend`, which is the local evaluator or a remote Prometheus API. A query is divided into
 //! *cells*, runs of consecutive steps that are cached separately. A cell's key includes the *version* of the data it
 //! read: a value that the sources report for every query and that changes with the data, so late samples and deletions
 //! take effect at once. Whenever joining cells might not give exactly the result of one evaluation, the query is

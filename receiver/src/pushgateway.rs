@@ -1,7 +1,7 @@
 //! The Pushgateway API: groups of series that are written again at every interval until they are replaced or deleted.
 //!
-//! Every ring member holds every [`group`] in its [`store`]. A change reads the group from a majority and is
-//! acknowledged when a majority has it on disk. Before each interval's samples are written, the members [`sync`], so a
+//! Every ring member holds every `group` in its `store`. A change reads the group from a majority and is
+//! acknowledged when a majority has it on disk. Before each interval's samples are written, the members `sync`, so a
 //! member that missed a change never writes the old state. Those samples have aligned timestamps: if two members write
 //! them, the second copy is a duplicate.
 

@@ -446,7 +446,7 @@ mod tests {
             "{text}"
         );
         assert_eq!(text.matches("- narthex 1: `narthex 1 --flag=<x>`").count(), 1);
-        assert!(!text.contains("## Questions") && !text.contains("## Reading while writing"));
+        assert!(!text.contains("## Queries") && !text.contains("## Reading while writing"));
     }
 
     #[test]

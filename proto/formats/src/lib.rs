@@ -1,7 +1,7 @@
 //! Decoders of the push protocols other than remote write: OTLP metrics, Prometheus and OpenMetrics text, and Influx
 //! line protocol.
 //!
-//! Decoding has two steps. A [`Cursor`] walks the body in place and passes every sample to a [`Sink`], with a hash of
+//! Decoding has two steps. A [`Cursor`] walks the body in place and passes every sample to a `Sink`, with a hash of
 //! the bytes that identify its series. The sink requests the labels from the [`Document`] only if the hash is new, so a
 //! known series needs no allocation or label parsing.
 //!

@@ -5,7 +5,7 @@
     reason = "a test that starts processes and waits for them"
 )]
 
-use loadtest::{clock::now_ms, http::Url, probe::Probe};
+use loadtest::harness::{clock::now_ms, http::Url, probe::Probe};
 use std::{
     fs::File,
     io::{Read as _, Write as _},

@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests use real time, files and processes")]
 
 use anyhow::{Context, Result, ensure};
-use loadtest::{
+use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, Server, free_port},

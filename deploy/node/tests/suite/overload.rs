@@ -2,12 +2,14 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use loadtest::{
-    clock::now_ms,
-    http::{Client, form},
-    meter::anonymous_memory,
-    probe::compress,
-    process::{Launch, Server},
-    wire::Protocol,
+    harness::{
+        clock::now_ms,
+        http::{Client, form},
+        meter::anonymous_memory,
+        probe::compress,
+        process::{Launch, Server},
+    },
+    workload::wire::Protocol,
 };
 use model::{matcher::MatchOp, time::TimeRange};
 use node::server::auth::{Permission, ROUTES};

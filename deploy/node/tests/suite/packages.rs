@@ -1,7 +1,7 @@
 //! The packages of `deploy/package`, unpacked and run outside the repository.
 
 use anyhow::{Context, Result, ensure};
-use loadtest::{clock::now_ms, http::Client, process::Launch};
+use loadtest::harness::{clock::now_ms, http::Client, process::Launch};
 use std::{path::Path, process::Command, time::Duration};
 
 fn run(command: &mut Command) -> Result<String> {

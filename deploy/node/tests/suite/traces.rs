@@ -7,7 +7,7 @@ use formats::otlp::{
     Message as _,
     messages::{collector::trace::v1::ExportTraceServiceRequest, trace::v1::Span},
 };
-use loadtest::{
+use loadtest::harness::{
     http::Client,
     process::{Launch, Server},
 };

@@ -233,7 +233,7 @@ impl LazyBlock {
     }
 
     /// Marks the block as damaged.
-    pub(super) fn suspect(&self, reason: &str) {
+    pub(super) fn mark_damaged(&self, reason: &str) {
         self.shared
             .open
             .lock()

@@ -5,7 +5,7 @@ use crate::bucket::{
     world::{SERIES, count_series, gateway, open, write_block},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use loadtest::s3::{self, Kind};
+use loadtest::harness::s3::{self, Kind};
 use model::env::Fs;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path as ObjectPath};
 use std::{path::Path, sync::Arc};
