@@ -111,8 +111,12 @@ impl Deletions {
         addresses
     }
 
-    async fn within<T>(&self, timeout: Duration, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        peer::with_timeout(&self.env, timeout, work).await?
+    fn within<T>(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> impl Future<Output = Result<T, String>> {
+        futures::FutureExt::map(peer::with_timeout(&self.env, timeout, work), Result::flatten)
     }
 
     /// Runs `work` to its end even if the client disconnects.

@@ -97,7 +97,7 @@ fn base_url(address: SocketAddr, web: &Web) -> String {
 
 /// Prints the start-up banner, with URLs below the route prefix.
 pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str) {
-    let url = base_url(address, web) + &settings.listeners.route_prefix();
+    let url = base_url(address, web) + settings.listeners.route_prefix();
     say(banner(role, settings, address, web, bucket, &url));
 }
 
