@@ -17,7 +17,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Slow queries that a process remembers, in all and of one tenant.
+/// Maximum number of slow queries that a process remembers. `TENANT_SLOW_MAX` is the limit per tenant.
 const SLOW_MAX: usize = 500;
 const TENANT_SLOW_MAX: usize = 100;
 
@@ -51,12 +51,12 @@ pub(crate) struct Record {
     caller: String,
     pub(crate) started_at: Timestamp,
     seconds: f64,
-    /// Of a finished query: whether it returned a result.
+    /// Whether the query returned a result; `None` while it is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     succeeded: Option<bool>,
 }
 
-/// Requests the queries of these tenants; `None` for those of all.
+/// Requests the running and slow queries of the given tenants, or of all tenants if `None`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ListQueries(pub(crate) Option<String>);
 
@@ -103,7 +103,7 @@ pub(crate) struct Running<'a> {
     id: String,
     times: Times,
     pub(crate) cancel: CancellationToken,
-    /// The samples and series that it read, once it has succeeded.
+    /// The numbers of samples and series that the query read. Set once it has succeeded.
     pub(crate) read: Option<(u64, usize)>,
 }
 

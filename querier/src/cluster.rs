@@ -30,32 +30,32 @@ use std::{
     time::Duration,
 };
 
-/// Queriers that a request may pass through.
+/// Maximum number of queriers that a request may be relayed through.
 const HOPS_MAX: u8 = 4;
 
-/// How long a view waits for a process.
+/// How long a request for a cluster-wide view waits for each process to reply.
 pub const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request that processes serve for each other.
 pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// Its name on the wire.
+    /// The topic's name on the wire.
     const NAME: &'static str;
-    /// What one process replies.
+    /// The reply of one process.
     type Reply: Serialize + DeserializeOwned + Send;
 }
 
 /// The outcome of a request to one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Outcome<R> {
-    /// Its reply.
+    /// The process replied with this value.
     Reply(R),
     /// The process has no handler for the topic in its role.
     NotServed,
-    /// It is a Thanos component, or a Narthex process without this service.
+    /// The process is a Thanos component, or a Narthex process without this service.
     Foreign,
-    /// It did not respond in time.
+    /// The process did not respond in time.
     TimedOut,
-    /// It is down, or it failed.
+    /// The process is down, or its handler failed.
     Failed(String),
 }
 
@@ -64,7 +64,7 @@ pub enum Outcome<R> {
 pub struct Report<R> {
     /// The gRPC address of the process.
     pub node: String,
-    /// What it replied.
+    /// The process's reply, or the reason why there is none.
     pub outcome: Outcome<R>,
     /// Identifies a process that is reachable by several paths; `None` if it did not respond.
     process: Option<u64>,
@@ -101,7 +101,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The process at `address`, which reads from `sets`.
+    /// Creates the cluster handle for the process at `address`, which reads from the endpoints in `sets`.
     pub fn new(env: Env, address: String, sets: Vec<Arc<EndpointSet>>) -> Arc<Self> {
         Arc::new(Self {
             process: env.rng.next_u64(),

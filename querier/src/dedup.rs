@@ -95,9 +95,9 @@ impl Read {
         }
     }
 
-    /// The request for the replicas of the series of `request`.
+    /// Adapts `request` so that it reads the individual replicas that deduplication needs.
     fn replicas_of(&self, request: &SelectRequest) -> SelectRequest {
-        // A limit counts deduplicated series.
+        // Drop the limit: it counts deduplicated series, so it cannot be applied to replicas.
         let mut replicas = SelectRequest {
             limit: 0,
             ..request.clone()
@@ -257,6 +257,6 @@ impl SeriesSet for StrictSet {
     }
 }
 
-// Released name.
+// An alias that keeps the name from an earlier release compiling.
 #[doc(hidden)]
 pub use ReadOptions as Reading;

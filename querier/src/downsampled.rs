@@ -26,7 +26,7 @@ pub(crate) type ReadChunks = Box<dyn Fn(Vec<Chunk>) -> Box<dyn Samples> + Send +
 
 /// How HA replicas are deduplicated.
 pub(crate) enum Replicas<'a> {
-    /// Windows are chosen here. The function merges the replicas' raw samples.
+    /// This module chooses among the replicas' downsampled windows; the function merges only their raw samples.
     ByWindow(&'a dyn Fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>),
     /// The function gets the chunks of all replicas and chooses among them itself.
     ByChunk(&'a dyn Fn(Vec<Chunk>, ReadChunks) -> Box<dyn Samples>),
@@ -104,9 +104,10 @@ struct Source {
     raw: Box<dyn Samples>,
     /// The chunks of each replica.
     stored: Vec<Vec<Chunk>>,
-    /// What the query reads.
+    /// The time range that the query reads.
     range: TimeRange,
-    /// Set by the thread that first evaluates the series, since it may take decoding.
+    /// The result of resolving overlaps among the chunks. Computed lazily by the thread that first evaluates the
+    /// series, since it may need decoding.
     resolved: OnceLock<Result<Resolved, SelectError>>,
     on_use: OnUse,
 }

@@ -54,7 +54,7 @@ use std::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Samples younger than this are still in the head.
+/// Samples younger than this are still in the head, so they are never downsampled.
 const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// What to do when a source fails.
@@ -154,14 +154,14 @@ struct Options {
     zone: Option<Arc<str>>,
     /// Whether the sources are fan-outs themselves, which explain their own reads.
     is_nested: bool,
-    /// How often a read has gone on without a source.
+    /// The number of times that a read has continued without one of its sources.
     failure_count: Arc<AtomicU64>,
 }
 
 /// The zones of replicated sources.
 #[derive(Default)]
 struct Zones {
-    /// Of those in this process.
+    /// The zone of the sources in this process.
     own: Option<Zone>,
     by_name: BTreeMap<String, Zone>,
     lost: Option<Zone>,
@@ -170,7 +170,8 @@ struct Zones {
 /// Returns the reasons why data in a time range may be missing from every source.
 type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
 
-/// Takes the names of the replicated sources of a read, and of those among them that have not failed.
+/// Reports the replicas that a read has left out. The arguments are the names of the read's replicated sources, and of
+/// those among them that have not failed.
 type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 
 impl Options {
@@ -284,7 +285,8 @@ impl Fanout {
         *self.options.zones.write() = Zones { own, by_name, lost };
     }
 
-    /// How often a read has gone on without a source. Such a result may lack data that the versions cover.
+    /// Returns how many times a read has continued without a source. The result of such a read may lack data that the
+    /// data versions cover.
     pub(crate) fn failure_count(&self) -> u64 {
         self.options.failure_count.load(Ordering::SeqCst)
     }
@@ -352,7 +354,7 @@ struct TenantFanout {
     selects: Arc<[Arc<dyn Select>]>,
     resolution: Resolution,
     options: Options,
-    /// The record of the read for which this copy was made.
+    /// The trace of the one read for which this value was cloned.
     trace: Trace,
 }
 
@@ -372,7 +374,8 @@ impl TenantFanout {
             false => (None, None),
         };
         let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());
-        // Planning again is free unless a process was asked for its catalog.
+        // Push-down is not possible. Let the caller plan again without it, which costs nothing unless a catalog was
+        // already fetched.
         if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
             self.trace.discard();
             return Ok(None);
@@ -413,7 +416,7 @@ impl TenantFanout {
         }))
     }
 
-    /// [`Self::read`], recorded if the query explains itself.
+    /// Calls [`Self::read`], and records a trace if the query asked for an explanation.
     async fn read_traced(
         &self,
         request: &SelectRequest,
@@ -470,7 +473,7 @@ impl TenantFanout {
         (is_remote, !is_in_zone, xxh3_64_with_seed(name.as_bytes(), seed))
     }
 
-    /// Counts a read that is repeated in a plainer way.
+    /// Counts a read that failed and is repeated with a simpler plan.
     fn count_fallback(&self, error: &SelectError) {
         tracing::debug!(%error, "repeating a read");
         if let Some(scans) = &self.options.scans {
@@ -588,7 +591,7 @@ impl Select for TenantFanout {
 #[doc(hidden)]
 pub use FailureTolerance as Spare;
 
-// Released names.
+// Aliases that keep the names from an earlier release compiling.
 impl Fanout {
     #[doc(hidden)]
     #[inline]

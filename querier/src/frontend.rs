@@ -118,7 +118,8 @@ pub(crate) enum Versions {
     Unsplittable,
 }
 
-/// The prefix of versions from a querier that can also report, in a query response, which versions it read.
+/// The prefix that marks data versions from a querier that can also report, in a query response, which versions it
+/// read.
 pub(crate) const CONFIRMING: &str = "2-";
 
 /// The request parameter that asks a querier for the versions it read. `VERSIONS_MEMBER` starts the last JSON member of
@@ -147,12 +148,12 @@ impl Versions {
 
 /// Why a response was not cut into cells.
 pub(crate) enum Uncut {
-    /// It is an error, which the whole query would have too.
+    /// The response is an error that the whole query would also return.
     Error,
     /// The whole query may have a different outcome: the part hit a limit, a full queue or one of several possible
     /// errors.
     Refused,
-    /// It has warnings, is too large, or depends on its range.
+    /// The response has warnings, is too large, or depends on the query's range.
     Unmergeable,
 }
 
@@ -182,7 +183,7 @@ pub(crate) trait Backend: Sync {
         async { true }
     }
 
-    /// Where a merged result is charged.
+    /// Returns the account to which the memory of a merged result is charged.
     fn account(&self) -> Option<Arc<dyn Account>>;
 }
 
@@ -235,7 +236,8 @@ struct Plan<'a> {
     keys: Vec<Option<Key>>,
     /// The data version of each cell; empty if the versions are unknown.
     versions: Vec<String>,
-    /// Makes the keys expire if a source cannot report changes.
+    /// The current TTL period, included in the cache keys so that they expire. Empty unless a source cannot report
+    /// changes.
     period: String,
 }
 
@@ -473,7 +475,7 @@ impl Frontend {
         Some(Served::Merged(Arc::new(merge::merge(&grid, &cells, account)?)))
     }
 
-    /// The cached cells that have all steps that the query needs of them.
+    /// Returns each cell from the cache, or `None` where it is missing or lacks steps that the query needs.
     async fn cached(&self, plan: &Plan<'_>) -> Vec<Option<Cell>> {
         let bytes_max = quota::current()
             .map_or(usize::MAX, |lease| lease.bytes_max() / 8)

@@ -4,7 +4,7 @@ use model::select::{Account, SelectError};
 use parking_lot::Mutex;
 use promql::engine::{Cancel, Claim};
 
-/// A claim and its current size in bytes.
+/// A memory account backed by a claim on a pool. It holds the claim and the bytes currently charged.
 #[derive(Debug)]
 pub(crate) struct ClaimAccount(Mutex<(Claim, usize)>);
 

@@ -31,7 +31,7 @@ pub use service::Querier;
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;
 
-// Released names and module paths.
+// Aliases that keep the names and module paths from earlier releases compiling.
 #[doc(hidden)]
 pub use dedup::gap_fill as replica;
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! What bounds the reads of a process: its memory quota, and the query limits of each tenant.
+//! The limits on a process's reads: its memory quota, and the query limits of each tenant.
 
 mod counted;
 
@@ -108,7 +108,8 @@ pub(crate) struct Limits {
     pub(crate) values: QueryLimits,
     now: Timestamp,
     refusals: Option<Refusals>,
-    /// Whether a repeated identical selection counts again. Otherwise it is treated as a retry and counts once.
+    /// Whether a repeated identical selection counts against the limits again. Otherwise it is treated as a retry and
+    /// counts once.
     counts_repeats: bool,
 }
 
@@ -184,7 +185,8 @@ impl Limits {
         self.values.series_max.or(self.values.bytes_max).is_some()
     }
 
-    /// `deduplicate(source)`, counting the bytes before and the series after deduplication.
+    /// Applies `deduplicate` to `source` and enforces the data limits. Bytes are counted before deduplication, and
+    /// series after it.
     pub(crate) fn source(
         &self,
         source: Arc<dyn Select>,

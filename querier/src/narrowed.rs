@@ -41,7 +41,7 @@ pub(crate) fn escaped(id: &str) -> String {
         .collect()
 }
 
-/// How matchers change.
+/// The way in which a `Narrowed` source rewrites the matchers of a request.
 enum Change {
     /// The matchers are passed on unchanged.
     None,
@@ -51,7 +51,8 @@ enum Change {
     Enforced(Matcher),
     /// This matcher on the tenant label is added, and the label is hidden from results and from the request's matchers.
     Hiding(Result<Matcher, SelectError>),
-    /// Matchers on these labels are checked against them here and not passed on. The labels are not added to series.
+    /// A request's matchers on these labels are checked against the values here instead of being passed on. The labels
+    /// are not added to series.
     Selector(Labels),
 }
 
@@ -64,7 +65,7 @@ pub(crate) struct Narrowed {
 }
 
 impl Narrowed {
-    /// The series of `tenants` as a read of all tenants shows them.
+    /// Returns a view of the series of `tenants`, labelled as in a read of all tenants.
     pub(crate) fn within(
         source: &dyn SelectTenants,
         (tenants, unlabelled): (&[Tenant], Option<&Tenant>),
@@ -93,7 +94,7 @@ impl Narrowed {
         }
     }
 
-    /// All of `inner`, with the metadata of another source.
+    /// Returns a view that passes reads to `inner` unchanged, but takes metric metadata from `metadata`.
     pub(crate) fn with_metadata(inner: Arc<dyn Select>, metadata: Arc<dyn Select>) -> Self {
         Self {
             inner,

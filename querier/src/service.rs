@@ -58,7 +58,7 @@ pub struct Querier {
     pub(crate) evaluator: Evaluator,
     /// Splits and caches range queries, if set.
     pub(crate) frontend: OnceLock<Frontend>,
-    /// Until when data versions are not requested, on the monotonic clock.
+    /// The monotonic time until which queries do not request data versions, set after such a request has timed out.
     pub(crate) versions_retry_at: Mutex<Duration>,
     pub(crate) activity: Arc<Activity>,
     cluster: OnceLock<Arc<Cluster>>,
@@ -224,7 +224,7 @@ impl Querier {
         limits.source(self.select.tenant(tenant), |source| read_options.of(source))
     }
 
-    /// The same for a request that may name several tenants.
+    /// Like `select_of`, for a request that may name several tenants.
     pub(crate) fn select_for(
         &self,
         tenants: &TenantSet,

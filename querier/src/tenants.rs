@@ -35,20 +35,20 @@ pub enum StoredLabels {
 pub struct IfUnnamed(pub(crate) TenantSet);
 
 impl IfUnnamed {
-    /// What the request would read if it named no tenant.
+    /// Creates the extension from the tenants and labels that the request would read if it named no tenant.
     pub fn new(tenants: TenantSet, labels: StoredLabels) -> Self {
         Self(tenants.showing(Some(labels)))
     }
 }
 
-/// Why a text names no set of tenants.
+/// An error from parsing a list of tenant IDs.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TenantSetError {
     /// One of the ids is invalid.
     #[error(transparent)]
     Invalid(#[from] TenantError),
-    /// There are too many.
+    /// The list has more tenants than one request may name.
     #[error("a request may name at most {TENANTS_MAX} tenants")]
     TooMany,
 }
@@ -71,7 +71,8 @@ impl TenantSet {
         &self.0
     }
 
-    /// The series of these tenants; of several, each with [`TENANT_ID`].
+    /// Returns a source over the series of these tenants. If there are several and stored labels are not kept, each
+    /// series gets the label [`TENANT_ID`].
     pub(crate) fn select(&self, source: &dyn SelectTenants, resolution: Resolution) -> Arc<dyn Select> {
         match (&*self.0, &self.1) {
             (_, Some(StoredLabels::AllTenants)) => source.tenant_at(&Tenant::all(), resolution),
@@ -99,7 +100,8 @@ impl TenantSet {
         }
     }
 
-    /// The tenants whose data [`Self::select`] may return. A tenant label can also be a series label of another tenant.
+    /// Returns the tenants whose data [`Self::select`] may return. With stored labels that is all tenants, because a
+    /// series of any tenant can have a series label that looks like the tenant label.
     pub(crate) fn sources(&self) -> Vec<Tenant> {
         match self.1 {
             Some(_) => vec![Tenant::all()],

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// Size limit of a JSON response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Memory for each byte of a JSON response: the text and what it is decoded to.
+/// Estimated bytes of memory per byte of a JSON response, covering both the text and the decoded value.
 const DECODED_BYTES_PER_BYTE: usize = 4;
 
 /// A server that does not answer a probe within this time counts as hanging.
@@ -31,7 +31,8 @@ pub struct Prometheus {
     base: String,
     url: String,
     clock: Arc<dyn Clock>,
-    /// Shorter than the timeout of the client, whose errors do not tell a hang from other failures.
+    /// Timeout of a probe. It is shorter than the client's timeout, because the client's errors do not distinguish a
+    /// hang from other failures.
     probe_timeout: Duration,
     /// Whether the last probe timed out.
     hangs: watch::Sender<bool>,
@@ -82,7 +83,7 @@ impl Prometheus {
         })
     }
 
-    /// Its URL without credentials.
+    /// Returns the server's URL without credentials.
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -187,7 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn probe_timeout_fails_the_requests_in_progress() {
-        // It accepts connections and never answers.
+        // This listener accepts connections but never responds.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let env = Env {
             clock: TestClock::with(0, Sleep::Skip),

@@ -45,7 +45,7 @@ pub(crate) async fn open(
     });
     let response = response.await?;
     let kind = response.headers().get(CONTENT_TYPE);
-    // A response without series has no body, and so possibly no type.
+    // A response without series has no body, and so may have no `Content-Type`.
     if kind.is_some_and(|kind| !kind.as_bytes().starts_with(b"application/x-streamed-protobuf")) {
         return Err(prometheus.error("the remote read response is not streamed; Prometheus 2.13 or later is required"));
     }

@@ -66,7 +66,8 @@ impl Reloader {
         Ok(reloader)
     }
 
-    /// Reloads at the start, since files may have changed before, and after each change. A failed reload is retried.
+    /// Reloads Prometheus once at startup, since the files may have changed earlier, and then after each change. A
+    /// failed reload is retried.
     pub async fn run(self, prometheus: Arc<Prometheus>) {
         let (mut applied, mut previous, mut last_error) = (None, None, String::new());
         loop {
@@ -174,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_references_in_parentheses_are_replaced() {
+    fn only_dollar_parenthesis_variables_are_substituted_and_unset_ones_are_errors() {
         let variable = |name: &str| (name == "POD").then(|| "a$1".to_owned());
         assert_eq!(
             render(b"r: $(POD) $1 ${POD} $(a b)", variable).unwrap(),

@@ -28,7 +28,7 @@ use std::{sync::Arc, time::Duration};
 use storage::{external::WithExternalLabels, gateway::TimeBound};
 use tokio::sync::watch;
 
-/// How often the set-up of Prometheus is read while it responds, and while it does not.
+/// Pause between reads of Prometheus's set-up while it responds. `RETRY_INTERVAL` applies after a failed check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -39,7 +39,7 @@ pub struct SidecarSettings {
     pub default_tenant: Tenant,
     /// Older data is not served.
     pub min_time: Option<TimeBound>,
-    /// What the set-up of Prometheus must allow.
+    /// Requirements that Prometheus's flags and configuration must meet.
     pub requirements: Requirements,
 }
 
@@ -78,7 +78,8 @@ impl Sidecar {
         self.ready.subscribe()
     }
 
-    /// Keeps reading the set-up of Prometheus. Returns only if the first one is unsafe; a later one pauses uploads.
+    /// Keeps reading and checking Prometheus's set-up. Returns only if the first set-up read is unsafe; a set-up that
+    /// becomes unsafe later pauses uploads.
     pub async fn follow(&self) -> anyhow::Error {
         let mut last_error = String::new();
         loop {
@@ -184,7 +185,8 @@ fn visible(external: &Labels) -> Labels {
     external.without(|name| name == TENANT_LABEL)
 }
 
-/// The external labels that a read of `tenant` shows.
+/// Returns the external labels to add to series read by `tenant`. The tenant label is included only in a read of all
+/// tenants.
 fn shown(external: &Labels, tenant: &Tenant) -> Labels {
     match tenant.is_all() {
         true => external.clone(),
@@ -299,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn hanging_prometheus_is_still_described_but_its_reads_fail() {
-        // It accepts connections and never answers.
+        // This listener accepts connections but never responds.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let env = Env {
             clock: TestClock::with(0, Sleep::Skip),

@@ -14,10 +14,11 @@ pub(crate) struct Setup {
     pub(crate) tenant: Option<Tenant>,
 }
 
-/// What the set-up must allow.
+/// Requirements that Prometheus's flags and configuration must meet.
 #[derive(Debug, Clone, Default)]
 pub struct Requirements {
-    /// The name of the shipper's state file, if blocks are uploaded and Prometheus must not compact them first.
+    /// If set, Prometheus must not compact blocks before they are uploaded. The value is the name of the shipper's
+    /// state file.
     pub uncompacted_blocks: Option<String>,
 }
 
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsafe_set_ups_are_explained() {
+    fn unsafe_prometheus_settings_are_rejected_with_an_explanation() {
         let labelled = "global:\n  scrape_interval: 1m\n  external_labels:\n    replica: \"0\"\nrule_files:\n- a\n";
         let uploading = Requirements {
             uncompacted_blocks: Some("thanos.shipper.json".to_owned()),

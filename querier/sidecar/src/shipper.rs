@@ -27,7 +27,7 @@ const CLOCK_SKEW_MS: u64 = 24 * 3_600_000;
 pub struct ShipperSettings {
     /// Prometheus's data directory.
     pub dir: PathBuf,
-    /// The name of the state file in it.
+    /// The name of the state file in the data directory.
     pub state_file: String,
     /// Whether blocks that Prometheus has compacted are uploaded too, if the bucket lacks one of their sources.
     pub upload_compacted: bool,
@@ -58,7 +58,7 @@ pub fn uploaded_blocks(env: &Env, path: &Path) -> BTreeSet<Ulid> {
     read_state(env, path).unwrap_or_default()
 }
 
-/// `None` if the file is missing or invalid.
+/// Reads the IDs of the uploaded blocks from the state file. Returns `None` if the file is missing or invalid.
 fn read_state(env: &Env, path: &Path) -> Option<BTreeSet<Ulid>> {
     let read = || -> anyhow::Result<State> {
         let state: State = serde_json::from_slice(&env.fs.read(path)?)?;
@@ -123,7 +123,8 @@ impl Shipper {
         Ok(shipper)
     }
 
-    /// The uploaded blocks, and the outcome of writing a new state file if there is no valid one.
+    /// Returns the uploaded blocks listed in the state file. If there is no valid file, writes an empty one; the second
+    /// value is the result of that write.
     fn state(&self) -> (BTreeSet<Ulid>, anyhow::Result<()>) {
         match read_state(&self.env, &self.settings.dir.join(&self.settings.state_file)) {
             Some(uploaded) => (uploaded, Ok(())),
@@ -158,7 +159,7 @@ impl Shipper {
             match read().with_context(|| format!("read the meta.json of block {ulid}")) {
                 Ok(meta) if self.is_wanted(&meta) => pending.push(meta),
                 Ok(_) => {}
-                // Prometheus has compacted it since the listing.
+                // Prometheus has compacted this block away since the directory was listed.
                 Err(_)
                     if fs
                         .list(&dir.join(ulid.to_string()))
@@ -196,7 +197,7 @@ impl Shipper {
                         self.uploads.inc_by((upload.objects > 0).into());
                         tracing::info!(block = %ulid, bytes = upload.bytes, "uploaded a block");
                     }
-                    // Thanos has uploaded it, and lists its files differently.
+                    // Thanos has already uploaded this block, with a different file list in its metadata.
                     Err(UploadError::Another(_)) => {}
                     Err(error @ UploadError::Bucket(_)) => return Err(error).context(format!("upload block {ulid}")),
                     Err(error) => {
@@ -213,7 +214,7 @@ impl Shipper {
         outcome
     }
 
-    /// The oldest of the uploaded blocks, if the bucket has it under another tenant than `labels` name.
+    /// Returns the oldest uploaded block if its tenant label in the bucket differs from the one in `labels`.
     async fn of_other_tenant(&self, uploaded: &BTreeSet<Ulid>, labels: &BTreeMap<String, String>) -> Option<Ulid> {
         let (oldest, tenant) = (*uploaded.first()?, labels.get(TENANT_LABEL)?);
         let stored = read_meta(&*self.bucket, oldest).await.ok()?.thanos?.labels;

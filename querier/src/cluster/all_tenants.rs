@@ -17,11 +17,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// A source over all tenants of `source`.
 pub struct AllTenants {
-    /// Where the series are.
+    /// The source that holds the tenants' series.
     pub source: Arc<dyn SelectTenants>,
     /// Lists the tenants if `source` reads from other processes.
     pub cluster: Option<Arc<Cluster>>,
-    /// Always read, so that failing sources are reported even if no tenant is known.
+    /// This tenant is always read, so that failing sources are reported even if no tenant is known.
     pub default_tenant: Tenant,
     /// The coarsest data to return.
     pub resolution: Resolution,

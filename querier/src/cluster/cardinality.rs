@@ -17,7 +17,8 @@ use std::sync::Arc;
 /// Estimated memory of one label pair, without its text.
 const PAIR_BYTES: usize = 64;
 
-/// The statistics of the series in `heads`, with lists of at most `limit`, and the warnings of `source`.
+/// Computes head statistics from the series that `source` has in the time span of `heads`. Each top list has at most
+/// `limit` entries. Also returns the warnings of `source`.
 pub(crate) async fn count(
     source: &dyn Select,
     heads: &[HeadTotals],
@@ -53,7 +54,7 @@ pub(crate) async fn count(
         let of_name = labels.iter();
         of_name.flat_map(|(name, values)| values.iter().map(move |(value, count)| ((name, value), *count)))
     };
-    // As Prometheus counts: name, value and two bytes in each series.
+    // Count bytes as Prometheus does: for each series, the lengths of the label's name and value, plus two.
     let bytes = |name: &str, values: &HashMap<String, u64>| {
         let each = values.iter();
         each.map(|(value, count)| count * (name.len() + value.len() + 2) as u64)
@@ -85,7 +86,7 @@ pub(crate) async fn count(
     Ok((stats, set.warnings()))
 }
 
-/// The `limit` largest counts; equal ones by key.
+/// Returns the `limit` largest counts, breaking ties by key.
 fn top<K: Ord>(counts: impl Iterator<Item = (K, u64)>, limit: usize, name: impl Fn(K) -> String) -> Vec<(String, u64)> {
     let mut counts = Vec::from_iter(counts);
     let order = |a: &(K, u64), b: &(K, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));

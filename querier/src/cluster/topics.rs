@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Requests one version for each time range. A version changes whenever the process's data in that range may have.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DataVersions {
-    /// Whose data.
+    /// The tenants whose data the versions cover.
     pub tenants: Vec<String>,
     /// First and last timestamp of each range.
     pub ranges: Vec<(Timestamp, Timestamp)>,
@@ -22,7 +22,7 @@ impl Topic for DataVersions {
 /// Requests the totals of a tenant's head.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Head {
-    /// Whose head.
+    /// The tenant whose head is requested.
     pub tenant: String,
 }
 
@@ -33,7 +33,7 @@ pub struct HeadTotals {
     pub series: u64,
     /// Chunks.
     pub chunks: u64,
-    /// The oldest and the newest sample.
+    /// The timestamps of the oldest and the newest sample.
     pub time: Option<(Timestamp, Timestamp)>,
 }
 

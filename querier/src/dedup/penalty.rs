@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_replica_depends_on_the_lead_time() {
+    fn penalty_replica_choice_depends_on_how_far_before_the_range_reading_starts() {
         let replica = |phase: i64| -> Box<dyn Samples> {
             let times: Vec<i64> = (0..20).map(|scrape| phase + scrape * 60_000).collect();
             let chunk = storage::chunk::encode_floats(&times, &[1.0; 20]);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn without_resets_removes_resets_and_nans() {
+    fn counter_resets_are_accumulated_and_nans_are_dropped() {
         let samples = [(1, 5.0), (2, 7.0), (3, f64::NAN), (4, 1.0), (5, 4.0)];
         let steady: Vec<(i64, f64)> = without_resets(floats(&samples))
             .iter_mut()

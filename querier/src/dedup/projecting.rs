@@ -25,7 +25,7 @@ pub(crate) struct Downsampling {
     fallback_ms: AtomicI64,
     /// Whether a value depends on a count or sum that may be wrong.
     is_uncertain: AtomicBool,
-    /// Whether a function that can use start timestamps has read windows, which have none.
+    /// Set once a function that can use start timestamps has read downsampled windows, which have no start timestamps.
     lacks_starts: AtomicBool,
 }
 
@@ -113,7 +113,7 @@ impl Downsampling {
     }
 }
 
-/// Reports an error when it is read.
+/// Samples whose every read fails with the stored error.
 struct Unreadable(SelectError);
 
 impl Samples for Unreadable {
@@ -126,7 +126,8 @@ impl Samples for Unreadable {
     }
 }
 
-/// Projects the downsampled series of a query that does not deduplicate.
+/// A series set that converts downsampled series to the aggregate that the selector needs, for a query that does not
+/// deduplicate.
 pub(super) struct ProjectedSet {
     pub(super) set: Box<dyn SeriesSet>,
     pub(super) downsampling: Arc<Downsampling>,

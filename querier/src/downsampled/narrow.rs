@@ -73,7 +73,7 @@ impl Value {
     }
 }
 
-/// What a reader needs to know of a selector.
+/// The properties of a PromQL selector that decide how downsampled data is read for it.
 #[derive(Clone, Copy)]
 pub(super) struct Selector {
     pub(super) projection: Projection,
@@ -82,7 +82,7 @@ pub(super) struct Selector {
     pub(super) lookback_ms: i64,
     /// The coarsest resolution at which the selector's range contains enough windows.
     pub(super) coarsest: i64,
-    /// Whether results are to be Thanos's, where a window is current from its end for as long as it is wide.
+    /// Whether to match Thanos's results, where a downsampled window is visible for one window width after its end.
     pub(super) is_like_thanos: bool,
 }
 
@@ -151,7 +151,7 @@ impl NarrowReader {
         reader
     }
 
-    /// Whether the series goes on without a pause from the point before `index` to that one.
+    /// Returns whether the series continues without a gap between the points at `index - 1` and `index`.
     fn is_continued(&self, index: usize) -> bool {
         let (Some(before), Some(next)) = (self.points[..index].last(), self.points.get(index)) else {
             return false;
@@ -271,7 +271,8 @@ impl NarrowReader {
         })
     }
 
-    /// The value at `at` on the line between two neighbouring points, of which one is a window.
+    /// Appends the value at `at`, interpolated linearly between the two neighbouring points. At least one of them must
+    /// be a downsampled window.
     fn interpolate(&self, at: Timestamp, out: &mut SampleBuffer) {
         let count = self.count_until(at);
         let (Some(before), Some(after)) = (self.points[..count].last(), self.points.get(count)) else {

@@ -75,7 +75,7 @@ fn increase(values: &[f64]) -> f64 {
     values.windows(2).map(step).sum()
 }
 
-/// Count, sum, maximum and increase.
+/// Returns the count, sum, maximum and increase over the whole series.
 fn totals(replicas: &[Vec<Chunk>]) -> [f64; 4] {
     let values = |function| read(replicas, function).values;
     // The engine counts the samples of a raw series itself.
@@ -115,7 +115,7 @@ proptest! {
 
     /// One copy is complete. The others lack some hours, and may be at another resolution.
     #[test]
-    fn overlapping_copies_count_once(
+    fn overlapping_downsampled_copies_count_each_sample_once(
         steps in vec(0u8..200, 600..1500),
         complete in level(),
         others in vec((0usize..600, 0usize..300, level()), 1..3),
@@ -130,13 +130,14 @@ proptest! {
         chunks.extend(stored(&points, complete));
         let (got, expected) = (totals(&[chunks]), totals(&[stored(&points, 0)]));
         prop_assert_eq!(&got[..3], &expected[..3]);
-        // A switch between resolutions after a reset is estimated, within one window's increase.
+        // The increase across a change of resolution after a reset is estimated. Allow two 1h windows of 60 samples
+        // that each grow by up to 200.
         prop_assert!((got[3] - expected[3]).abs() <= 2.0 * 60.0 * 200.0, "{got:?} {expected:?}");
     }
 }
 
 #[test]
-fn copies_fill_each_others_outages() {
+fn downsampled_copies_with_different_outages_give_the_complete_totals() {
     let points = counter((0..1440).map(|minute| u8::from(minute != 500) * 10));
     let without = |hours: std::ops::Range<i64>| {
         let kept: Points = points
@@ -151,7 +152,7 @@ fn copies_fill_each_others_outages() {
 }
 
 #[test]
-fn ha_replicas_with_different_bases_give_one_counter() {
+fn downsampled_ha_replicas_with_different_counter_bases_give_the_true_increase() {
     let first = counter([10; 1440]);
     let second: Points = first.iter().map(|(at, value)| (at + 20_000, value + 1e6)).collect();
     let with_outage: Points = first
@@ -165,7 +166,7 @@ fn ha_replicas_with_different_bases_give_one_counter() {
 }
 
 #[test]
-fn a_histogram_reset_counts_once() {
+fn increase_of_a_downsampled_histogram_counts_a_reset_once() {
     let mut samples = SampleBuffer::default();
     for (at, count) in counter((0..3000).map(|minute| u8::from(minute != 400) * 10)) {
         let histogram = Histogram {
@@ -184,12 +185,12 @@ fn a_histogram_reset_counts_once() {
     }
     let histograms = read(&[at_resolution(&samples, RESOLUTION_5M)], "increase").histograms;
     let counts: Vec<f64> = histograms.iter().map(|sample| sample.histogram.count).collect();
-    // The first window has no earlier value to increase from.
+    // The tolerance allows for the first window, which has no earlier value to increase from.
     assert!((increase(&counts) - 29_941.0).abs() <= 50.0, "{}", increase(&counts));
 }
 
 #[test]
-fn selectors_narrower_than_a_window_are_estimated() {
+fn selectors_narrower_than_a_downsampled_window_get_estimated_values() {
     let hourly = [stored(&counter([60; 600]), HOUR)];
     let window = TimeRange::new(3 * HOUR + 10 * MINUTE + 1, 3 * HOUR + 15 * MINUTE);
     let narrow = |function, range_ms, usage, window| {
@@ -211,7 +212,7 @@ fn selectors_narrower_than_a_window_are_estimated() {
 }
 
 #[test]
-fn a_deletion_removes_whole_windows_and_keeps_the_rest() {
+fn deletion_removes_whole_downsampled_windows_and_keeps_the_rest() {
     let points = counter((0..1440).map(|minute| u8::from(minute != 100) * 10));
     for hours in [0..2, 5..9, 20..24] {
         let deleted = [TimeRange::new(hours.start * HOUR, hours.end * HOUR - 1)];
@@ -236,9 +237,9 @@ fn a_deletion_removes_whole_windows_and_keeps_the_rest() {
 }
 
 #[test]
-fn a_counter_has_one_sample_for_each_window_where_chunks_meet() {
+fn downsampled_counter_has_one_sample_per_window_across_chunk_boundaries() {
     let points = counter([10; 1440]);
-    // Cut at the end of a window, and inside one.
+    // Split the samples into three blocks: once at the end of a 1h window, and once in the middle of one.
     let chunks = [&points[..300], &points[300..630], &points[630..]].map(|block| stored(block, HOUR));
     let hours: Vec<_> = read(&[chunks.concat()], "rate")
         .timestamps
@@ -249,7 +250,7 @@ fn a_counter_has_one_sample_for_each_window_where_chunks_meet() {
 }
 
 #[test]
-fn a_switch_of_replica_between_chunks_adds_no_jump() {
+fn switching_replica_between_downsampled_chunks_does_not_inflate_the_increase() {
     let first = counter([10; 600]);
     let second: Points = first.iter().map(|(at, value)| (at + 20_000, value + 1e6)).collect();
     let replicas = [&first[..300], &second[300..]].map(|points| stored(points, RESOLUTION_5M));
@@ -257,7 +258,7 @@ fn a_switch_of_replica_between_chunks_adds_no_jump() {
     assert!((increase - 5_990.0).abs() <= 20.0, "{increase}");
 }
 
-/// What a selector of this width sees at `at`.
+/// Returns the points that a selector with a range of `width` milliseconds gets when evaluated at `at`.
 fn seen(samples: &dyn Samples, usage: WindowUse, at: i64, width: i64) -> Points {
     let (window, mut out) = (TimeRange::new(at - width + 1, at), SampleBuffer::default());
     let reader = samples.windowed().unwrap().open(TimeRange::new(0, 100 * HOUR)).unwrap();
@@ -270,7 +271,7 @@ fn seen(samples: &dyn Samples, usage: WindowUse, at: i64, width: i64) -> Points 
 fn instant_selector_sees_a_downsampled_series_only_from_first_to_last_sample() {
     let all = counter([1; 600]);
     for resolution in [RESOLUTION_5M, HOUR] {
-        // Inside one window, over several, and with a pause inside a chunk.
+        // The series lives within one window, across several windows, or has a gap inside a chunk.
         for runs in [&[(72, 82)][..], &[(33, 202)], &[(0, 142), (333, 500)]] {
             let points = Points::from_iter(runs.iter().flat_map(|(from, to)| &all[*from..*to]).copied());
             let samples = projected(&[stored(&points, resolution)], "", 0);
@@ -292,7 +293,7 @@ fn instant_selector_sees_a_downsampled_series_only_from_first_to_last_sample() {
 }
 
 #[test]
-fn a_range_over_two_resolutions_has_values_at_both_ends() {
+fn increase_over_a_range_that_spans_two_resolutions_covers_the_whole_range() {
     let points = counter([60; 1200]);
     for levels in [[HOUR, 0], [0, HOUR], [HOUR, RESOLUTION_5M]] {
         let chunks = [stored(&points[..600], levels[0]), stored(&points[600..], levels[1])];
@@ -315,7 +316,7 @@ fn late_raw_samples_are_added_to_the_windows_of_their_time() {
         for (windows, late, all) in [
             (&around_a_gap, &points[62..100], &points),
             (&points, &[extra][..], &with_extra),
-            // Once they are downsampled too, they still count once.
+            // Late samples that the windows already include must not be counted again.
             (&points, &points[62..100], &points),
             (&with_extra, &[extra][..], &with_extra),
         ] {
@@ -356,7 +357,7 @@ fn windows_are_not_used_when_raw_samples_cover_the_range() {
 }
 
 #[test]
-fn raw_copies_of_a_series_that_comes_and_goes_count_once() {
+fn intermittent_series_in_both_raw_and_downsampled_data_is_counted_once() {
     let minutes = (0..1440).filter(|minute| minute % 200 < 2 + minute / 200 || (600..700).contains(minute));
     let points = Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, 1.0)));
     let single = Points::from_iter([0, 200, 400, 401, 402, 900].map(|minute| (minute * MINUTE + 7_000, 1.0)));

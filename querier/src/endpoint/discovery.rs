@@ -201,7 +201,7 @@ pub struct Discovery {
     files: Vec<PathBuf>,
     fs: Arc<dyn Fs>,
     dns: Arc<dyn Resolve>,
-    /// The last result of each DNS name, and below of each file.
+    /// The last result of each DNS name. `listed` holds the last valid content of each file.
     names: BTreeMap<Spec, Vec<String>>,
     listed: BTreeMap<PathBuf, Listed>,
     /// Consecutive failed lookups of each name.
@@ -242,7 +242,8 @@ impl Discovery {
         self
     }
 
-    /// What the files say about an endpoint's TLS. The defaults of its own file come first, then those of the others.
+    /// Returns the TLS settings that the endpoint files give to an endpoint. The defaults of the file that lists it
+    /// take precedence over those of other files.
     fn tls_of(&self, spec: &Spec) -> Option<EndpointTls> {
         let own = self.listed.values().find(|listed| listed.specs.contains(spec));
         let in_order = self.files.iter().filter_map(|path| self.listed.get(path));
@@ -255,7 +256,7 @@ impl Discovery {
         }
     }
 
-    /// Runs one round, and makes `set` hold its endpoints.
+    /// Runs one round of discovery and replaces the endpoints of `set` with the result.
     async fn update(&mut self, set: &EndpointSet) {
         let before = std::mem::take(&mut self.tls);
         let mut addresses = self.addresses().await;
@@ -425,7 +426,8 @@ impl Listed {
         let root = Node::parse(&text)?;
         let (mut tls, mut default_tls) = (BTreeMap::new(), None);
         let items = match root.entries().is_ok() {
-            // Thanos's format. Every endpoint is strict here, and a group is one endpoint.
+            // Thanos's format. `strict` and `group` are ignored: every endpoint is treated as strict, and a group as a
+            // single endpoint.
             true => {
                 root.check_keys(&["endpoints", "default_client_config"])?;
                 default_tls = EndpointTls::parse(&root.get("default_client_config"))?;

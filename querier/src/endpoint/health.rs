@@ -39,7 +39,7 @@ pub(super) struct Health {
     checked: Timestamp,
     /// Reads in a row that returned an error.
     errors: u32,
-    /// Reads in a row that timed out, and the last reason.
+    /// The number of consecutive reads that timed out. `failure` holds the last error message.
     failures: u32,
     failure: String,
     /// The tenants of the reads that timed out, at most [`FAILURES_MAX`].
@@ -115,7 +115,7 @@ impl Health {
         }
     }
 
-    /// A read timed out. `monotonic` is the time now.
+    /// Records a read that timed out, and opens the breaker after several in a row. `monotonic` is the current time.
     pub(super) fn failed(&mut self, error: &SelectError, monotonic: Duration) {
         self.failures = self.failures.saturating_add(1);
         self.failure = error.to_string();

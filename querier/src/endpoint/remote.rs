@@ -51,12 +51,12 @@ pub struct Endpoint {
 struct Shared {
     address: String,
     client: StoreClient,
-    /// Whether a ring member is expected at the address.
+    /// Whether a ring member is expected at this address.
     is_member: bool,
     env: Env,
     settings: EndpointSettings,
     health: RwLock<Health>,
-    /// The part of a bucket that it served when it was last asked.
+    /// The part of a bucket that the endpoint last reported serving.
     view: RwLock<Option<BucketView>>,
     origin: Arc<str>,
     calls: Calls,
@@ -115,7 +115,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Whether it has described itself as a Thanos component.
+    /// Returns whether the endpoint has described itself as a Thanos component.
     pub(super) fn is_thanos(&self) -> bool {
         self.shared
             .health
@@ -131,7 +131,7 @@ impl Endpoint {
         Ok(info.isolates_tenants.then(|| self.shared.client.clone()))
     }
 
-    /// The list of ring members in its last response; see [`StoreClient::roster`].
+    /// Returns the list of ring members in the endpoint's last response; see [`StoreClient::roster`].
     pub fn roster(&self) -> Option<bytes::Bytes> {
         self.shared.client.roster()
     }
@@ -285,16 +285,16 @@ struct RemoteSelect {
     reach: Reach,
 }
 
-/// What a [`RemoteSelect`] reads.
+/// Selects which of an endpoint's data a [`RemoteSelect`] reads.
 #[derive(Clone)]
 enum Reach {
-    /// What belongs to its tenant.
+    /// The data of the select's tenant.
     Tenant,
     /// Like `Tenant`, on an endpoint that was not yet known to be Thanos when the read began.
     Presumed,
     /// Like `Tenant`, but label lookups read only the matching blocks of a Thanos store gateway.
     Blocks(Matcher),
-    /// All that a Thanos querier returns to a call in the name of the tenant, with the tenant label.
+    /// Everything that a Thanos querier returns for a request sent as this tenant, including the tenant label.
     Everything,
 }
 
@@ -316,7 +316,8 @@ impl RemoteSelect {
                 return Err(SelectError::Unavailable(text.to_owned()));
             }
             Reach::Everything => {
-                // The querier announces no set for a source without external labels, which these matchers look for.
+                // The querier announces no label set for a source without external labels. Matchers of the form
+                // `label=""` may select such a source, so they must not be used to skip the endpoint.
                 let (absent, others): (Vec<_>, Vec<_>) = (matchers.iter().cloned())
                     .partition(|matcher| matcher.op == MatchOp::Equal && matcher.matches_empty());
                 scope(&info, settings, &Tenant::all(), &others, range)?.map(|mut scope| {
@@ -542,7 +543,7 @@ struct RemoteSet {
     endpoint: Arc<Shared>,
     /// `None` once the stream has ended.
     stream: Option<SeriesStream>,
-    /// Whether it is part of a read with a block assignment, which can fall back to other sources.
+    /// Whether this stream is part of a read with a block assignment, which can fall back to other sources.
     is_divided: bool,
     /// The last series of the previous frame, which the next frame may continue.
     pending: Option<(Labels, Vec<Chunk>)>,

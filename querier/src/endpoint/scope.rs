@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_labels_of_thanos_ring_members_are_neither_shown_nor_matched() {
+    fn receiver_replica_labels_of_thanos_ring_members_are_neither_returned_nor_matched() {
         let receive = info(false, &[&[("receive_replica", "1"), ("tenant_id", "a")]]);
         let member = EndpointSettings {
             between_nodes: Some(Default::default()),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn thanos_component_is_queried_for_one_tenant_only() {
+    fn request_to_a_thanos_component_is_restricted_to_the_requesting_tenant() {
         let up = [Matcher::equal("__name__", "up")];
         let receive = info(false, &[&[("tenant_id", "a")], &[("tenant_id", "b")]]);
         let scoped = scope_for(&receive, "a", &up, TimeRange::ALL).unwrap();

@@ -34,7 +34,7 @@ pub struct EndpointSet {
     fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
     gaps: Arc<Mutex<Gaps>>,
-    /// How often the endpoints have changed.
+    /// The number of times that the set of endpoints has changed.
     changes: AtomicU64,
     verifier: OnceLock<Arc<dyn Verifier>>,
 }

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Units are keyed by the block window in which they start, which is the same for all copies.
 const WINDOW_MS: i64 = 2 * 3_600_000;
 
-/// What is known of a source without calling it.
+/// The properties of a source that are known without calling it.
 pub(super) struct Peer {
     pub(super) name: Arc<str>,
     pub(super) is_replica: bool,
@@ -47,13 +47,14 @@ impl Topology {
         self.peers.iter().skip(1).any(|peer| peer.is_replica)
     }
 
-    /// Whether the first source may return its series in any order, because none of them needs a vote.
+    /// Returns whether the sources can be joined without sorting: the request needs no order, and no replica's values
+    /// have to be voted on against the first source's.
     pub(super) fn can_join(&self, request: &SelectRequest) -> bool {
         !request.sorted && !self.has_replicas() && !self.peers.is_empty()
     }
 
-    /// Whether store gateways vote on conflicting values. Beside a ring they would only repeat the vote of the members
-    /// that have uploaded first.
+    /// Returns whether store gateways vote on conflicting sample values. They do not if the read includes ring members,
+    /// because they would only repeat the votes of the members that uploaded first.
     fn stores_vote(&self) -> bool {
         !self.peers.iter().any(|peer| peer.is_replica)
     }
@@ -69,11 +70,12 @@ pub(super) struct Offer<'a> {
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) source: usize,
-    /// Whether it returns only data of the bucket, and has no vote of its own.
+    /// Whether this input returns only data from the bucket. Such an input has no vote of its own on conflicting
+    /// values.
     pub(super) is_share: bool,
     /// The blocks that no other input reads.
     pub(super) blocks: Vec<String>,
-    /// For [`SelectRequest::blocks`]; empty for all that the source has.
+    /// The matchers added to [`SelectRequest::blocks`]. If empty, the source reads everything it has.
     matchers: Vec<Matcher>,
 }
 
@@ -122,7 +124,7 @@ impl Input {
         request
     }
 
-    /// Fails unless all its blocks were `read`.
+    /// Fails unless every block assigned to this input is listed in `read`.
     pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
         let read: HashSet<&String> = read.iter().collect();
         match self.blocks.iter().find(|id| !read.contains(id)) {
@@ -132,14 +134,14 @@ impl Input {
     }
 }
 
-/// Who reads what.
+/// The division of a read's blocks among its sources.
 #[derive(Debug, Default)]
 pub(super) struct Assignment {
-    /// Ascending by source, shares last.
+    /// The requests to send, ordered by source, except that those for bucket shares come last.
     pub(super) inputs: Vec<Input>,
     /// How many sources offered blocks of the bucket.
     pub(super) gateways: usize,
-    /// How many of them vote for the bucket's sample where they have none of their own.
+    /// The number of those gateways that vote for the bucket's value of a sample when they have no local copy of it.
     pub(super) bucket_votes: usize,
     /// Whether every source reads all that it has.
     pub(super) is_everything: bool,
@@ -207,7 +209,8 @@ impl Assignment {
 }
 
 impl Offer<'_> {
-    /// Whether it is a separate store gateway. Those are preferred, to spare receivers.
+    /// Returns whether the source is a separate store gateway. Such gateways are preferred for bucket reads, to keep
+    /// load off receivers.
     fn is_store(&self, topology: &Topology) -> bool {
         self.source >= topology.local_count && !self.catalog.has_local
     }
@@ -258,7 +261,9 @@ impl Blocks {
     ) {
         let held = unit.iter().map(|(block, _)| holders.get(&*block.id));
         let is_current = |offer: &&Offer<'_>| offer.catalog.bucket.as_ref().is_none_or(|bucket| bucket.is_current);
-        // If a receiver has no block in the unit, the bucket's votes can decide a conflict with it, and must be counted.
+        // Read local blocks instead of the bucket only if every receiver has one in this unit, or a gateway's listing
+        // is out of date. Otherwise the bucket's copies can decide a conflict with a receiver that has none, so their
+        // votes must be counted.
         let stands_in = |held: HashSet<&usize>| {
             held.len() == self.local.len() || !unit.iter().flat_map(|(_, offers)| offers).all(is_current)
         };
@@ -298,7 +303,7 @@ mod tests {
 
     const NAMES: [&str; 4] = ["a:1", "b:1", "c:1", "d:1"];
 
-    /// Blocks are named by their window and copy.
+    /// Builds a catalog from `(window, copy)` pairs, each of which becomes a block with the ID `window-copy`.
     fn catalog(local: &[(i64, u8)], bucket: &[(i64, u8)]) -> Catalog {
         let id = |(window, copy): &(i64, u8)| format!("{window}-{copy}");
         let mut catalog = Catalog::default();
@@ -330,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_read_locally_or_all_by_one_gateway() {
+    fn copies_of_a_block_are_all_read_from_receivers_or_all_by_one_gateway() {
         let bucket = [(0, 0), (0, 1), (1, 0), (1, 1)];
         let division = divide(&[
             catalog(&[(0, 0), (1, 0)], &bucket),
@@ -343,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_gateway_takes_its_share_and_moves_nothing_else() {
+    fn adding_a_gateway_moves_blocks_only_to_the_new_gateway() {
         let bucket: Vec<_> = (0..400).map(|window| (window, 0)).collect();
         let [three, four] = [3, 4].map(|count| divide(&vec![catalog(&[], &bucket); count]).shares);
         assert!(four.values().all(|share| (70..130).contains(&share.len())), "{four:?}");

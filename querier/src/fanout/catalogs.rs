@@ -7,7 +7,7 @@ use super::{
 };
 use model::select::{SelectError, SelectRequest, Session};
 
-/// By source, the session that carried its catalog.
+/// For each source, the session over which its catalog was fetched, if any.
 pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
 
 impl TenantFanout {
@@ -19,7 +19,7 @@ impl TenantFanout {
         let offer = |source: usize| {
             let offer = self.selects[source].catalog_with_session(request);
             match self.topology.is_local() {
-                // The read itself reports a failure.
+                // Ignore a local source's failure here; the read that follows reports it.
                 true => Box::pin(async { Ok(offer.await.unwrap_or_default()) }),
                 false => offer,
             }
@@ -50,8 +50,8 @@ impl TenantFanout {
     }
 }
 
-/// Removes the blocks whose samples the members hold, and the blocks and warnings of the buckets that other sources make
-/// up for.
+/// Removes from the catalogs the bucket blocks whose samples ring members hold locally. Also removes the blocks and
+/// warnings of any failing bucket that other sources make up for.
 fn narrow(catalogs: &mut Catalogs, failures: &mut Failures) {
     let bucket = |listed: &Listed| match listed {
         Listed::Catalog(catalog) => catalog.bucket.clone().map(Bucket::new),

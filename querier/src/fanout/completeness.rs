@@ -48,19 +48,19 @@ impl Zone {
     }
 }
 
-/// What is known of one source in a read.
+/// The state of one source in a read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Report<'a> {
-    /// The ring member that it belongs to. A process's own head and bucket are two sources of one member.
+    /// The ring member that the source belongs to. A process's own head and bucket are two sources of one member.
     pub(super) member: Option<Member<'a>>,
-    /// Whether it holds that member's samples.
+    /// Whether the source holds the replicated samples of `member`.
     pub(super) is_replica: bool,
     pub(super) has_failed: bool,
-    /// What it served of a bucket when it last responded.
+    /// The part of a bucket that the source served when it last responded.
     pub(super) view: Option<BucketView>,
-    /// What it reported about its bucket in this read.
+    /// The status of its bucket that the source reported in this read.
     pub(super) bucket: Option<&'a BucketStatus>,
-    /// Whether it has blocks to read from the bucket.
+    /// Whether the source has blocks to read from the bucket.
     pub(super) needs_blocks: bool,
 }
 
@@ -82,18 +82,19 @@ enum Domain<'a> {
 pub(super) enum Verdict {
     /// The source responded and is healthy.
     Sound,
-    /// It failed, or cannot rely on its bucket, and others make up for that.
+    /// The source failed or cannot rely on its bucket, but other sources make up for it.
     Replaced,
     /// The source failed or cannot rely on its bucket, and the result may lack its data.
     Gap,
 }
 
-/// One read.
+/// The facts about one read from which its completeness is decided.
 pub(super) struct Read<'a> {
     /// The start of its time range.
     pub(super) oldest: Timestamp,
     pub(super) tolerance: FailureTolerance,
-    /// The zone of all lost disks, if nothing else has left samples with fewer copies since its time.
+    /// The zone that contains all lost disks. Set only if nothing else has left samples under-replicated since the
+    /// zone's `since` time.
     pub(super) lost_zone: Option<&'a Zone>,
     /// Members that exist but are not among the sources.
     pub(super) unqueried: usize,
@@ -101,7 +102,7 @@ pub(super) struct Read<'a> {
 }
 
 impl Report<'_> {
-    /// Whether it warns about its bucket, or needs blocks from one that is failing.
+    /// Returns whether the source has warnings about its bucket, or needs blocks from a bucket that is failing.
     fn is_impaired(&self) -> bool {
         let is_impaired =
             |bucket: &BucketStatus| !bucket.warnings.is_empty() || (!bucket.is_current && self.needs_blocks);
@@ -116,8 +117,8 @@ impl Report<'_> {
         if self.view.zip(other.view).is_some_and(|(a, b)| a.id == b.id) {
             return true;
         }
-        // Ring members always share a bucket. Other sources must have a common anchor, since two sites may use one
-        // bucket name.
+        // Ring members always share a bucket. Other sources must have a common anchor (a hash of a block's source ID),
+        // since two sites may use the same bucket name.
         let are_members = self.member.is_some() && other.member.is_some();
         let is_same = match (&own.anchors[..], &theirs.anchors[..]) {
             ([], []) => are_members || other.view.is_some(),
@@ -141,12 +142,13 @@ impl Read<'_> {
         if is_replaced { Verdict::Replaced } else { Verdict::Gap }
     }
 
-    /// Whether the members that are not among the sources leave a gap by themselves.
+    /// Returns whether the unqueried ring members alone make the result incomplete, even if every source responds.
     pub(super) fn lacks_members(&self) -> bool {
         !self.has_copies_without(|_| false)
     }
 
-    /// Whether the members that respond hold on their disks all that their ring has uploaded of the range.
+    /// Returns whether the responding ring members still hold locally all the data in the read's range that the ring
+    /// has uploaded to the bucket.
     pub(super) fn is_held_by_members(&self) -> bool {
         let is_covered = |member: usize| {
             let mut own = self

@@ -27,13 +27,13 @@ pub(super) struct Failures {
     /// What each source serves of a bucket; empty if all sources are of this process.
     pub(super) views: Vec<Option<BucketView>>,
     pub(super) options: Options,
-    /// How far back the read goes.
+    /// The start of the read's time range.
     pub(super) oldest: Timestamp,
     /// The indices and errors of the failed sources, in order of failure.
     pub(super) failed: Vec<(usize, SelectError)>,
     /// Replicas that are not among the sources.
     pub(super) unqueried: usize,
-    /// What else makes the result incomplete.
+    /// Reasons other than failed sources why the result is incomplete.
     pub(super) gaps: Vec<String>,
     /// Warnings that sources gave outside their series.
     pub(super) reported: Vec<String>,
@@ -149,7 +149,8 @@ impl Failures {
         self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
     }
 
-    /// Fails under the strict policy if a failure is uncovered. An overloaded source never gives a partial result.
+    /// Returns an error if a source has failed, no other source has its data, and either the policy is strict or the
+    /// source was overloaded. Overload never gives a partial result.
     fn enforce(&self) -> Result<(), SelectError> {
         let is_fatal = |error: &SelectError| self.options.policy == Policy::Strict || is_shortage(error);
         match self.uncovered().rfind(|(_, error)| is_fatal(error)) {
@@ -245,7 +246,7 @@ impl OnFailure for Failures {
 
 /// Whether a source is overloaded or too small for the read. Another one may have room.
 fn is_shortage(error: &SelectError) -> bool {
-    // Sources on the way put their names before the text.
+    // Each querier that relays the error prefixes it with a source name, so check every segment.
     let names_memory = |text: &str| text.split(": ").any(model::quota::is_refusal);
     error.is_overload() || matches!(error, SelectError::Limit(text) if names_memory(text))
 }

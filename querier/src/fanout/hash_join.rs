@@ -20,9 +20,9 @@ impl TenantFanout {
     /// Joins the sources by series identity. Falls back to a sorted merge if a source has no identities or the result
     /// is too large for the table.
     pub(super) async fn join(&self, request: &SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        // Results do not depend on the key, so it need not be repeatable.
+        // Results do not depend on the hash key, so it can be random.
         let key = RandomState::new().hash_one(0);
-        // A limit counts joined series.
+        // Drop the limit here: it counts joined series, so it is applied after the join.
         let unlimited = SelectRequest {
             limit: 0,
             ..request.clone()
@@ -40,7 +40,8 @@ impl TenantFanout {
         };
         let (mut failures, mut sources) = (self.failures(request.range)?, Vec::new());
         let others = join_all(calls.split_off(1)).await;
-        // Recent samples are not in the bucket yet, so this is common.
+        // Often only the first source has series, because recent samples are not in the bucket yet. No join is needed
+        // then.
         let is_empty = |other: &Opened| other.first.is_none() && other.set.warnings().is_empty();
         if others.iter().all(|other| other.as_ref().is_ok_and(is_empty)) {
             return self.read_first(request, failures).await;
@@ -120,7 +121,7 @@ struct JoinedSet {
     table: JoinTable,
     account: Option<Arc<dyn Account>>,
     failures: Failures,
-    /// The warnings of the sources that have ended, and below the blocks that they read.
+    /// The warnings of the sources that have ended. `blocks` lists the blocks that those sources read.
     warnings: Vec<String>,
     blocks: Vec<String>,
     /// The number of series that the limit still allows.

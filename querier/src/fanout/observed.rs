@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use proto::thanos::selectors_to_query;
 use std::{sync::Arc, time::Duration};
 
-/// The memory of the record of one source in one read.
+/// Estimated memory for recording the cost of one source in one read.
 const RECORD_BYTES: usize = 512;
 
-/// What was read from one source, or for one selector.
+/// The cost of reading one source, or of reading one selector from all sources.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Cost {
-    /// The time in calls. Concurrent calls add up.
+    /// The total time spent in calls. The durations of concurrent calls add up.
     pub(crate) time: Duration,
     /// Series that were returned.
     pub(crate) series: u64,
@@ -41,16 +41,16 @@ pub(crate) struct ReadReport {
     pub(crate) selector: String,
     pub(crate) tenant: Tenant,
     pub(crate) range: TimeRange,
-    /// What the query allows.
+    /// The resolutions that the query allows for this selector.
     pub(crate) resolution: Resolution,
     /// The names of the plans that were tried, in order.
     pub(crate) plans: Vec<&'static str>,
     pub(crate) total: Cost,
-    /// Those that were called or are part of the plan.
+    /// The name and cost of each source that was called or is part of the plan.
     pub(crate) sources: Vec<(Arc<str>, Cost)>,
 }
 
-/// How far [`observe`] lets reads go.
+/// Whether reads under [`observe`] are only planned or also executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
     /// Reads are planned, and return no series.
@@ -155,7 +155,7 @@ impl Trace {
         self.0.iter().for_each(|record| record.report.lock().plans.push(name));
     }
 
-    /// Removes the record of a read that is left to another call.
+    /// Removes this read's record, for a read that is abandoned and repeated by another call.
     pub(super) fn discard(&self) {
         if let Some((record, recorder)) = self.0.as_ref().zip(RECORDER.try_with(Arc::clone).ok()) {
             recorder.reads.lock().retain(|other| !Arc::ptr_eq(other, record));
@@ -174,7 +174,7 @@ impl Trace {
 
 struct Meter {
     clock: Arc<dyn Clock>,
-    /// `None` until it is used.
+    /// The accumulated cost; `None` until something has been measured.
     cost: Mutex<Option<Cost>>,
     bucket: Arc<BucketUsage>,
 }
@@ -207,7 +207,7 @@ impl Probe {
         }
     }
 
-    /// Adds the time and the bucket requests of a call.
+    /// Wraps `call` so that its duration and bucket requests are added to this source's cost.
     pub(super) fn run<'a, T: 'a>(&self, call: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
         let Some(meter) = self.0.clone() else { return call };
         Box::pin(async move {
@@ -222,13 +222,13 @@ impl Probe {
                 cost.series += 1;
                 cost.bytes += labels.text_len() as u64;
                 cost.resolution_ms = cost.resolution_ms.max(samples.resolution());
-                // The evaluation reports a damaged chunk.
+                // Ignore a damaged chunk here; the evaluation reports it.
                 let _ = samples.for_each_chunk(&mut |chunk| cost.bytes += chunk.data.len() as u64);
             }
         });
     }
 
-    /// `set`, with its batches measured.
+    /// Wraps `set` so that the time and size of its batches are added to this probe's cost.
     pub(super) fn set(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
         match self.0 {
             Some(_) => Box::new(Observed(self.clone(), set)),

@@ -12,7 +12,7 @@ const LOOKUP_LIMIT_MIN: usize = 10_000;
 /// How a selector is read.
 #[derive(Debug)]
 pub(super) enum ReadPlan {
-    /// The only source responds, and its failure is an error under every policy.
+    /// There is only one source, so its response is passed through. Its failure is an error under every policy.
     Direct,
     /// Sources of this process are joined by series identity, in no order.
     HashJoin,
@@ -33,10 +33,10 @@ impl ReadPlan {
     }
 }
 
-/// What a source says that it would read.
+/// The outcome of requesting a source's catalog, which lists the blocks that it would read.
 pub(super) enum Listed {
     Failed,
-    /// It has no catalog, like a Thanos component.
+    /// The source has no catalog, as is the case for a Thanos component.
     Unknown,
     Catalog(Box<Catalog>),
 }
@@ -44,7 +44,7 @@ pub(super) enum Listed {
 /// The catalogs of a read, by source.
 pub(super) struct Catalogs {
     pub(super) listed: Vec<Listed>,
-    /// Whether blocks were removed from them because other sources have the samples.
+    /// Whether blocks were removed from the catalogs because other sources have their samples.
     pub(super) is_narrowed: bool,
 }
 
@@ -57,12 +57,12 @@ impl Catalogs {
     }
 }
 
-/// A read, as far as its plan depends on it.
+/// The properties of a read that its plan depends on.
 #[derive(Clone, Copy)]
 pub(super) struct Read<'a> {
     pub(super) request: &'a SelectRequest,
     pub(super) topology: &'a Topology,
-    /// What the selector allows.
+    /// The resolutions that the selector allows.
     pub(super) resolution: Resolution,
     /// Whether the caller takes series in any order, and can repeat the read if it fails.
     pub(super) allows_push_down: bool,
@@ -124,7 +124,7 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     }
     let assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref())?;
     let has_scans = assignment.inputs.len() > unknown.len();
-    // StoreAPI sends only the aggregates that a function needs of downsampled chunks.
+    // Avoid push-down for downsampled data: a plain StoreAPI read sends only the aggregates that the function needs.
     let reads_windows = read.resolution.preferred_ms() > 0 && assignment.inputs.iter().any(|input| input.is_share);
     if (read.allows_push_down || read.is_large_lookup()) && has_scans && !reads_windows {
         return Ok(Some(ReadPlan::PushDown(assignment)));
@@ -138,8 +138,11 @@ mod tests {
     use super::{super::assignment::Peer, *};
     use model::{select::CatalogBlock, time::TimeRange};
 
-    /// Sources by letter: this process's `h`ead and `b`ucket, a ring `m`ember, a `s`tore gateway, `t`hanos, and a
-    /// member that is `d`own. Options: `u`nsorted, `p`ush-down, `l`ookup, `f`ew series, `w`indows preferred.
+    /// Plans a read, and returns the plan's name followed by the letters of the sources that it reads.
+    ///
+    /// Each letter of `sources` is one source: `h` this process's head, `b` its bucket, `m` a ring member, `s` a store
+    /// gateway, `t` Thanos, `d` a member that is down. Letters of `options`: `u` unsorted, `p` push-down allowed, `l`
+    /// labels only, `f` a small limit, `w` downsampled data preferred.
     fn describe(sources: &str, options: &str) -> String {
         let peer = |(index, kind): (usize, char)| Peer {
             name: index.to_string().into(),
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_follow_from_the_sources_and_the_request() {
+    fn read_plan_is_chosen_from_the_kinds_of_sources_and_the_request_options() {
         for (sources, options, expected) in [
             ("h", "p", "direct"),
             ("s", "", "direct"),

@@ -1,4 +1,4 @@
-//! What the sources of one process offer to a querier in another.
+//! Serves the catalog and series of this process's sources to a querier in another process.
 
 use super::TenantFanout;
 use crate::merge::OnFailure as _;

@@ -60,7 +60,8 @@ impl TenantFanout {
     async fn repeat(&self, request: &SelectRequest, error: &SelectError) -> Opened {
         self.count_fallback(error);
         self.trace.add_plan("sorted merge of everything");
-        // The caller has relied on the order, and a limit counts the series that it has received.
+        // Repeat in sorted order, because the caller relies on the order and a limit counts the series it has already
+        // received.
         let request = &sorted(request);
         let mut failures = self.failures(request.range)?;
         if let Ok((catalogs, _)) = self.fetch_catalogs(request, &mut failures).await

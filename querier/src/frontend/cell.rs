@@ -24,14 +24,14 @@ pub(crate) struct Fragment {
 }
 
 pub(crate) struct Cell {
-    /// The steps that it has results for; fewer than all at either end of a query.
+    /// The steps that the cell has results for. The first and last cell of a query may cover only some of their steps.
     pub(crate) steps: TimeRange,
     /// The steps of the evaluation that it was cut from, which `infos` belong to.
     pub(crate) evaluated: TimeRange,
     pub(crate) infos: Vec<String>,
     /// The number of its points.
     pub(crate) points: u64,
-    /// For each series three length-prefixed fields: those of [`Fragment`].
+    /// The encoded series. Each has three length-prefixed fields: the labels and the two point lists of a [`Fragment`].
     series: Bytes,
 }
 

@@ -96,7 +96,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
         #[test]
-        fn parts_cover_every_missing_step_once(
+        fn query_parts_cover_every_uncached_step_exactly_once(
             start in -100_000i64..100_000, count in 0i64..3000, step in 1i64..500, split in 1i64..200_000, holes: u64,
         ) {
             let grid = Grid::new(start, start + count * step + step / 2, step, split).unwrap();

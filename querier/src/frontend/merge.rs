@@ -15,7 +15,7 @@ const INFOS_MAX: usize = 10;
 /// A series, as JSON text.
 pub(crate) struct MergedSeries {
     metric: Bytes,
-    /// The pieces of its floats and of its histograms.
+    /// The JSON fragments of the series' float points and of its histogram points.
     points: [Vec<Bytes>; 2],
 }
 
@@ -69,7 +69,8 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
     let mut sorted = BTreeMap::new();
     for (metric, points) in by_metric {
         let pairs: BTreeMap<String, String> = serde_json::from_slice(&metric).ok()?;
-        // Two spellings of one label set would become two series.
+        // Give up if two different JSON texts denote the same label set, because the result would list that series
+        // twice.
         if sorted
             .insert(Labels::new(pairs).ok()?, MergedSeries { metric, points })
             .is_some()
@@ -89,7 +90,8 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
 /// An info does not say which step caused it. It certainly applies only if it comes from an evaluation that lies inside
 /// the query and whose cells are all still current.
 fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
-    // The data that caused it may be in another cell of that evaluation, which has changed since.
+    // An info is not current if another cell of the same evaluation has been replaced, since that cell may have caused
+    // it.
     let is_current = |cell: &&Cell| {
         let mut others = cells.iter().filter(|other| other.steps.overlaps(cell.evaluated));
         others.all(|other| other.evaluated == cell.evaluated && other.infos == cell.infos)

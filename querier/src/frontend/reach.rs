@@ -6,9 +6,9 @@ use promql::ast::{AggregateOp, At, BinaryOp, DurationExpr, DurationTimes, Expr, 
 /// The samples that an evaluation may read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Reach {
-    /// Relative to the evaluation time.
+    /// The time range read by selectors without `@`, as offsets from the evaluation time.
     relative: Option<TimeRange>,
-    /// At fixed times, by `@`.
+    /// The absolute time range read by selectors under an `@` modifier.
     pinned: Option<TimeRange>,
 }
 
@@ -26,7 +26,8 @@ struct Walk {
 }
 
 impl Reach {
-    /// `None` if a point of the result can depend on the start or end of the query, so that it must not be split.
+    /// Computes which samples `expr` may read. Returns `None` if a point of the result can depend on the start or end
+    /// of the query, so that it must not be split.
     pub(crate) fn of(expr: &Expr, step_ms: i64, lookback_ms: i64) -> Option<Self> {
         let mut walk = Walk {
             reach: Self::default(),
@@ -123,7 +124,7 @@ impl Walk {
         Some(When { range, ..when })
     }
 
-    /// `None` if it is invalid or mentions `range()`.
+    /// Resolves a duration expression to milliseconds. Returns `None` if it is invalid or uses `range()`.
     fn duration(&self, duration: &DurationExpr) -> Option<i64> {
         let times = DurationTimes {
             step_ms: self.step_ms,
@@ -142,7 +143,7 @@ fn may_mix_names(expr: &Expr) -> bool {
             let mut included = binary.matching.iter().flat_map(|matching| &matching.include);
             binary.op == BinaryOp::Or || included.any(|name| is_metadata(name))
         }
-        // The label that `label_replace`, `label_join` or `count_values` writes.
+        // A string argument may be the name of the label that `label_replace`, `label_join` or `count_values` writes.
         Expr::String(text) => is_metadata(&text.value),
         _ => false,
     };
@@ -167,7 +168,7 @@ mod tests {
     use promql::{ast::ParserOptions, parse::parse};
 
     #[test]
-    fn reach_includes_lookback_ranges_offsets_and_at_modifiers() {
+    fn data_range_of_a_query_includes_lookback_ranges_offsets_and_at_modifiers() {
         let seconds = |text: &str| {
             let reach = Reach::of(&parse(text, ParserOptions::ALL).unwrap(), 10_000, 300_000)?;
             let data = reach.data(TimeRange::new(10_000_000, 11_000_000));

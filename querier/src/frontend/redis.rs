@@ -102,7 +102,7 @@ impl FromStr for RedisUrl {
 pub(super) struct Redis {
     env: Env,
     url: RedisUrl,
-    /// What the names of all entries start with.
+    /// The prefix of every Redis key.
     prefix: String,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<Connection>>,
@@ -180,7 +180,7 @@ fn checksum(name: &[u8], value: &[u8]) -> [u8; 8] {
 }
 
 impl Redis {
-    /// `None` if the settings name no Redis.
+    /// Creates the client, or returns `None` if no Redis is configured.
     pub(super) fn new(env: &Env, settings: &FrontendSettings, failures: Counter) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             url: settings.redis.clone()?,
@@ -200,7 +200,7 @@ impl Redis {
         name
     }
 
-    /// The values of `keys`, of at most `bytes_max` together; fewer than `keys` after a failure.
+    /// Fetches the values of `keys`, up to `bytes_max` in total. Returns an empty list if Redis fails.
     pub(super) async fn get(&self, keys: &[Key], bytes_max: usize) -> Vec<Option<Bytes>> {
         let mut pipeline = Pipeline::default();
         keys.iter().for_each(|key| pipeline.add(&[b"GET", &self.name(key)]));
@@ -282,7 +282,7 @@ impl Redis {
                     return Ok(replies);
                 }
                 Err(error) if is_new => return Err(error),
-                // Redis may have closed it while it was idle.
+                // Redis may have closed the pooled connection while it was idle, so retry on a new one.
                 Err(_) => {}
             }
         }
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_have_defaults_and_hide_their_password() {
+    fn redis_url_has_default_port_and_database_and_hides_its_password() {
         let url_of = |text: &str| text.parse::<RedisUrl>().unwrap();
         let url = url_of("redis://cache");
         assert_eq!((&*url.address, url.database), ("cache:6379", 0));

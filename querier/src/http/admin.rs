@@ -26,7 +26,8 @@ use std::sync::Arc;
 /// The response header with the id of a deletion.
 const ID_HEADER: &str = "x-narthex-deletion-id";
 
-/// Substrings of parameter names by which other tools restrict a deletion. `RESTRICTING_NAMES` has whole names.
+/// Substrings that suggest an unknown parameter was meant to restrict a deletion, as it would in other tools.
+/// `RESTRICTING_NAMES` lists whole names.
 const RESTRICTING_PARTS: [&str; 12] = [
     "dry", "preview", "simulat", "start", "match", "select", "filter", "label", "tenant", "before", "after", "older",
 ];

@@ -17,7 +17,7 @@ use promql::parse::ParseError;
 /// The most warnings, and infos, in a response; a final entry counts the rest.
 const ANNOTATIONS_MAX: usize = 10;
 
-/// The `Retry-After` of a rejected request; short, because most queries are.
+/// The `Retry-After` of a rejected request. It is short because most queries finish quickly.
 const RETRY_AFTER_SECONDS: &str = "2";
 
 /// A successful response being built. The caller writes the data to `json`.

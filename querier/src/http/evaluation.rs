@@ -60,7 +60,7 @@ pub(super) struct Evaluation<'a> {
     lookback_ms: i64,
     pub(super) timeout: Duration,
     started: Duration,
-    /// Samples and series that all its parts have read.
+    /// The numbers of samples and series read so far by all parts of the query.
     read: (AtomicU64, AtomicUsize),
 }
 
@@ -217,7 +217,8 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Whether a block was removed while the query read it, here or behind an endpoint. StoreAPI carries only the text.
+/// Returns whether a block was removed while the query read it, here or behind an endpoint. It checks message text,
+/// because StoreAPI carries no error type.
 fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
     match evaluated {
         Ok(evaluated) => {
@@ -254,7 +255,8 @@ impl Local<'_> {
             tenants: api_request.tenants.sources().iter().map(ToString::to_string).collect(),
             ranges: ranges.map(|range| (range.min, range.max)).collect(),
         };
-        // A sum, so that all members of a ring compute the same versions and can share a cache.
+        // Combine the versions by adding them, which is independent of order, so that all ring members compute the same
+        // values and can share a cache.
         let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
         for report in querier.cluster().gather(&request, VERSIONS_TIMEOUT).await {
             *continuity = continuity.wrapping_add(report.continuity());

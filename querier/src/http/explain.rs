@@ -35,7 +35,7 @@ fn with_cost(mut object: Value, cost: &Cost) -> Value {
     object
 }
 
-/// The member `selectors` of the statistics.
+/// Builds the `selectors` member of the query statistics.
 pub(super) fn selectors(reads: &[ReadReport]) -> Value {
     let selector = |read: &ReadReport| {
         let sources = read
@@ -84,7 +84,7 @@ pub(super) fn explanation(query: &str, reads: &[ReadReport]) -> Value {
     json!({ "name": query, "children": Value::from_iter(reads.iter().map(selector)) })
 }
 
-/// The member `analysis` of a result.
+/// Builds the `analysis` member of a query result.
 pub(super) fn analysis(query: &str, (stats, time): (&QueryStats, Duration), reads: &[ReadReport]) -> Value {
     let selector = |read: &ReadReport| {
         let source = |(name, cost): &(std::sync::Arc<str>, Cost)| {

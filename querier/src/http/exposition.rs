@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn registry_output_is_parsed_completely() {
+    fn own_openmetrics_output_is_converted_to_json_without_loss() {
         let mut registry = Registry::default();
         let requests = Labelled::<Vec<(String, String)>, Counter>::default();
         let labels = vec![

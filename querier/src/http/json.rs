@@ -123,7 +123,7 @@ impl Json {
     /// Appends a label set as an object.
     pub(crate) fn labels(&mut self, labels: &Labels) -> &mut Self {
         self.raw("{");
-        // One vectorised pass over all names and values.
+        // Check all names and values for characters that need escaping in one vectorised pass.
         let is_plain = !labels.raw().0.bytes().fold(false, |any, byte| any | needs_escape(byte));
         for (name, value) in labels.iter() {
             match is_plain {

@@ -41,8 +41,8 @@ const SELECTORS_MAX: usize = 1000;
 /// Selectors of one request that are looked up at the same time.
 const SELECTORS_AT_ONCE: usize = 8;
 
-/// Selectors of one request that are streamed. An unread stream keeps a slot of its source, so more could wait for
-/// each other.
+/// Maximum number of selectors in one request that are streamed; the rest are buffered. An unread stream occupies a
+/// slot at its source, so too many streams could block each other.
 const STREAMS_MAX: usize = 4;
 
 /// Parses the `match[]` selectors, each of which needs a matcher that does not match the empty string.
@@ -189,7 +189,7 @@ pub(super) async fn list_names(
     Ok(union(run_bounded(selectors.into_iter().map(fetch).collect()).await?))
 }
 
-/// The results of the calls, of which only a few are in progress at a time.
+/// Runs `calls`, at most `SELECTORS_AT_ONCE` at a time, and returns their results in order.
 async fn run_bounded<T>(calls: Vec<BoxFuture<'_, Result<T, SelectError>>>) -> Result<Vec<T>, SelectError> {
     futures::stream::iter(calls)
         .buffered(SELECTORS_AT_ONCE)
@@ -353,7 +353,7 @@ pub(super) async fn select_any(
     }
 }
 
-/// The series of a request, in memory that is charged until the read ends.
+/// Reads all series of `request` into memory, which stays charged until the read ends.
 async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
     let (mut set, mut all) = (select.select(request).await?, Vec::new());
     while let Some(batch) = set.next().await {

@@ -1,4 +1,5 @@
-//! What the frontend inside a querier and the separate one share: the bypass header and the merged response.
+//! Code shared by the querier's built-in frontend and `narthex query-frontend`: detecting the cache bypass header, and
+//! writing a merged response.
 
 use super::{
     answer::{ApiResponse, json_response},
@@ -23,7 +24,7 @@ pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) ->
     let mut head = ApiResponse::new().json;
     head.raw("{\"resultType\":\"matrix\",\"result\":[");
     let (mut out, mut next) = (head.out, 0);
-    // Returns whether the response is complete.
+    // Appends the next piece of the response to `out`, and returns whether it was the last.
     let mut fill = move |out: &mut Vec<u8>| {
         while let Some(series) = merged.series.get(next) {
             if out.len() >= PIECE_BYTES {

@@ -103,7 +103,7 @@ fn describe_path(call: &Call) -> Value {
     call.verbs.iter().map(describe).collect()
 }
 
-/// A path that another component serves.
+/// Returns the OpenAPI path item for a call that another component serves.
 fn describe_other(call: &OtherCall) -> Value {
     let variable = |part: &str| {
         let name = part.strip_prefix('{')?.strip_suffix('}')?;

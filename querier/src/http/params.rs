@@ -36,7 +36,8 @@ pub(super) const FORM_BYTES_MAX: usize = 10 << 20;
 /// The most parameters in one request; each costs memory, and a selector costs an index lookup.
 const PARAMETERS_MAX: usize = 10_000;
 
-/// How many copies of a request are in memory: as received, decoded, and those made by its evaluation.
+/// The number of copies of a request body that are charged to memory: as received, as decoded, and those made during
+/// evaluation.
 const BODY_COPIES: usize = 4;
 
 const STORE_MATCH: &str = "storeMatch[]";
@@ -48,7 +49,7 @@ const INVALID_UTF8: &str = "invalid UTF-8 rune";
 pub(crate) struct ApiRequest {
     /// The parameters in Go's order of precedence: URL-encoded form, URL, multipart form.
     pairs: Vec<(String, String)>,
-    /// The tenant to read. Of several, the first, which is charged for the request.
+    /// The tenant to read. If the request names several, this is the first one, which is charged for the request.
     pub(crate) tenant: Tenant,
     /// All tenants that the request names.
     pub(crate) tenants: TenantSet,
@@ -57,9 +58,9 @@ pub(crate) struct ApiRequest {
     pub(crate) headers: HeaderMap,
     /// The query limits of the tenants.
     pub(crate) limits: Limits,
-    /// Set if a range query needs no step.
+    /// The step to use if a range query has none. If `None`, the `step` parameter is required.
     default_step: Option<DefaultStep>,
-    /// The range of a label or series lookup that gives none.
+    /// The time range to use if a label or series lookup has no `start` or `end`.
     default_range: Option<TimeRange>,
     /// The catalogue entry of the call.
     call: Option<&'static Call>,
@@ -302,7 +303,8 @@ impl ApiRequest {
         }
     }
 
-    /// `start` and `end`, all of time when they are not given. Fails if the tenant may not read that much.
+    /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. Fails if the range
+    /// is longer than the tenant may read.
     pub(crate) fn range(&self) -> Result<TimeRange, ApiError> {
         let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
         let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
@@ -453,7 +455,8 @@ impl ApiRequest {
         Ok(list)
     }
 
-    /// [`Self::select`] for one of the sets that [`Self::list`] reads.
+    /// Like [`Self::select`], but for `tenants`, which is one of the tenant sets that [`Self::list`] passes to its
+    /// callback.
     pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
         let (sources, read_options) = (
             querier.sources(&self.store_selectors()?),

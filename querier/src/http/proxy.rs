@@ -53,10 +53,10 @@ use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use promql::engine::{Engine, EngineOptions, Query, QueryError, Times};
 use std::{sync::Arc, time::Duration};
 
-/// A caller gets cached results for this long after sending a range query that the downstream accepted.
+/// How long a caller may get cached results after the downstream server last accepted one of its range queries.
 const ACCEPTED_PERIOD: Duration = Duration::from_secs(3);
 
-/// A downstream that does not report data versions is asked again after this long.
+/// How long to wait before requesting data versions again from a downstream server that does not report them.
 const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
 
 /// For this long after a downstream has reported data versions, a 404 from that route is treated as a failure rather
@@ -91,7 +91,8 @@ struct Proxy {
     native: Recent,
 }
 
-/// The routes of the query API. Of `settings`, those about queues, timeouts, look-back, slow queries and CORS apply.
+/// Returns the proxy's routes for the query API. It uses only the `settings` for queues, timeouts, lookback, slow
+/// queries and CORS.
 pub fn routes(
     env: Env,
     settings: QuerierSettings,
@@ -265,7 +266,8 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
     proxy.admitted(&api_request.tenant, timeout, checked).await
 }
 
-/// Whether a query may be valid PromQL that this process has no room to parse.
+/// Returns whether a query failed to parse because of this process's depth or memory limits, so it may still be valid
+/// PromQL.
 fn is_too_large(error: &QueryError) -> bool {
     match error {
         QueryError::Parse(text) => text.contains("expression is nested deeper than"),

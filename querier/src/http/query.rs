@@ -35,7 +35,8 @@ use std::{sync::Arc, time::Duration};
 /// by its error text.
 const POINTS_MAX: i128 = 11_000;
 
-/// The evaluator reports its own timeouts. A query that waits for an identical one gives up this much later.
+/// Extra time beyond the query timeout that a query waits for an identical concurrent one, so that the evaluator can
+/// report its own timeout first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 pub(super) async fn instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
@@ -73,7 +74,7 @@ async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Res
     let evaluation = Evaluation::new(querier, request, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
     let warnings = match evaluated {
-        // Without series, a parameter such as `scalar(k)` has no valid value.
+        // Ignore execution errors: no series are read here, so a parameter such as `scalar(k)` has no valid value.
         Err(EvaluateError::Query(QueryError::Execution(_))) if !reads.is_empty() => Vec::new(),
         evaluated => evaluated?.result.warnings,
     };

@@ -45,7 +45,8 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The highest possible decompression ratio of snappy.
 const SNAPPY_RATIO_MAX: usize = 22;
 
-/// Memory for each byte of a message while it is decoded. An empty matcher has two bytes on the wire.
+/// Estimated memory per byte of a request while it is decoded. It is high because an empty matcher takes only two bytes
+/// on the wire.
 const DECODED_BYTES_PER_BYTE: usize = 32;
 
 /// Memory of a matcher besides its text, as decoded and as compiled.

@@ -128,7 +128,8 @@ fn write_sample(json: &mut Json, sample: &VectorSample, has_layout: bool) {
     json.raw("}");
 }
 
-/// The text `[timestamp,"` of the first steps of a matrix, ascending. The series of a range query share their steps.
+/// A cache of the formatted text `[timestamp,"` for the first steps of a matrix, in time order. The series of a range
+/// query share their steps, so each is formatted once.
 #[derive(Default)]
 struct Steps(Vec<(Timestamp, [u8; 31], u8)>);
 

@@ -56,7 +56,7 @@ pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> Result<
     }
 }
 
-/// Identifies the group at which the next page starts.
+/// Returns the pagination token that identifies `group` as the start of a page.
 fn token(group: &GroupStatus) -> String {
     format!(
         "{:016x}",
@@ -149,7 +149,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiReque
     Ok(response)
 }
 
-/// The most groups to return, and the token of the first.
+/// Parses the pagination parameters. Returns the maximum number of groups, and the token of the first group to return.
 fn page(request: &ApiRequest) -> Result<(usize, &str), ApiError> {
     let (limit, token) = (request.first("group_limit"), request.first("group_next_token"));
     let (parameter, reason) = match (limit, atoi(limit)) {

@@ -129,7 +129,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
     Ok(response)
 }
 
-/// The statistics of the tenant's heads on all nodes, and warnings.
+/// Returns the statistics of the tenant's heads across all nodes, together with any warnings.
 async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<(HeadStats, Vec<String>), ApiError> {
     let cluster = querier.cluster();
     let (heads, failures) = match cluster.statuses().is_empty() {

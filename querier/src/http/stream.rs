@@ -74,7 +74,7 @@ where
             None => Err(Aborted::Failed("the client did not read it in time".to_owned())),
         };
         match written {
-            // Only the last pieces remain, so a disconnect at this point does not matter.
+            // All pieces have been queued, so a failure to send the end marker can be ignored.
             Ok(()) => drop(unless(sender.send(Piece::End), clock.sleep(timeout)).await),
             Err(Aborted::Gone) => {}
             Err(Aborted::Failed(reason)) => tracing::info!(reason, "aborting a response and its connection"),

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_seconds_or_rfc3339() {
+    fn times_are_parsed_from_seconds_or_rfc3339_and_other_formats_are_rejected() {
         let cases = [
             ("0", 0),
             ("1", 1000),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_seconds_or_units() {
+    fn durations_are_parsed_from_seconds_or_prometheus_units_and_other_formats_are_rejected() {
         let cases = [
             ("1", 1000),
             ("0.5", 500),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn formatted_times_round_trip() {
+    fn formatted_times_parse_back_to_the_same_timestamp() {
         assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
         assert_eq!(format_rfc3339(1_435_781_451_781), "2015-07-01T20:10:51.781Z");
         for day in -800_000..800_000_i64 {

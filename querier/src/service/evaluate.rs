@@ -39,11 +39,13 @@ const TRACED_BYTES_MAX: usize = 2048;
 /// How long after its deadline an evaluation may take to stop, before the client gets a timeout without waiting for it.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
 
-/// Memory for each byte of an expression while it is parsed, planned or printed, and for each byte of its strings.
+/// Estimated memory per byte of an expression while it is parsed, planned or printed. `STRING_BYTES_PER_BYTE` applies
+/// instead to bytes in strings, comments and white space.
 const SYNTAX_BYTES_PER_BYTE: usize = 256;
 const STRING_BYTES_PER_BYTE: usize = 16;
 
-/// Charges the current read for the trees of an expression. Regular expressions are charged when they are compiled.
+/// Charges the current read for the memory of an expression's syntax trees. Regular expressions are charged separately
+/// when they are compiled.
 pub(crate) fn hold_syntax(text: &str) -> Result<Hold, Refusal> {
     let bytes = syntax_bytes(text).map(|(_, is_syntax)| match is_syntax {
         true => SYNTAX_BYTES_PER_BYTE,
@@ -76,7 +78,7 @@ pub(crate) struct Evaluator {
     env: Env,
     engine: Engine,
     gate: Gate,
-    /// `None` if only the memory quota bounds queries together.
+    /// The sample pools shared by queries; `None` if only the memory quota limits their combined size.
     pools: Option<Pools>,
 }
 
@@ -166,7 +168,7 @@ impl Evaluator {
         Some(self.engine.prepare(query).ok()?.span_ms())
     }
 
-    /// Charges what sources buffer for a request other than PromQL to the memory for queries.
+    /// Returns an account that charges the query memory for what sources buffer during a request other than PromQL.
     pub(crate) fn account(&self, tenant: &Tenant) -> Arc<dyn Account> {
         Arc::new(ClaimAccount::new(self.claim(tenant)))
     }

@@ -161,7 +161,7 @@ async fn deletion_rejects_unknown_parameters_that_look_restrictive_and_warns_of_
 }
 
 #[tokio::test]
-async fn invalid_requests_delete_nothing() {
+async fn invalid_admin_requests_are_rejected_without_reaching_the_handler() {
     let fake = Arc::new(FakeAdmin::default());
     let api = api(&fake);
     let cases = [

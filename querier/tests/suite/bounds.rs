@@ -145,7 +145,7 @@ async fn query_over_the_sample_limit_fails_with_422() {
 }
 
 #[tokio::test]
-async fn pathological_expressions_are_rejected() {
+async fn deeply_nested_overlong_or_huge_regex_expressions_are_rejected_with_400() {
     let deep = encoded(&"(".repeat(100_000));
     let long = encoded(&"x".repeat(2 << 20));
     let regex = encoded("up{a=~\"((a{1000}){1000}){1000}\"}");
@@ -430,7 +430,7 @@ async fn disconnected_or_stalled_series_client_releases_its_permit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_tenant_cannot_take_every_permit() {
+async fn tenant_at_its_concurrency_limit_does_not_delay_other_tenants() {
     let slow = || Memory {
         delay: Duration::from_millis(1500),
         ..ten_minutes()
@@ -503,7 +503,7 @@ async fn partial_result_warns_or_fails_as_requested() {
 }
 
 #[tokio::test]
-async fn many_warnings_are_cut_to_ten() {
+async fn more_than_ten_warnings_are_truncated_with_a_count_of_the_omitted() {
     let doubtful = Memory {
         warnings: (0..14).map(|index| format!("block {index:02}")).collect(),
         ..ten_minutes()

@@ -13,7 +13,7 @@ use proptest::{prelude::*, sample::select, test_runner::RngSeed};
 use querier::QuerierSettings;
 use std::collections::BTreeMap;
 
-/// Times below are seconds since this moment.
+/// The Unix time in seconds that the test times in this file are relative to.
 const EPOCH: i64 = NOW / 1000 - 4000;
 const END: i64 = 1800;
 
@@ -87,7 +87,7 @@ fn serve(replicas: &[History]) -> Api {
     Api::with(memory.shared(), settings)
 }
 
-/// The points of a query that returns at most one series.
+/// Runs a range query that returns at most one series, and returns its values by seconds since `EPOCH`.
 async fn graph(api: &Api, query: &str, (start, end, step): (i64, i64, i64), dedup: bool) -> BTreeMap<i64, f64> {
     let (query, start, end) = (encoded(query), EPOCH + start, EPOCH + end);
     let uri = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step={step}&dedup={dedup}");

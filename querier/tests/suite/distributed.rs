@@ -103,7 +103,8 @@ async fn identical_copies_of_a_series_are_sent_or_aggregated_only_once() {
 
 #[tokio::test]
 async fn count_succeeds_on_more_series_than_fit_in_memory_but_quantile_fails() {
-    // More than a page, on members that overlap in part. Together the series take several times the limit.
+    // Use more series than one scan page lists, on members that partly overlap. Together the series need several times
+    // the query's memory limit.
     let all = counters(70_000, 10..11);
     let part = |skip: usize| Node::member(all.iter().skip(skip).take(60_000).cloned().collect());
     let cluster = Cluster::start(vec![part(0), part(10_000)]).await;
@@ -144,7 +145,8 @@ async fn duplicate_labelset_error_is_detected_across_members() {
     assert!(result.unwrap_err().to_string().contains("same labelset"));
 }
 
-/// Two members with one local block each, and two store gateways, over four windows of two copies.
+/// Returns two ring members and two store gateways that share a bucket with four time windows, each stored as two block
+/// copies. Each member also has one of those blocks locally.
 fn with_bucket() -> Vec<Node> {
     let block = |window: i64, copy: &str| {
         (
@@ -164,7 +166,7 @@ fn with_bucket() -> Vec<Node> {
     vec![member("a"), member("b"), Node::store(&bucket), Node::store(&bucket)]
 }
 
-/// The sum of all samples of [`with_bucket`].
+/// A query for the sum of all samples of [`with_bucket`]: 40 series, each with the values 0 to 10, which add up to 55.
 const TOTAL: &str = "sum(sum_over_time(m_total[1h]))";
 
 #[tokio::test]
@@ -255,7 +257,7 @@ async fn a_replica_label_that_only_a_sidecar_adds_causes_no_fallback() {
     assert_eq!((cluster.count("aggregated"), cluster.count("fallbacks")), (28, 0));
 }
 
-/// Three buckets each of 40 histograms, for two HA replicas.
+/// Returns 40 classic histograms with three buckets each, from each of two HA replicas: 240 series.
 fn buckets() -> Data {
     let one = |number: i64| {
         let [id, replica] = [number / 6, number % 2].map(|value| value.to_string());
@@ -304,7 +306,7 @@ async fn rankings_and_label_and_histogram_functions_are_pushed_down() {
 }
 
 #[tokio::test]
-async fn histogram_buckets_and_label_collisions_spread_over_members_are_handled_correctly() {
+async fn histograms_split_across_members_are_sent_to_the_querier_and_label_collisions_are_detected() {
     let all = buckets();
     // One member has the last histograms whole, and the first ones are spread over all.
     let part = |member: usize| {
@@ -440,7 +442,8 @@ proptest! {
     }
 }
 
-/// Four members with three copies of each series, of which every fourth copy lacks a sample.
+/// A PromQL script target of four ring members that hold three copies of each series. For every fourth series, one copy
+/// lacks its last float sample.
 struct Ring {
     runtime: tokio::runtime::Runtime,
     cluster: Cluster,

@@ -259,7 +259,8 @@ async fn rules_and_targets_fail_after_another_program_takes_over_a_narthex_addre
     use proto::thanos::inventory::{Inventory as _, TargetState};
     let replaced = Arc::new(AtomicUsize::new(0));
     let is_replaced = replaced.clone();
-    // From then on it responds as Thanos does with nothing to list: successfully, and without Narthex's header.
+    // Once `replaced` is set, the server responds like a Thanos component with nothing to list: successfully, and
+    // without Narthex's header.
     let replace = move |request: axum::extract::Request, next: axum::middleware::Next| {
         let is_replaced = is_replaced.load(Ordering::Relaxed) > 0;
         async move {
@@ -328,7 +329,7 @@ async fn series_are_refused_until_the_next_probe_once_narthex_has_replaced_thano
 }
 
 #[tokio::test]
-async fn a_lookup_by_block_is_refused_once_narthex_has_replaced_thanos() {
+async fn label_lookup_with_block_matchers_is_refused_once_narthex_has_replaced_thanos() {
     let server = serve(one(Memory::new())).await;
     let client = proto::thanos::StoreClient::new(&server.address.to_string(), None).unwrap();
     let query = model::select::LabelQuery::new(None, Vec::new(), TimeRange::ALL, 0);
@@ -342,7 +343,7 @@ async fn first_read_from_a_thanos_querier_does_not_mistake_a_series_label_for_th
     let field = |number: u8, bytes: &[u8]| [&[number * 8 + 2, bytes.len() as u8], bytes].concat();
     let label = |name: &str, value: &str| field(1, &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat());
     let receiver = [label("replica", "0"), label("tenant_id", "b")].concat();
-    // Its time range is the timestamp 0.
+    // The `Info` response of a Thanos querier. Its store section is empty, so its time range is just the timestamp 0.
     let info = [
         field(1, &receiver),
         field(1, &label("site", "eu")),
@@ -605,7 +606,7 @@ impl Select for Endless {
 }
 
 #[tokio::test]
-async fn paused_or_dropped_reader_stops_the_server_side() {
+async fn server_stops_reading_series_when_the_client_pauses_or_disconnects() {
     let taken = Arc::new(AtomicUsize::new(0));
     let server = serve(Arc::new(One(Arc::new(Endless(taken.clone())), Tenant::default()))).await;
     let select = server.endpoint().tenant(&Tenant::default());
@@ -626,7 +627,7 @@ async fn paused_or_dropped_reader_stops_the_server_side() {
 }
 
 #[tokio::test]
-async fn stacked_queriers_follow_endpoint_changes() {
+async fn querier_behind_another_querier_serves_its_current_endpoints_after_they_change() {
     let (first, second) = (
         serve(one(Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]))).await,
         serve(one(Memory::new().floats(&[("a", "1")], &[(NOW + 1, 2.0)]))).await,

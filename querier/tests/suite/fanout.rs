@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn a_merge_has_every_series_once(
+    fn merged_set_returns_each_series_once_with_the_union_of_its_samples(
         sources in prop::collection::vec(prop::collection::btree_map(0..30_u32, buffer(), 0..20), 1..5),
         limit in 0..20_usize,
     ) {
@@ -268,7 +268,7 @@ async fn series_of_all_sources_are_merged() {
 }
 
 #[tokio::test]
-async fn result_is_not_sorted_when_the_other_sources_are_empty() {
+async fn sorting_is_skipped_when_only_the_first_source_has_series() {
     let lone = || Memory {
         unsorted: true,
         ..source("a")
@@ -392,7 +392,7 @@ async fn failure_of_the_only_source_is_an_error_under_every_policy() {
 }
 
 #[tokio::test]
-async fn source_that_fails_mid_stream_is_named() {
+async fn mid_stream_source_failure_fails_a_strict_query_and_is_named_in_a_partial_one() {
     let broken = || Memory {
         late_error: Some(refused()),
         ..source("b")
@@ -418,7 +418,7 @@ async fn limit_error_fails_even_a_partial_query() {
 }
 
 #[tokio::test]
-async fn unsorted_source_is_detected() {
+async fn source_that_returns_unsorted_series_fails_the_merge_as_corrupt() {
     let unsorted = Memory {
         unsorted: true,
         ..source("b")
@@ -434,7 +434,7 @@ async fn unsorted_source_is_detected() {
     );
 }
 
-/// Three replicas, of which one may fail and the first `failing` do.
+/// Returns a fan-out over three replicas that tolerates one failure. The first `failing` replicas fail.
 fn replicas(failing: usize) -> Fanout {
     let fanout = Fanout::new(vec![]);
     let sources = (0..3).map(|index| {

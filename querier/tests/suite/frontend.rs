@@ -110,7 +110,8 @@ impl Front {
         }
     }
 
-    /// A querier with a frontend, and a proxy before it.
+    /// Returns two setups over `data`: a querier with a built-in frontend, and a proxy frontend in front of another
+    /// querier.
     fn both(data: &Arc<Data>, settings: QuerierSettings, split_seconds: u64) -> [Self; 2] {
         let behind = Self::embedded(data, settings.clone(), split_seconds).api.router;
         [
@@ -193,7 +194,7 @@ impl Target for Scripts {
     fn evaluate(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
         if let Times::Range { start, end, step_ms } = query.times {
             for front in &self.fronts {
-                // Cold, cached, and moved by a step.
+                // Run the query with a cold cache, again with a warm one, and then shifted by one step.
                 for shift in [0, 0, step_ms] {
                     self.runtime
                         .block_on(front.checked(&range(&query.text, start + shift, end + shift, step_ms)));
@@ -247,7 +248,7 @@ async fn random_range_queries_on_a_warm_cache_equal_uncached_results() {
         "sum(rate(m_total[5m] offset -7m)) / time()",
         "max_over_time(deriv(gauge[10m])[30m:7m]) or absent(gauge)",
         "m_total - m_total @ end()",
-        // Has an info in the first hour only.
+        // This query gets an info annotation only in the first hour, after which `gauge` ends.
         "rate(gauge[5m])",
         "rate(gauge[5m]) or rate(gauge[5m] offset 3h)",
         "quantile_over_time(2, gauge[5m])",
@@ -310,7 +311,7 @@ async fn cached_results_are_not_shared_across_data_versions_tenants_or_parameter
 }
 
 #[tokio::test]
-async fn partial_results_are_not_cached_and_the_sample_limit_holds() {
+async fn partial_results_are_not_cached_and_split_queries_respect_the_sample_limit() {
     let partial = Memory {
         warnings: vec!["a source is missing".into()],
         ..memory(1.0)
@@ -388,7 +389,7 @@ async fn a_running_query_is_listed_and_canceled_only_for_its_tenant() {
 }
 
 #[tokio::test]
-async fn downstream_without_data_versions_is_retried_and_cached_until_the_ttl() {
+async fn downstream_without_data_versions_has_failures_retried_and_results_cached_until_the_ttl() {
     let (data, failures) = (Data::new(memory(1.0)), Arc::new(AtomicUsize::new(2)));
     let (inner, left) = (
         Api::with(data.clone(), QuerierSettings::default()).router,
@@ -462,7 +463,7 @@ async fn a_cached_result_needs_the_same_headers_and_recently_accepted_credential
         front.get(&uri, &[("traceparent", "1"), ("cookie", "a")]).await.text(),
         first
     );
-    // Once the acceptance has expired, it is renewed without evaluating the query.
+    // Once the caller's cached authorization has expired, the proxy renews it without evaluating the query again.
     let parts = front.counter("parts");
     clock.advance(Duration::from_secs(3));
     assert_eq!(
@@ -480,7 +481,8 @@ async fn stale_result_from_a_lagging_querier_is_not_cached_as_current() {
     let (lagging, current) = (Data::new(memory(1.0)), Data::new(memory(1.0)));
     current.replace(Arc::new(memory(2.0)));
     let routers = [&lagging, &current].map(|data| Front::embedded(data, QuerierSettings::default(), 3600).api.router);
-    // Versions come from the current querier unless they are missing, and results from the one that is chosen.
+    // The fake load balancer sends version requests to the up-to-date querier, or returns 404 if `is_missing` is set.
+    // It sends queries to the querier that `chosen` selects.
     let (chosen, is_missing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (index, missing) = (chosen.clone(), is_missing.clone());
     let balancer = Router::new().fallback(async move |request: axum::extract::Request| {
@@ -518,7 +520,7 @@ async fn result_is_not_cached_if_data_changed_during_evaluation() {
             data.1.fetch_add(1, SeqCst);
         };
         tokio::join!(front.get(&uri, &[]), write);
-        // Another process that shares the cache may still be at the old version.
+        // Go back to the old version, as seen by another process that shares the cache. It must not get the result.
         data.1.fetch_sub(1, SeqCst);
         front.get(&uri, &[]).await;
         assert_eq!(front.counter("cache_hits"), 0);

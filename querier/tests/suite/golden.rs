@@ -28,7 +28,8 @@ use storage::{
 };
 use tower::ServiceExt as _;
 
-/// The responses that differ on purpose: the name without the bucket, and the reason.
+/// Recorded responses that Narthex deliberately does not match. Each entry has the query's name without the bucket
+/// prefix, and the reason.
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     (
         "values-cluster",
@@ -269,7 +270,8 @@ async fn get_json(router: &axum::Router, request_url: &str) -> Value {
     serde_json::from_slice(&body).unwrap_or(Value::Null)
 }
 
-/// Where an answer with our default deduplication differs by more than `tolerance` from the same one on raw data.
+/// Runs a recorded query with the default deduplication, at its resolution and on raw data. Describes the first
+/// difference larger than `tolerance`, if any.
 async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f64) -> Option<String> {
     let mut raw = recorded.clone();
     raw["params"]["max_source_resolution"][0] = "0s".into();

@@ -75,7 +75,8 @@ impl Process {
         })
     }
 
-    /// A querier, and a frontend before another querier that has no limits of its own.
+    /// Returns two processes to test: a querier, and a frontend in front of another querier that has no limits of its
+    /// own.
     fn both(memory: Memory, settings: QuerierSettings) -> [Self; 2] {
         let data: Arc<dyn SelectTenants> = Arc::new(
             Tenants::default()
@@ -254,7 +255,7 @@ async fn tenant_timeout_error_names_the_limit() {
 }
 
 #[tokio::test]
-async fn a_split_query_succeeds_where_only_one_part_fits_at_a_time() {
+async fn split_query_succeeds_when_the_querier_admits_only_one_part_at_a_time() {
     let slow = Memory {
         delay: Duration::from_millis(20),
         ..ten_minutes()
@@ -303,7 +304,7 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
         .await
         .fails(503, "unavailable", text);
     drop(noisy);
-    // An evaluation thread may drop its part just after the response.
+    // An evaluation thread may release its memory just after the response is sent, so wait for that.
     for _ in 0..1000 {
         if process.budget.used() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -400,7 +401,7 @@ async fn subqueries_too_large_for_memory_fail_before_allocating() {
         },
     );
     let nested = format!("vector({}time(){})", "time() + (".repeat(30), ")".repeat(30));
-    // Unchecked, the first would allocate 1.6 GB.
+    // Without the check, the first query would allocate 1.6 GB: 2,000 series × 100,000 steps × 8 bytes.
     for inner in [&format!("busy @ {}", NOW / 1000), &nested] {
         let reply = process
             .api

@@ -27,7 +27,7 @@ async fn label_names_with_grafana_parameters_are_listed_by_get_and_post() {
 }
 
 #[tokio::test]
-async fn grafana_label_names_are_truncated_by_limit() {
+async fn label_names_beyond_the_limit_are_truncated_with_a_warning() {
     let reply = api().post("/api/v1/labels", "limit=2").await;
     let expected = concat!(
         r#"{"status":"success","data":["__name__","code"],"#,

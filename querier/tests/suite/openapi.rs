@@ -210,7 +210,7 @@ fn faults(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec<Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_documented_call_responds_as_documented() {
+async fn every_documented_call_returns_a_status_and_body_that_match_the_openapi_document() {
     let api = api();
     let document = document(&api).await;
     let operations = operations(&document);
@@ -292,7 +292,7 @@ async fn missing_required_parameter_gives_the_documented_error() {
 }
 
 #[test]
-fn schema_checker_detects_violations() {
+fn schema_checker_reports_wrong_types_missing_members_and_unknown_members() {
     let schema = json!({"type": "object", "required": ["a"], "additionalProperties": false, "properties": {
         "a": {"type": "array", "prefixItems": [{"type": "number"}, {"type": "string"}], "minItems": 2},
         "b": {"anyOf": [{"type": "integer"}, {"type": "null"}]},

@@ -13,7 +13,7 @@ use querier::{QuerierSettings, replica::ReplicaSamples};
 use serde_json::json;
 
 const INTERVAL: i64 = 15_000;
-/// The maximum delay of a scrape's start, and below of its response.
+/// The maximum delay of a scrape's start, in milliseconds. `LATENCY_MAX` is the maximum delay of its response.
 const JITTER_MAX: i64 = 1_500;
 const LATENCY_MAX: i64 = 4_000;
 
@@ -148,7 +148,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn summed_rates_of_pairs_match_the_true_rates() {
+async fn summed_rates_of_deduplicated_ha_pairs_match_the_true_rates() {
     let (mut memory, begin, scrapes) = (Memory::new(), NOW - 3_600_000, 240);
     let mut rates = 0.0;
     for (number, rate) in [5.0, 20.0, 80.0].into_iter().enumerate() {
@@ -194,7 +194,7 @@ async fn summed_rates_of_pairs_match_the_true_rates() {
 }
 
 #[tokio::test]
-async fn exemplars_of_a_pair_are_deduplicated() {
+async fn exemplars_of_an_ha_pair_are_deduplicated() {
     let memory = ["a", "b"].into_iter().fold(Memory::new(), |memory, replica| {
         let series = [("__name__", "up"), ("replica", replica)];
         memory.exemplar(&series, &[("trace", "1")], NOW - 1_000, 2.0)

@@ -38,7 +38,7 @@ fn samples_of(holds: &Holds) -> Box<dyn Samples> {
     Box::new(Held(buffer))
 }
 
-/// Computes the expected result with a simple reference implementation.
+/// Computes the expected samples with a simple reference implementation of the majority vote among processes.
 fn elected(processes: &[Holds]) -> Vec<(Timestamp, Bits)> {
     let mut votes: BTreeMap<Timestamp, BTreeMap<u8, usize>> = BTreeMap::new();
     for (&at, &code) in processes.iter().flatten() {
@@ -99,7 +99,7 @@ async fn run_query(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectErr
 }
 
 #[tokio::test]
-async fn value_rejected_by_the_quorum_is_not_returned() {
+async fn sample_value_held_by_a_minority_of_members_is_outvoted() {
     let (kept, refused) = (1.0, 2.0);
     // A member's local sources come first, and its own bucket holds copies of its head, so they get one vote.
     for (own, others) in [
@@ -156,7 +156,7 @@ async fn hanging_replica_is_skipped_after_the_grace_period_until_it_recovers() {
 }
 
 #[tokio::test]
-async fn slow_source_is_waited_for_if_it_is_needed() {
+async fn slow_source_is_waited_for_when_no_other_source_can_replace_it() {
     let fanout = Fanout::new(vec![]).with_grace_period(TestClock::with(0, Sleep::Advance));
     let slow = || Memory {
         delay: Duration::from_millis(20),

@@ -32,7 +32,7 @@ async fn scalar_query_returns_the_same_body_by_get_and_post() {
 }
 
 #[tokio::test]
-async fn grafana_panel_with_fractional_start_and_step() {
+async fn range_query_with_fractional_start_and_step_returns_millisecond_timestamps() {
     let form = format!("query=up&start={}.25&end={}.25&step=15.5", SECOND - 62, SECOND);
     let reply = api().post("/api/v1/query_range", &form).await;
     let data = reply.data();

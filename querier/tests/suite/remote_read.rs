@@ -208,7 +208,7 @@ async fn read_hints_narrow_the_time_range() {
 
 /// Chunks that overlap, or whose encoding old clients do not know, are re-encoded.
 #[tokio::test(flavor = "multi_thread")]
-async fn overlapping_chunks_are_reencoded_without_overlap() {
+async fn overlapping_chunks_are_reencoded_without_overlap_in_a_streamed_response() {
     let half = |first: i64, count: i64| {
         let samples: Vec<_> = (0..count)
             .map(|index| (NOW - 600_000 + (first + index) * 1000, (first + index) as f64))
@@ -429,7 +429,7 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slowly_sent_request_holds_no_permit() {
+async fn client_that_stalls_while_sending_its_request_does_not_block_other_reads() {
     let settings = QuerierSettings {
         remote_reads_max: 1,
         queue_max: 0,

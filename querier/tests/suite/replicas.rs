@@ -174,7 +174,7 @@ fn three_replicas_fill_each_others_gaps() {
 }
 
 #[test]
-fn overlapping_ranges_return_the_same_samples() {
+fn deduplicated_samples_do_not_depend_on_the_start_of_the_read_range() {
     let first = scraped(1.0, 0, (0..30).chain(33..50).chain(90..120));
     let second = scraped(2.0, 7_000, (0..60).chain(70..120));
     let whole = read(&[first.clone(), second.clone()], TimeRange::new(0, 1_800_000));
@@ -196,7 +196,7 @@ proptest! {
     })]
 
     #[test]
-    fn result_has_only_real_samples_and_no_fillable_gaps(
+    fn deduplicated_series_has_only_scraped_samples_and_no_gap_that_a_replica_could_fill(
         seen in prop::collection::vec((prop::bool::weighted(0.85), prop::bool::weighted(0.85)), 30..120),
         phase in 0..INTERVAL,
     ) {
@@ -239,7 +239,7 @@ fn pair() -> Memory {
 }
 
 #[tokio::test]
-async fn series_lose_their_replica_label_and_stay_sorted() {
+async fn deduplicated_series_lose_their_replica_label_and_stay_sorted() {
     let reading = ReadOptions {
         partial: true,
         replica_labels: ["replica".to_owned()].into(),

@@ -89,7 +89,7 @@ async fn invalid_utf8_in_a_parameter_is_rejected() {
 }
 
 #[tokio::test]
-async fn multipart_form_is_read() {
+async fn multipart_form_fields_are_parsed_and_truncated_forms_are_rejected() {
     let headers = [("content-type", "multipart/form-data; boundary=\"one two\"")];
     let part =
         |about: &str, value: &str| format!("--one two\r\nContent-Disposition: form-data; {about}\r\n\r\n{value}\r\n");
@@ -390,7 +390,7 @@ async fn too_many_lookups_at_once_are_refused() {
 }
 
 #[tokio::test]
-async fn server_limit_caps_the_items_of_one_call() {
+async fn lookup_results_are_truncated_to_the_server_item_limit() {
     let settings = || QuerierSettings {
         items_max: 2,
         ..QuerierSettings::default()

@@ -139,7 +139,7 @@ async fn sort_order_is_applied_before_the_limit() {
 }
 
 #[tokio::test]
-async fn warnings_come_in_the_first_line() {
+async fn search_warnings_appear_only_in_the_first_response_line() {
     let mut memory = many(1200);
     memory.warnings = vec!["a source is away".to_owned()];
     let mut output = lines(

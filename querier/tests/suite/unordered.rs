@@ -73,7 +73,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn hash_join_equals_sorted_merge(sources in prop::collection::vec(pods(), 2..4), limit in 0..12_usize) {
+    fn hash_join_returns_the_same_series_and_samples_as_a_sorted_merge(sources in prop::collection::vec(pods(), 2..4), limit in 0..12_usize) {
         let sources: Vec<Memory> = sources.iter().enumerate().map(|(number, pods)| source(number, pods)).collect();
         let merged: Vec<Memory> = sources.iter().map(|one| Memory { identified: false, ..one.clone() }).collect();
         run(async {
@@ -103,13 +103,13 @@ proptest! {
     }
 }
 
-/// Returns seven pods, which arrive in three batches.
+/// Returns a source with seven series, one per pod, which it returns in three batches.
 fn seven(number: usize) -> Memory {
     source(number, &(0..7).map(|pod| (pod, vec![1])).collect())
 }
 
 #[test]
-fn failed_source_is_reported_in_any_position() {
+fn hash_join_reports_a_failed_source_whatever_its_position() {
     let refused = || SelectError::Unavailable("connection refused".into());
     for position in 0..3 {
         let sources = |change: &dyn Fn(Memory) -> Memory| {
@@ -149,7 +149,7 @@ fn failed_source_is_reported_in_any_position() {
 }
 
 #[test]
-fn earlier_sources_win_and_missing_identities_force_a_sorted_merge() {
+fn hash_join_prefers_earlier_sources_and_falls_back_to_a_sorted_merge_without_identities() {
     let own = |number: usize| source(number, &[(1, vec![number as i64, 7])].into());
     let expected = |last: usize| {
         vec![
@@ -173,7 +173,7 @@ fn earlier_sources_win_and_missing_identities_force_a_sorted_merge() {
 }
 
 #[test]
-fn only_non_empty_source_is_passed_through_unsorted() {
+fn series_are_passed_through_unsorted_when_only_one_source_has_any() {
     let lone = Memory {
         unsorted: true,
         ..seven(0)

@@ -16,7 +16,8 @@ const SKEW_INTERVALS: i64 = 2;
 /// Resets that two replicas saw this close together may be one restart of the target, and count once.
 const SAME_RESET_MS: i64 = 300_000;
 
-/// A step between two replicas that is this many times steeper than their own is not an increase.
+/// If the step from one replica to the other is this many times steeper than any step within a replica, it is treated
+/// as a difference in counter base, not as an increase.
 const BURST_FACTOR: f64 = 10.0;
 
 /// Merges two replicas of a counter inside `window`.
@@ -59,14 +60,14 @@ struct Gap<'a> {
     decoded: &'a Decoded,
     /// The merged samples before the gap.
     before: &'a [Point],
-    /// The primary's samples after it.
+    /// The primary replica's samples after the gap.
     after: &'a [Point],
-    /// All samples of the replica that fills it.
+    /// All samples of the replica that fills the gap.
     other: &'a [Point],
     skew: i64,
 }
 
-/// What `resets` and `increase` see in a sequence of samples.
+/// The number of resets and the increase that PromQL computes from a sequence of samples.
 #[derive(Default)]
 struct Growth {
     resets: usize,
@@ -96,7 +97,8 @@ impl Gap<'_> {
             .first()
             .map_or(Timestamp::MAX, |next| next.at.saturating_add(margin));
         let other = enclosing(self.other, min, max);
-        // If the other replica has a gap at either end, the primary must be compared over all of it.
+        // If the other replica has a gap at either end, widen the range so that the primary is compared over the whole
+        // of that gap.
         let min = other
             .first()
             .map_or(min, |first| first.at.min(min).saturating_sub(margin));

@@ -40,7 +40,8 @@ pub(super) struct Fill<'a> {
 /// The samples of `other` that replace scrapes which `primary` missed in `window`, ascending.
 pub(super) fn find_fills<'a>(primary: &[Point], other: &'a [Point], window: TimeRange) -> Vec<Fill<'a>> {
     let mut fills = between_samples(primary, other);
-    // Mostly equal timestamps mean copies of one scrape, as receivers store them. Those yield their union.
+    // If most timestamps are equal, the replicas are copies of the same scrapes, as receivers store them. Use all
+    // samples of both.
     if shared_times(primary, other) * 4 >= primary.len().min(other.len()) * 3 {
         return fills;
     }
@@ -80,7 +81,8 @@ impl Fill<'_> {
         (primary[..self.before].last(), primary.get(self.before))
     }
 
-    /// The interval around these samples, which is shorter than the window's `usual` one if the interval changed.
+    /// Returns the scrape interval of this fill's samples, capped at the window's `usual` interval. The two differ if
+    /// the interval was changed.
     fn interval(&self, usual: i64) -> i64 {
         match self.points {
             [first, .., last] => usual.min(last.since(first) / (self.points.len() as i64 - 1)),

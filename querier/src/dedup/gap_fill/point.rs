@@ -35,7 +35,7 @@ pub(super) fn distances(points: &[Point]) -> impl DoubleEndedIterator<Item = i64
     points.windows(2).map(|pair| pair[1].since(&pair[0]))
 }
 
-/// The number of timestamps that both have.
+/// Counts the timestamps that occur in both `a` and `b`.
 pub(super) fn shared_times(a: &[Point], b: &[Point]) -> usize {
     let (mut left, mut right, mut shared) = (0, 0, 0);
     while let (Some(one), Some(other)) = (a.get(left), b.get(right)) {

@@ -128,7 +128,8 @@ impl WindowReader for Replicas {
     }
 }
 
-/// The newest `count` values of the first candidate that has not fallen behind another. Each has at least that many.
+/// Returns the newest `count` values of the first candidate that has not fallen behind another. Each candidate must
+/// have at least `count` values.
 fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> Vec<Point> {
     let chosen = candidates.reduce(|chosen, other| if is_behind(chosen, other) { other } else { chosen });
     chosen.map_or_else(Vec::new, |values| values[values.len() - count..].to_vec())

@@ -132,7 +132,7 @@ fn dns_response(query: &[u8]) -> Vec<u8> {
     }
     let kind = u16::from_be_bytes([query[at + 1], query[at + 2]]);
     let found = records(&name.join(".").to_lowercase(), kind);
-    // An authoritative response: it repeats the question, and each record points to the name in it.
+    // Build an authoritative response: it repeats the question, and each record points to the name in that question.
     let mut text = query[..2].to_vec();
     let code = match &*name[0].to_lowercase() {
         "gone" => 3,   // NXDOMAIN

@@ -15,11 +15,11 @@ pub struct EndpointTls {
     pub enabled: Option<bool>,
     /// Whether any certificate is accepted.
     pub insecure_skip_verify: Option<bool>,
-    /// The authorities; the system's by default.
+    /// The file of trusted certificate authorities; the system's by default.
     pub ca_file: Option<String>,
     /// The client certificate.
     pub cert_file: Option<String>,
-    /// Its key.
+    /// The private key file of the client certificate.
     pub key_file: Option<String>,
     /// Whether `min_version` is 1.3.
     pub requires_tls13: Option<bool>,
@@ -27,11 +27,11 @@ pub struct EndpointTls {
     pub server_name: Option<String>,
 }
 
-/// Reads the files that the settings name.
+/// A function that loads the certificate and key files named in an endpoint's TLS settings.
 pub type LoadTls = Arc<dyn Fn(&EndpointTls) -> anyhow::Result<ClientKeys> + Send + Sync>;
 
 impl EndpointTls {
-    /// `None` if the section says nothing about TLS.
+    /// Parses a `client_config` section. Returns `None` if it has no TLS settings.
     pub(super) fn parse(client: &Node) -> anyhow::Result<Option<Self>> {
         client.check_keys(&["tls_config", "server_name", "compression"])?;
         let tls = client.get("tls_config");
@@ -81,7 +81,7 @@ impl EndpointTls {
     }
 }
 
-/// The keys of each distinct setting, shared by its endpoints.
+/// The loaded certificates and keys for each distinct TLS configuration, shared by the endpoints that use it.
 #[derive(Default)]
 pub(super) struct Keyring {
     pub(super) load: Option<LoadTls>,
@@ -109,7 +109,7 @@ impl Keyring {
         }
     }
 
-    /// `None` if the files could never be read.
+    /// Returns the keys for `tls`, or `None` if its files have never been read successfully.
     pub(super) fn get(&self, tls: &EndpointTls) -> Option<&Security> {
         self.loaded.get(tls)
     }

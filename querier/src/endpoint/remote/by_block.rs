@@ -20,13 +20,14 @@ type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 pub(super) struct ByBlockLabel {
     pub(super) tenant: Tenant,
-    /// Whether the blocks without the label belong to the tenant.
+    /// Whether the tenant is the default one, which also owns the blocks without the tenant label.
     pub(super) is_default: bool,
     /// Selects the tenant by a series matcher, and hides the label.
     pub(super) labelled: Arc<dyn Select>,
-    /// The whole gateway.
+    /// A source over all data of the gateway, whatever its tenant.
     pub(super) all: Arc<dyn Select>,
-    /// The tenant's blocks of each kind, if the gateway takes block matchers in label lookups.
+    /// One source for each kind of the tenant's blocks (with or without the tenant label). Set only if the gateway
+    /// accepts block matchers in label lookups.
     pub(super) lookups: Option<Vec<Arc<dyn Select>>>,
 }
 

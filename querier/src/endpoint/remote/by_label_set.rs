@@ -34,7 +34,7 @@ enum Origin {
     Labelled,
     /// A source without the label, so the series belongs to the default tenant.
     Unlabelled,
-    /// Both are possible. It counts as [`Self::Labelled`].
+    /// The series fits sources both with and without the tenant label. It is treated as [`Self::Labelled`].
     Either,
     /// A source that is not announced. No tenant gets the series.
     Unknown,
@@ -44,10 +44,10 @@ enum Origin {
 pub(super) struct LabelSets {
     /// Names the querier in warnings.
     endpoint: Arc<str>,
-    /// By tenant, without the tenant label.
+    /// The label sets that have a tenant label, keyed by tenant and with that label removed.
     labelled: BTreeMap<String, Vec<Labels>>,
     unlabelled: Vec<Labels>,
-    /// Whether a source has no external labels, so that any series may be its own.
+    /// Whether some source has no external labels, in which case any series may come from it.
     has_empty: bool,
 }
 
@@ -77,7 +77,7 @@ impl LabelSets {
         self.labelled.get(tenant).map_or(&[], Vec::as_slice)
     }
 
-    /// `None` for a series without the tenant label.
+    /// Determines the kind of source that `series` comes from. Returns `None` for a series without the tenant label.
     fn origin(&self, series: &Labels) -> Option<Origin> {
         let fits = |set: &Labels| set.iter().all(|(name, value)| series.get(name) == Some(value));
         let is_labelled = self.of(series.get(TENANT_LABEL)?).iter().any(fits);
@@ -117,7 +117,8 @@ impl LabelSets {
     }
 }
 
-/// Selectors that together match every series that has one of `sets`: one for all sets with the same names.
+/// Returns selectors that together match every series carrying one of the label `sets`. Sets with the same label names
+/// share one selector.
 fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
     let mut groups = BTreeMap::<Vec<&str>, Vec<&Labels>>::new();
     for set in sets {
@@ -137,7 +138,7 @@ fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
         .collect()
 }
 
-/// The series of one kind of source.
+/// A source limited to the series that come either from sources with the tenant label or from sources without it.
 #[derive(Clone)]
 struct Part {
     all: Arc<dyn Select>,
@@ -162,7 +163,7 @@ impl Part {
 
 impl Select for Part {
     fn select(&self, mut request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        // The caller applies the limit to what is left.
+        // Drop the limit here, because the caller applies it after series of other origins are filtered out.
         request.limit = 0;
         Box::pin(async move {
             Ok(Box::new(PartSet {
@@ -229,8 +230,8 @@ impl SeriesSet for PartSet {
 pub(super) struct ByLabelSet {
     tenant: Tenant,
     is_default: bool,
-    /// The series whose tenant label names the tenant, without it. The default tenant also has those without the label.
-    /// Its label lookups do not check the origin of series.
+    /// The series whose tenant label names this tenant, with that label removed. For the default tenant it also has the
+    /// series without the label. Label lookups on this source do not check the origin of series.
     labelled: Narrowed,
     unlabelled: Part,
 }
@@ -290,7 +291,8 @@ impl ByLabelSet {
             }
             found.warnings.extend(set.warnings());
         }
-        // For the default tenant, everything that the lookup matches is its own, so no restriction is needed.
+        // Restrict the lookup to the tenant's own sources if series of other origins were found. The default tenant
+        // needs no restriction, because it owns everything that the lookup matches.
         let sources = match has_foreign && !self.is_default {
             true => selectors(sets.of(self.tenant.as_str()))?,
             false => vec![Vec::new()],

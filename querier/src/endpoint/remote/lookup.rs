@@ -8,7 +8,7 @@ use model::{
 };
 use std::collections::BTreeSet;
 
-/// Memory for an item besides its text.
+/// Estimated memory of one label name or value in the result, in addition to its text.
 const ITEM_BYTES: usize = 64;
 
 pub(super) struct Lookup<'a> {

@@ -78,7 +78,8 @@ impl Shared {
         Ok((catalog, Some(Box::new(session))))
     }
 
-    /// Learns what a store gateway serves before any query does, so that another can replace it if it then fails.
+    /// Fetches the part of the bucket that a store gateway serves ahead of any query, so that another gateway can
+    /// replace it if it later fails.
     pub(super) async fn refresh_view(self: &Arc<Self>) {
         let nothing = SelectRequest::new(Vec::new(), TimeRange::new(i64::MIN, i64::MIN));
         let catalog = self.catalog(&self.settings.default_tenant, Read::new(&nothing, Resolution::RAW));
@@ -118,7 +119,8 @@ impl RemoteSession {
         }
     }
 
-    /// `None` if the endpoint serves no sessions.
+    /// Sends a request and returns the response, opening the session if needed. Returns `None` if the endpoint does not
+    /// support sessions.
     async fn try_exchange(&mut self, request: Bytes) -> Result<Option<Bytes>, SelectError> {
         let stream = match self.stream.take() {
             Some(stream) => {

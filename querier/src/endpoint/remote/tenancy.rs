@@ -1,4 +1,4 @@
-//! Reads an endpoint that keeps tenants apart in another way than the read does.
+//! Adapts a read to an endpoint that separates tenants differently, such as a Thanos component with a tenant label.
 
 #[cfg(test)]
 mod tests;
@@ -20,12 +20,13 @@ use proto::thanos::EndpointInfo;
 use std::sync::Arc;
 
 impl Endpoint {
-    /// The endpoint as a source of a fan-out that also reads the others of `all`.
+    /// Returns this endpoint as a source for a fan-out. `all` lists every endpoint of that fan-out.
     pub(crate) fn source(&self, all: &Arc<[Endpoint]>) -> Arc<dyn SelectTenants> {
         Arc::new(Adapted(self.clone(), all.clone()))
     }
 
-    /// Returns the tenant to request unlabelled data, such as rules and metadata, for in a read of `tenant`.
+    /// Returns the tenant to use when a read of `tenant` requests data without tenant labels, such as rules and
+    /// metadata. On Thanos, a read of all tenants uses the default tenant.
     pub(crate) fn unlabelled_for<'a>(&'a self, tenant: &'a Tenant) -> &'a Tenant {
         match tenant.is_all() && self.is_thanos() {
             true => &self.shared.settings.default_tenant,
@@ -33,7 +34,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether it is a store gateway that is read for several tenants, and may have blocks without the tenant label.
+    /// Returns whether the endpoint is a store gateway that may hold several tenants' data and may have blocks without
+    /// the tenant label.
     fn has_unlabelled_blocks(&self) -> bool {
         let has_some = |info: &Arc<EndpointInfo>| {
             let (sets, is_unlabelled) = (&info.label_sets, |set: &Labels| set.get(TENANT_LABEL).is_none());

@@ -126,17 +126,18 @@ impl Cursor {
 /// The series of an endpoint at the preferred level, completed from coarser ones.
 struct Levels {
     select: RemoteSelect,
-    /// For the coarser levels.
+    /// The request used to read the coarser levels.
     request: SelectRequest,
     without: Vec<String>,
-    /// What the query reads.
+    /// The time range that the query reads.
     range: TimeRange,
-    /// The whole windows of it that may have been downsampled.
+    /// The part of `range` that may have been downsampled, extended to whole windows.
     old: TimeRange,
     preferred: Cursor,
     /// The series that the coarsest level has in `old`.
     listed: Cursor,
-    /// From the coarsest, which is the cheapest way to learn that no window is needed. Opened on first use.
+    /// The coarser levels and their cursors, each opened on first use. The coarsest comes first, since it is the
+    /// cheapest way to learn that no window is needed.
     coarser: Vec<(i64, Option<Cursor>)>,
     /// How many series may still be returned.
     left: usize,
@@ -148,7 +149,7 @@ impl Levels {
         while out.len() < BATCH_SERIES && self.left > 0 {
             let heads = [self.preferred.peek().await?, self.listed.peek().await?];
             let Some(labels) = heads.into_iter().flatten().min() else {
-                // Warnings come last.
+                // Warnings arrive at the end of a response, so drain the open cursors.
                 for cursor in self.coarser.iter_mut().filter_map(|(_, cursor)| cursor.as_mut()) {
                     while cursor.peek().await?.is_some() {
                         cursor.batch.clear();
@@ -160,7 +161,8 @@ impl Levels {
             if self.listed.take(&labels).await?.is_some() && has_gap(&chunks, self.old) {
                 chunks = self.complete(&labels, chunks).await?;
             }
-            // Another endpoint may have the windows that raw chunks next to the range account for.
+            // Keep raw chunks that lie just outside the range too: they may account for windows that another endpoint
+            // returns.
             if !chunks.is_empty() {
                 let samples = Box::new(ChunkSamples::new(chunks, self.select.endpoint.origin.clone()));
                 out.push(Series { labels, samples });

@@ -73,7 +73,7 @@ fn tolerance(now: usize) -> FailureTolerance {
 #[test]
 fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure() {
     let table = [
-        // Copies.
+        // Members without zones: only the number of failures matters.
         ("m+ m+ m+", 1, true),
         ("m+ m+ m!", 1, true),
         ("m+ m! m!", 1, false),
@@ -89,7 +89,7 @@ fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure(
         ("a+n b+n c! a+ b+ c!", 1, true),
         ("a+ b+ c+ d! e! d! e!", 2, true),
         ("a+ b+ c! c! m!", 1, false),
-        // The bucket is down for all.
+        // The bucket is unreachable for every source.
         ("m~ m~ m~", 1, true),
         ("m~ m~ m~", 0, true),
         ("m~ m~ m!", 1, true),
@@ -109,7 +109,7 @@ fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure(
         ("m? m? m? s?", 1, false),
         ("s?", 0, false),
         ("m?", 1, false),
-        // It is down for some.
+        // The bucket is unreachable for only some sources.
         ("m+ m+ m?", 0, true),
         ("m+ m? m?", 0, true),
         ("m+ m! m?0", 1, true),
@@ -121,7 +121,7 @@ fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure(
         ("s+ s?", 0, true),
         ("s+p s?p", 0, true),
         ("s+p s?", 0, false),
-        // Sources without copies.
+        // Sources that are not ring members.
         ("s+ s!", 0, true),
         ("s! s!", 0, false),
         ("s+o s!", 0, false),
@@ -149,14 +149,14 @@ fn older_samples_with_fewer_copies_tolerate_fewer_failures() {
 }
 
 #[test]
-fn members_that_were_not_queried_count_as_failed_in_a_zone_of_their_own() {
+fn unqueried_members_each_count_as_a_separate_failure() {
     assert!(is_complete("a+ b+ c+", tolerance(1), 1));
     assert!(!is_complete("a+ b+ c+", tolerance(1), 2));
     assert!(!is_complete("a+ b+ c!", tolerance(1), 1));
 }
 
 #[test]
-fn lost_disks_count_with_the_failed_members_of_their_zone() {
+fn lost_disks_and_failed_members_in_the_same_zone_count_as_one_failure() {
     let thin = FailureTolerance {
         now: 1,
         thin: Some((OLDEST + 1, 0)),

@@ -34,10 +34,11 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The most series in a window, which bounds its plan.
 const WINDOW_SERIES: usize = 1 << 15;
 
-/// The most that a series lookup holds in order to sort it. A larger one is streamed by the sorted merge.
+/// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
+/// merge.
 const LOOKUP_BYTES_MAX: usize = 64 << 20;
 
-/// What a series of a lookup takes besides the text of its labels.
+/// Estimated memory of one series in a lookup, in addition to the text of its labels.
 const LOOKUP_SERIES_BYTES: usize = 256;
 
 /// Series in a batch of a lookup.
@@ -46,10 +47,10 @@ const LOOKUP_BATCH_SERIES: usize = 1024;
 /// An open scan and its warnings; `None` if its series are too large to hold.
 type Opened = Option<(Holder, Vec<String>)>;
 
-/// How a push-down began.
+/// The result of trying to start a push-down.
 pub(in crate::fanout) enum Outcome {
     Opened(Box<dyn SeriesSet>),
-    /// The assignment is sound, but its series must be streamed.
+    /// The assignment is valid, but its series are too large to hold and must be streamed.
     TooLarge,
     Failed,
 }
@@ -180,8 +181,8 @@ impl TenantFanout {
         let (scan, mut page) = match opened {
             Ok(opened) => opened,
             Err(error) if is_too_large(&error) => return Ok(None),
-            // Fall back to the sorted merge, which hits the limit again if it is the source's own and not that of
-            // scans.
+            // Fall back to the sorted merge. If the limit is the source's own rather than a limit on scans, the merge
+            // hits it again and reports it.
             Err(SelectError::Limit(_)) if input.is_whole() => return Ok(None),
             Err(error) if input.is_whole() => return Err(error),
             // Report it as retryable, because a limit on scans is not the query's fault.
@@ -206,10 +207,10 @@ fn inseparable_label(work: &PushDown) -> Option<&str> {
 }
 
 struct PushDownSet {
-    /// In order of preference.
+    /// The open scans, most preferred source first.
     holders: Vec<Holder>,
     bucket_votes: usize,
-    /// Whether any copy of a series will do.
+    /// Whether only labels are read, in which case any one copy of a series is enough.
     labels_only: bool,
     replicas: Option<Replicas>,
     aggregation: Option<Arc<dyn Aggregation>>,
@@ -228,13 +229,13 @@ struct SeriesCopy {
 /// A series that a holder sends.
 struct Part {
     holder: usize,
-    /// How many receivers hold exactly this; 0 for a part from the bucket.
+    /// The number of receivers that hold an identical copy; 0 for a part from the bucket.
     votes: usize,
     ends_member: bool,
     ends_group: bool,
 }
 
-/// What was requested for a window.
+/// The series requested from the holders in one batch.
 #[derive(Default)]
 struct Window {
     parts: Vec<Part>,
@@ -242,7 +243,7 @@ struct Window {
     offered: Vec<Vec<u32>>,
     series: usize,
     bytes: usize,
-    /// The part of `bytes` that is certainly sent.
+    /// The part of `bytes` that will be transferred in any case, because it is not offered for aggregation.
     sent_bytes: usize,
 }
 
@@ -280,7 +281,8 @@ impl PushDownSet {
     fn offer(&mut self, copies: &[SeriesCopy], window: &mut Window) -> bool {
         let is_same =
             |a: &SeriesCopy, b: &SeriesCopy| (a.entry.member, a.entry.digest) == (b.entry.member, b.entry.digest);
-        // Both ascend by member. A holder that lacks a replica of the group fails the search.
+        // Entries are sorted by member, so binary search works. It fails if the holder lacks one of the group's
+        // replicas.
         let covers = |own: &[SeriesCopy], copy: &SeriesCopy| {
             let found = own.binary_search_by_key(&copy.entry.member, |own| own.entry.member);
             found.is_ok_and(|index| is_same(&own[index], copy))
@@ -298,7 +300,7 @@ impl PushDownSet {
         true
     }
 
-    /// Requests one of each kind of copy. `copies` ascend by member, then by holder.
+    /// Requests one copy of each distinct version of a series. `copies` must be sorted by member, then by holder.
     fn request(&mut self, copies: &[SeriesCopy], window: &mut Window) {
         for copies in copies.chunk_by(|a, b| a.entry.member == b.entry.member) {
             let all_agree = self.labels_only || copies.iter().all(|copy| copy.entry.digest == copies[0].entry.digest);

@@ -31,7 +31,7 @@ pub(super) struct Holder {
     is_listed: bool,
     /// The position of the first of `listed` in the scan.
     position: u32,
-    /// What the next fetch asks for.
+    /// The series that the next fetch requests.
     pub(super) wanted: Fetch,
 }
 

@@ -15,7 +15,7 @@ use storage::chunk::{
     windows::window_of,
 };
 
-/// The memory of a decoded float, and about that of a histogram.
+/// Memory of one decoded float sample. `HISTOGRAM_BYTES` is an estimate for a histogram sample.
 const FLOAT_BYTES: usize = 32;
 const HISTOGRAM_BYTES: usize = 1024;
 
@@ -25,7 +25,7 @@ pub(super) struct Affected {
     pub(super) series: u64,
     /// The number of samples, including those aggregated in downsampled windows.
     pub(super) samples: u64,
-    /// Downsampled windows of times that have no raw data any more.
+    /// The number of downsampled windows at times for which no raw data is left.
     pub(super) windows: u64,
     /// The time range from the first to the last sample.
     pub(super) range: Option<TimeRange>,
@@ -61,7 +61,7 @@ impl Affected {
         let (mut chunks, before) = (series.chunks()?, self.samples);
         chunks.sort_by_key(|chunk| chunk.min_time);
         let (windows, raw): (Vec<_>, Vec<_>) = chunks.iter().partition(|chunk| chunk.encoding == ENCODING_AGGREGATE);
-        // Chunks that overlap are decoded together, and no more than those.
+        // Decode one group of overlapping chunks at a time, which removes duplicates while keeping memory low.
         let mut rest = &raw[..];
         while let Some(first) = rest.first() {
             let (mut end, mut bytes) = (first.max_time, 0);

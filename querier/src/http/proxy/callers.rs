@@ -5,7 +5,7 @@ use crate::frontend::{Key, Lru};
 use parking_lot::Mutex;
 use std::time::Duration;
 
-/// Memory of one [`Recent`]. A caller that is forgotten early only causes another request.
+/// Memory limit of one [`Recent`]. Evicting a caller early only costs an extra request to the downstream server.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A set of callers whose entries expire after `period`. Times are monotonic.

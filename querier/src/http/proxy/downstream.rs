@@ -1,4 +1,4 @@
-//! Requests to the downstream server: which headers travel, and retries.
+//! Sends requests to the downstream server: selects the headers to forward, and retries failures.
 
 use super::Proxy;
 use crate::{
@@ -45,10 +45,10 @@ const RESPONSE_HEADERS: [&str; 5] = [
     "www-authenticate",
 ];
 
-/// Of an error response, this much is read to decide on a retry.
+/// Maximum bytes of an error response that are read to decide whether to retry.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
-/// The pause before the first retry. It doubles, up to 32 times as much.
+/// The pause between retries. It starts at 50 ms and doubles up to 1.6 s.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(1600));
 
 pub(super) struct Outgoing {
@@ -79,7 +79,7 @@ impl Outgoing {
 
 pub(super) enum Incoming {
     Buffered(Parts, Bytes),
-    /// Its body is longer than what the caller wanted to buffer.
+    /// A response whose body is longer than the caller wanted to buffer.
     Streaming(Response),
 }
 

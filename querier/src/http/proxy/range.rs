@@ -42,7 +42,7 @@ use std::{
     time::Duration,
 };
 
-/// A longer form is sent by POST, whatever the client used.
+/// Maximum length of the parameters in a GET URL. Longer ones are sent by POST, whichever method the client used.
 const ADDRESS_BYTES_MAX: usize = 8000;
 
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
@@ -53,7 +53,8 @@ const MEMBER_BYTES_MAX: usize = 8 << 10;
 /// Parameters that are not part of a cache key.
 const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 
-/// Memory for each byte of a response while it is cut: the cells, and the positions of a series's points.
+/// Estimated memory per byte of a response while it is cut into cells, covering the cells and the positions of one
+/// series' points.
 const CUT_BYTES_PER_BYTE: usize = 2;
 
 pub(super) async fn serve(
@@ -63,7 +64,7 @@ pub(super) async fn serve(
 ) -> Result<Response, ApiError> {
     let headers = |is_shared| {
         let mut headers = proxy.forwarded(&request.headers, is_shared);
-        // Only JSON can be merged, and the form is encoded anew.
+        // Drop these headers, because only JSON responses can be merged and the form is encoded anew.
         for name in [header::ACCEPT, header::CONTENT_TYPE, header::CONTENT_ENCODING] {
             headers.remove(name);
         }
@@ -141,8 +142,8 @@ impl Remote<'_> {
             .finish()
     }
 
-    /// Returns a digest of all that the downstream receives except the expression and times. It may authorize by any of
-    /// it.
+    /// Identifies the caller by a digest of everything sent downstream except the expression and times, since the
+    /// downstream may authorize by any of it.
     fn caller(&self) -> Key {
         let mut headers = Vec::from_iter(&self.headers);
         headers.sort_by_key(|(name, _)| name.as_str());
@@ -236,7 +237,7 @@ impl Remote<'_> {
                 }
                 Err(_) => false,
             },
-            // VictoriaMetrics's status for an unknown path; Narthex's errors are JSON.
+            // VictoriaMetrics responds to an unknown path with a plain-text 400. Narthex's own errors are JSON.
             400 => !body.starts_with(b"{") && body.windows(16).any(|text| text == b"unsupported path"),
             404 | 405 | 501 => true,
             _ => false,

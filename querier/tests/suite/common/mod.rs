@@ -535,7 +535,8 @@ impl Fs for NoFs {
     }
 }
 
-/// The name and text of each PromQL test script in `NARTHEX_PROMQL_SCRIPTS`, or else of our own.
+/// Returns the name and text of each PromQL test script in the directory `NARTHEX_PROMQL_SCRIPTS`, or in
+/// `promql/tests/scripts` if that is unset.
 pub fn scripts() -> impl Iterator<Item = (String, String)> {
     let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("promql/tests/scripts");
     let directory = std::env::var_os("NARTHEX_PROMQL_SCRIPTS").map_or(own, Into::into);

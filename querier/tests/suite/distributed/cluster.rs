@@ -40,7 +40,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) type Data = Vec<(Labels, SampleBuffer)>;
 
-/// Its name, its two-hour window as far as catalogs are concerned, and its series.
+/// A test block: its ID, the index of the two-hour window that catalogs report for it, and its series.
 pub(super) type Block = (String, i64, Data);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -106,7 +106,7 @@ impl Node {
         Arc::new(own)
     }
 
-    /// Its sources, as a process has them.
+    /// Returns the node's head (if it is a ring member) and bucket as fan-out sources, as in a real process.
     fn sources(self: &Arc<Self>) -> Vec<Source> {
         let head = Source::replica("head", Arc::new(Part(self.clone(), Origin::Local)));
         let bucket = Source::sole("bucket", Arc::new(Part(self.clone(), Origin::Bucket)));
@@ -237,7 +237,7 @@ impl SelectTenants for Part {
     }
 }
 
-/// A session that fails as its node does.
+/// A read session that fails according to the fault injected into its node.
 struct FaultySession(Box<dyn Session>, Arc<Node>);
 
 impl Session for FaultySession {
@@ -253,13 +253,14 @@ impl Session for FaultySession {
 
 pub(super) struct Cluster {
     pub nodes: Vec<Arc<Node>>,
-    /// The reference, which reads everything from every process directly, and the distributed one.
+    /// Two fan-outs: first the reference, which reads everything directly from every node, then the distributed one
+    /// under test.
     fanouts: [Fanout; 2],
     registry: Registry,
 }
 
 impl Cluster {
-    /// Serves the nodes until the runtime ends. One member may fail.
+    /// Starts servers for the nodes, which run until the runtime ends. The fan-outs tolerate one failed ring member.
     pub(super) async fn start(nodes: Vec<Node>) -> Self {
         let (nodes, mut registry): (Vec<_>, _) = (nodes.into_iter().map(Arc::new).collect(), Registry::default());
         let scans = Scans::new(env(), 1 << 26, &mut registry);
@@ -299,7 +300,8 @@ impl Cluster {
         engine.prepare(query)?.load(&*source).await?.evaluate(&Cancel::never())
     }
 
-    /// Reads everything as remote read does: the numbers of series and samples, and the warnings.
+    /// Reads all series in label order, as remote read does. Returns the number of series, the number of samples and
+    /// the warnings.
     pub(super) async fn read_sorted(&self) -> (usize, usize, Vec<String>) {
         let request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], TimeRange::ALL);
         let source = self.fanouts[1].tenant(&Tenant::default());
@@ -323,7 +325,8 @@ impl Cluster {
         all.len()
     }
 
-    /// The counter of scans whose line contains `name`, over all processes.
+    /// Returns the value of the scan metric whose line contains `name`, such as `sent` or `fallbacks`, summed over all
+    /// nodes.
     pub(super) fn count(&self, name: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();

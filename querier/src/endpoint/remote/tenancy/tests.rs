@@ -1,4 +1,4 @@
-//! A series label `tenant_id` on an endpoint that shows all tenants.
+//! Tests of series that have their own `tenant_id` label, on an endpoint that returns all tenants.
 
 use super::*;
 use futures::future::BoxFuture;
@@ -120,20 +120,21 @@ async fn external_labels_decide_the_tenant_behind_a_thanos_querier() {
             assert_eq!(Vec::from_iter(found), names);
         }
     }
-    // A matcher on the hidden label does not keep the foreign series from being noticed.
+    // A matcher on the hidden tenant label must not let another tenant's series into the result.
     let (source, hidden) = (querier(stored(), &sets, "b"), Matcher::not_equal(TENANT_LABEL, "b"));
     let found = source.label_values("__name__".into(), vec![hidden], TimeRange::ALL, 0);
     assert_eq!(found.await.unwrap().items, ["own"]);
 }
 
 #[tokio::test]
-async fn a_series_of_uncertain_origin_causes_a_warning() {
+async fn series_whose_tenant_cannot_be_determined_causes_a_warning() {
     let unannounced = querier(stored(), &[RECEIVER], "b");
     expect(&unannounced, &["own"], Some("were left out")).await;
     let alike = Stored(vec![("site=eu", "__name__=alike receive_replica=r.0 tenant_id=b")]);
     let alike = querier(alike, &[RECEIVER, "site=eu"], "b");
     expect(&alike, &["alike"], Some("may belong to the default tenant")).await;
-    // Narthex with `--store.show-tenant-label` announces no tenant, and is known by an empty set.
+    // Narthex with `--store.show-tenant-label` announces no tenant; it is recognised by the empty label set that it
+    // announces.
     let shown = Stored(vec![("site=eu tenant_id=b", "__name__=own")]);
     let shown = querier(shown, &[RECEIVER, "site=eu", ""], "b");
     expect(&shown, &["own"], Some("may belong to the default tenant")).await;

@@ -19,7 +19,7 @@ use tokio::task::yield_now;
 /// Entries per page, unless its last group has more.
 const PAGE_ENTRIES: usize = 1 << 15;
 
-/// The most parts for which room is reserved before they arrive.
+/// Maximum number of series parts for which capacity is reserved up front.
 const ROOM_PARTS_MAX: usize = 1 << 17;
 
 /// The number of parts to load before yielding to other tasks.
@@ -37,8 +37,8 @@ const SERIES_BYTES: usize = 160;
 /// The fixed memory charge of a scan. It bounds the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
-/// The most bytes that a scan holds from the bucket or another process, and for one series. A larger read is streamed
-/// in label order instead.
+/// Maximum bytes that a scan may hold from the bucket or another process; `SERIES_BYTES_MAX` is the limit for one
+/// series. A larger read is streamed in label order instead.
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
@@ -57,12 +57,12 @@ pub(in crate::fanout) struct HeldScan {
     parts: Vec<Part>,
     /// The numbers of the parts, ascending by key and then by number.
     order: Vec<u32>,
-    /// Where in `order` each listed series starts, and the last one ends.
+    /// The index in `order` at which each listed series starts, followed by the end of the last series.
     starts: Vec<u32>,
     blocks: Vec<String>,
     warnings: Vec<String>,
     account: Arc<dyn Account>,
-    /// What is charged for the last load.
+    /// The bytes charged to `account` for the series of the last load.
     loaded_bytes: usize,
 }
 
@@ -269,7 +269,7 @@ impl HeldScan {
 /// An inventory for a source that provides none. It holds the source's series fully in memory.
 struct HeldSeries {
     summaries: std::vec::IntoIter<Summary>,
-    /// `None` once loaded.
+    /// The series by part number. An entry becomes `None` once it has been loaded.
     series: Vec<Option<Series>>,
 }
 
@@ -314,7 +314,7 @@ impl Inventory for HeldSeries {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
         out.extend(self.summaries.by_ref().take(LOAD_PARTS));
         if self.summaries.len() == 0 {
-            // Frees their memory.
+            // All summaries have been listed, so free their buffer.
             self.summaries = Default::default();
         }
         Ok(self.summaries.len() > 0)

@@ -10,18 +10,18 @@ use storage::merge::MergedSamples;
 
 /// The series at some positions of a scan.
 pub(in crate::fanout) struct Loaded {
-    /// In the order of the source, which is that of their memory and so the fastest to evaluate.
+    /// The series in the source's order, which matches their layout in memory and so is the fastest to evaluate.
     pub(super) series: Vec<Series>,
     /// For each requested position, the index of its series.
     pub(super) indices: Vec<u32>,
-    /// Their size when sent.
+    /// The total size of the series when sent, in bytes.
     pub(super) bytes: usize,
-    /// Whether any has histograms or downsampled chunks.
+    /// Whether any of the series has histograms or downsampled chunks.
     pub(super) has_other_than_floats: bool,
 }
 
 impl Loaded {
-    /// Adds the later parts of series, each with the index of its series.
+    /// Merges additional parts into series that are already loaded. Each part comes with the index of its series.
     pub(super) fn add_parts(&mut self, mut later: Vec<(u32, Box<dyn Samples>)>) {
         if later.is_empty() {
             return;

@@ -12,7 +12,7 @@ use storage::{
     cursor::{Cursor, put_uvarint, put_varint},
 };
 
-/// What a scan lists of a series. Entries ascend by group and member.
+/// The summary of one series that a scan sends to the coordinator. Entries are sorted by group, then member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::fanout) struct Entry {
     /// The identity of the series without its replica labels.
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn series_survive_packing_and_truncation_is_detected(
+        fn series_round_trip_through_the_binary_encoding_and_truncation_is_detected(
             pairs in proptest::collection::btree_map("[a-cé]{1,3}", "[x-zü]{1,3}", 0..4),
             times in proptest::collection::btree_set(-1000i64..1000, 1..5),
             cut in 1usize..40,

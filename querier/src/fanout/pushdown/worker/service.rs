@@ -22,10 +22,10 @@ use proto::thanos::session::{
 };
 use std::sync::Arc;
 
-/// About how many times larger a step of a partial result is with histograms than with floats.
+/// Approximate size of one step of a partial result with histograms, as a multiple of its size with floats.
 const HISTOGRAM_WEIGHT: usize = 32;
 
-/// What the scans of a process share.
+/// The memory pool, hash seed and metrics that all scans of a process share.
 pub struct Scans {
     env: Env,
     pub(in crate::fanout) pool: Arc<Pool>,
@@ -33,7 +33,7 @@ pub struct Scans {
     pub(in crate::fanout) key: u64,
     sent: Counter,
     aggregated: Counter,
-    /// Distributed reads that were given up for a plain one.
+    /// Counts the distributed reads that were abandoned and repeated with a simpler plan.
     pub(in crate::fanout) fallbacks: Counter,
 }
 
