@@ -38,7 +38,9 @@ verify: ## formatting, Clippy and rustdoc without warnings, for the fuzz targets
 	$(CARGO) clippy --profile checked --workspace --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --profile checked --workspace --no-deps --locked
 	cp Cargo.lock fuzz/Cargo.lock
-	$(CARGO) clippy --profile checked --manifest-path fuzz/Cargo.toml --all-features -- -D warnings
+	@# Nothing is linked, so naming a prebuilt libFuzzer saves compiling it. Fuzz targets use real files.
+	CUSTOM_LIBFUZZER_PATH=/dev/null $(CARGO) clippy --profile checked --manifest-path fuzz/Cargo.toml --all-features -- \
+		-D warnings -A clippy::disallowed_methods
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
 	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)

@@ -502,6 +502,9 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
         .map_or(&arguments.matches, |(_, matches)| matches);
     let mut settings = ServerSettings::from_arg_matches(matches)?;
     settings.rules.is_separate_role = role == Role::Rule;
+    if role.queries() || role == Role::Store {
+        warn(&settings.tracing.load().with_context(|| file.display().to_string())?);
+    }
     let settings = effective(role, settings, &arguments);
     let env = env::real(tokio::runtime::Handle::current());
     assemble::check(role, &settings, &env).with_context(|| file.display().to_string())?;
@@ -540,6 +543,10 @@ mod tests {
                 .map_err(|error| format!("{error:#}"))
         };
         let _ = rustls::crypto::ring::default_provider().install_default();
+        let bucket = format!(
+            "objstore.config: {{type: FILESYSTEM, config: {{directory: {:?}}}}}",
+            dir.path()
+        );
         for (role, invalid, named, valid) in [
             (Role::Rule, "", "--query", "query: [localhost:9090]"),
             (
@@ -549,7 +556,16 @@ mod tests {
                 "query-frontend.downstream-url: http://localhost:9090",
             ),
             (Role::Sidecar, "prometheus.url: ftp://localhost", "--prometheus.url", ""),
-            (Role::Compact, "objstore.config: {type: tape}", "type", "retention: 30d"),
+            (
+                Role::Sidecar,
+                &format!("{bucket}\ntsdb.path: missing"),
+                "--tsdb.path",
+                &format!("{bucket}\ntsdb.path: ."),
+            ),
+            (Role::Compact, "objstore.config: {type: tape}", "type", &bucket),
+            (Role::Compact, "data.dir: missing", "no bucket", &bucket),
+            (Role::Query, "selector.relabel-config: [{action: guess}]", "action", ""),
+            (Role::All, "tracing.file: missing.yml", "tracing", ""),
         ] {
             let error = check(role, invalid).unwrap_err();
             assert!(error.contains(named), "{role}: {error}");

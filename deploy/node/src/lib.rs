@@ -1,6 +1,6 @@
 //! The `narthex` binary: settings, listeners, operator routes, wiring and tools.
 //!
-//! Only this crate parses the command line, binds sockets and provides the real clock, disk and network ([`env`]).
+//! Only this crate parses the command line, binds sockets and provides the real clock, disk and network ([`mod@env`]).
 //! A module imports only from those above it.
 
 mod memory;

@@ -2,7 +2,7 @@
 //!
 //! The node that receives a request applies it to its head, forwards it to the other members and stores it in the
 //! bucket. A cancellation works in the opposite order: it is recorded in the bucket first, and then each node restores
-//! its undo copy. A member that misses either finds it later in the bucket or at a peer; see [`catch_up`].
+//! its undo copy. A member that misses either finds it later in the bucket or at a peer; see `catch_up`.
 
 mod messages;
 mod catch_up;

@@ -45,10 +45,17 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
         }
         Role::Compact => {
             server.compactor(env)?;
+            if !has_bucket(settings) {
+                bucket::open_own(&settings.data_dir, env)?;
+            }
             check_bucket(role, settings, env)
         }
         Role::Sidecar => {
             sidecar::check(server, env)?;
+            if has_bucket(settings) {
+                let path = &server.sidecar.tsdb_path;
+                (env.fs.list(path)).with_context(|| format!("--tsdb.path: list {}", path.display()))?;
+            }
             check_bucket(role, settings, env)
         }
         _ => check_server(role, server, &files, env),
@@ -59,6 +66,7 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
 fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env: &Env) -> anyhow::Result<()> {
     let (settings, tenants) = (&server.base, &server.base.tenancy);
     labels::visible(server)?;
+    bucket::selector(&settings.store, env)?;
     endpoints::endpoint_settings(settings, &*env.fs)?;
     compact::embedded(role, server, env)?;
     if role.queries() {
@@ -70,7 +78,7 @@ fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env:
         super::rules::check(server, env)?;
         tenancy::follow_rewrite_rules(tenants, files, drop)?;
     }
-    if role.reads_bucket(settings.objstore_config.is_some() || settings.objstore_config_file.is_some()) {
+    if role.reads_bucket(has_bucket(settings)) {
         translate::gateway(server, env)?;
         check_bucket(role, settings, env)?;
         if let Err(error) = env.fs.list(&settings.data_dir)
@@ -80,6 +88,10 @@ fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env:
         }
     }
     Ok(())
+}
+
+fn has_bucket(settings: &Settings) -> bool {
+    settings.objstore_config.is_some() || settings.objstore_config_file.is_some()
 }
 
 fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {

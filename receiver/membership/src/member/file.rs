@@ -53,7 +53,7 @@ impl Defaults {
     }
 }
 
-/// The hashrings' `external_labels`, which the ingester needs before it cuts its first block. [`follow`] reports an
+/// The hashrings' `external_labels`, which the ingester needs before it cuts its first block. `follow` reports an
 /// invalid file.
 pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
     let rings = settings.ring_file.as_ref().and_then(|path| {
