@@ -85,6 +85,10 @@ pub struct FrontendSettings {
     pub foreign_freshness: Duration,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for FrontendSettings {}
+impl std::panic::RefUnwindSafe for FrontendSettings {}
+
 impl Default for FrontendSettings {
     fn default() -> Self {
         Self {

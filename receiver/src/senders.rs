@@ -196,6 +196,9 @@ pub struct Senders {
     table: Mutex<Table>,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Senders {}
+
 impl Senders {
     /// A table that is sized from `memory` and charged to it.
     pub(crate) fn new(memory: &Arc<Budget>) -> Self {

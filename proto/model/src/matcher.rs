@@ -50,6 +50,10 @@ pub struct Matcher {
     expression: Option<Expression>,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Matcher {}
+impl std::panic::RefUnwindSafe for Matcher {}
+
 /// An error from compiling a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegexError {

@@ -273,6 +273,10 @@ pub struct Claim {
     bytes: usize,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Claim {}
+impl std::panic::RefUnwindSafe for Claim {}
+
 impl Claim {
     /// Creates an empty claim on `pools` and on the lease of the [current read](quota::current).
     pub fn new(pools: Vec<Arc<Pool>>) -> Self {

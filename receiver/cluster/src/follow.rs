@@ -44,6 +44,10 @@ pub struct Follower {
     peers: Arc<dyn Peers>,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Follower {}
+impl std::panic::RefUnwindSafe for Follower {}
+
 impl Follower {
     /// Starts following the ring that the members at `seeds` belong to.
     pub fn start(seeds: Vec<String>, peers: Arc<dyn Peers>, clock: Arc<dyn Clock>, spawn: &dyn Spawn) -> Self {

@@ -29,6 +29,9 @@ pub struct Accumulator {
     charge: Option<Charge>,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Accumulator {}
+
 #[derive(Default)]
 struct Streams {
     /// The total of each stream, when it was last used, and its tenant.

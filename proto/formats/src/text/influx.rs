@@ -37,6 +37,9 @@ pub struct Document<'a> {
     invalid: Mutex<Option<(u32, String)>>,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::RefUnwindSafe for Document<'_> {}
+
 #[derive(Default)]
 pub(crate) struct Cursor {
     offset: usize,

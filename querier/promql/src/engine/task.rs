@@ -48,6 +48,10 @@ pub struct PartialAggregation {
     index: usize,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for PartialAggregation {}
+impl std::panic::RefUnwindSafe for PartialAggregation {}
+
 impl PartialAggregation {
     /// Reads a task from [`model::select::Aggregation::task`]. Evaluations are charged to `pool`.
     pub fn new(task: &[u8], pool: Arc<Pool>) -> Result<Self, QueryError> {
