@@ -51,6 +51,10 @@ pub struct Prepared {
     settings: Settings,
 }
 
+// The released type was unwind safe, and programs may rely on that.
+impl std::panic::UnwindSafe for Prepared {}
+impl std::panic::RefUnwindSafe for Prepared {}
+
 /// A query whose series have been selected, ready for evaluation.
 pub struct Loaded {
     prepared: Arc<Prepared>,
