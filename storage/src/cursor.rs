@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_values_and_consumes_nothing_when_truncated() {
+    fn cursor_reads_values_and_consumes_nothing_when_input_is_truncated() {
         let mut cursor = Cursor::new(&[0x96, 0x01, 0x05, 3, b'a', b'b', b'c', 0, 0, 1, 0, 9]);
         assert_eq!(cursor.uvarint(), Some(150));
         assert_eq!(cursor.varint(), Some(-3));

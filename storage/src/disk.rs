@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_can_be_written_truncated_listed_and_mapped() {
+    fn disk_files_can_be_written_truncated_listed_and_mapped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b");
         let mut file = Disk.create(&path).unwrap();

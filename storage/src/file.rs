@@ -23,7 +23,7 @@ mod tests {
     use model::env::memory::MemoryFs;
 
     #[test]
-    fn a_crash_leaves_the_old_file_or_the_new_one() {
+    fn crash_during_replace_leaves_either_the_old_or_the_new_content() {
         let path = Path::new("/data/notes.json");
         for stop in 0..10 {
             let fs = MemoryFs::new();

@@ -10,9 +10,9 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// When a finished file is synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// When the file is finished.
+    /// The file is synced as soon as it is finished.
     Now,
-    /// Later, by the caller, together with other files.
+    /// The caller syncs the file later, together with others.
     Later,
 }
 

@@ -61,7 +61,8 @@ struct PipelineConfig {
     max_retry_delay: OptionalDuration,
 }
 
-/// Only a process that `writes` blocks creates the container. For a reader, a missing one is probably misspelled.
+/// Opens the Azure store. A missing container is created only if `writes` is set: for a process that only reads, the
+/// name is probably misspelled.
 pub(super) fn open(mut config: AzureConfig, writes: bool, variables: &Variables, env: &Env) -> anyhow::Result<Opened> {
     if let Some(timeout) = config.pipeline_config.try_timeout.0 {
         config.http_config.response_header_timeout.0 = Some(timeout);
@@ -132,7 +133,7 @@ pub(super) fn open(mut config: AzureConfig, writes: bool, variables: &Variables,
 }
 
 impl AzureConfig {
-    /// A field of the connection string.
+    /// Returns the field `name` of the connection string, unless it is missing or empty.
     fn connection(&self, name: &str) -> Option<&str> {
         let mut fields = self
             .storage_connection_string
@@ -160,7 +161,7 @@ impl AzureConfig {
         )
     }
 
-    /// Credentials in the document override every kind in the environment.
+    /// Adds the configured credentials to `builder`. They override any credentials from the environment.
     fn authenticate(&self, mut builder: Builder) -> anyhow::Result<Builder> {
         let [has_key, has_string, has_secret] = [
             &self.storage_account_key,

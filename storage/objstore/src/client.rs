@@ -22,13 +22,13 @@ const READ_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Stall timeout for uploads. It is longer because megabytes can still be in socket buffers after the last write.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The unit of upload progress.
+/// Request bodies are sent in chunks of this size. Each chunk sent counts as progress for the stall timeout.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// A response body may take this long, plus a millisecond for each byte received.
 const RESPONSE_TIME_BASE: Duration = Duration::from_secs(120);
 
-/// Size limit of listing pages, errors and tokens.
+/// Maximum size of a response that is read as text: a listing page, an error or a token.
 const TEXT_BYTES_MAX: usize = 64 << 20;
 
 /// Gives `object_store` a ready-made client.
@@ -115,7 +115,7 @@ fn timed(body: reqwest::Body, limit: Duration, permit: OwnedSemaphorePermit) -> 
     HttpResponseBody::new(StreamBody::new(frames))
 }
 
-/// Reads a response that is not an object.
+/// Reads a whole response body as text, up to `TEXT_BYTES_MAX`. Not for object contents.
 pub(super) async fn buffered(response: HttpResponse) -> Result<http::Response<String>, HttpError> {
     let (head, body) = response.into_parts();
     let mut body = Limited::new(body, TEXT_BYTES_MAX);
@@ -139,7 +139,7 @@ pub(super) fn parameter(request: &HttpRequest, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
-/// An error that is not retried.
+/// Wraps `error` in an `HttpError` that `object_store` does not retry.
 pub(super) fn fatal(error: impl Into<anyhow::Error>) -> HttpError {
     with_causes(HttpErrorKind::Unknown, &error.into())
 }

@@ -93,7 +93,8 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
     })
 }
 
-/// The Application Default Credentials file, unless other variables already give `builder` credentials.
+/// Reads the Application Default Credentials file. Returns `None` if there is none, or if other environment variables
+/// already give `builder` credentials.
 fn default_account(
     builder: &GoogleCloudStorageBuilder,
     variables: &Variables,

@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 const REDIRECTS_MAX: usize = 10;
 
-/// The retry budget of one request.
+/// Default maximum number of retries of one request.
 const RETRIES_MAX: usize = 6;
 const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -59,7 +59,7 @@ pub(super) struct HttpConfig {
 
 pub(super) struct Clients {
     pub(super) store: HttpClient,
-    /// For token and metadata services.
+    /// The client for the token and metadata services that supply credentials.
     pub(super) credentials: HttpClient,
 }
 

@@ -111,7 +111,8 @@ pub fn open_described(text: &str, own: Option<&Path>, env: &Env) -> anyhow::Resu
         "S3" => s3::open(&read_config(&root)?, &variables, env),
         "GCS" => gcs::open(&read_config(&root)?, &variables, env),
         "AZURE" => azure::open(read_config(&root)?, own.is_some(), &variables, env),
-        // Wrong indentation can fold the following lines into the value.
+        // Only the first word of the type is quoted, because wrong YAML indentation can fold the following lines into
+        // it.
         other => bail!(
             "bucket type {:?} is not supported; supported: S3, GCS, AZURE, FILESYSTEM",
             other.split_whitespace().next().unwrap_or_default()
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expands_environment_variables() {
+    fn environment_variable_references_are_expanded_and_unset_ones_are_errors() {
         let variables = Variables([("KEY".to_owned(), "v".into())].into());
         let expanded = variables.expand("a $(KEY) $(b-c) $() $($(KEY)) b$(KEY").unwrap();
         assert_eq!(expanded.expose(), "a v $(b-c) $() $(v) b$(KEY");
@@ -202,7 +203,7 @@ mod tests {
         })]
 
         #[test]
-        fn listings_lose_only_unrepresentable_keys(keys in proptest::collection::vec("[aé/.<& \t]{1,5}", 0..8)) {
+        fn listing_repair_removes_only_keys_that_object_store_cannot_represent(keys in proptest::collection::vec("[aé/.<& \t]{1,5}", 0..8)) {
             let page = |keys: Vec<&String>| {
                 let entry = |key: &String| format!("<Contents><Key>{}</Key></Contents>\n", quick_xml::escape::escape(key));
                 format!("<ListBucketResult>{}</ListBucketResult>", keys.into_iter().map(entry).collect::<String>())

@@ -13,7 +13,8 @@ use object_store::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quick_xml::{Reader, escape::unescape, events::Event};
 
-/// Starts a continuation token whose remainder is a URL-encoded marker.
+/// Prefix of the continuation tokens that this module makes up. The rest of such a token is a URL-encoded listing
+/// marker.
 pub(super) const MARKER_TOKEN: &str = "narthex-marker:";
 
 #[derive(Debug)]
@@ -37,7 +38,7 @@ impl HttpService for Listings {
     }
 }
 
-/// The text of the first element with this name, unless it is empty.
+/// Returns the text of the first XML element called `name`, or `None` if it is missing or empty.
 pub(super) fn xml_text(xml: &str, name: &str) -> Option<String> {
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);

@@ -8,7 +8,7 @@ use object_store::{
 };
 use std::sync::Arc;
 
-/// The limits of S3 and GCS.
+/// Smallest part size that S3 and GCS accept in a multipart upload.
 const PART_BYTES_MIN: u64 = 5 << 20;
 const PART_BYTES_MAX: u64 = 5 << 30;
 
@@ -17,7 +17,7 @@ const PART_BYTES_MAX: u64 = 5 << 30;
 pub(super) enum Parts {
     Unchanged,
     Sized(usize),
-    /// In one request.
+    /// The object is uploaded in one request, without multipart.
     Disabled,
 }
 
@@ -70,7 +70,7 @@ impl Parts {
 struct Resized {
     inner: Box<dyn MultipartUpload>,
     size: usize,
-    /// Bytes until `pending` is a full part.
+    /// Number of bytes still needed to make `pending` a full part.
     missing: usize,
     pending: Vec<Bytes>,
 }

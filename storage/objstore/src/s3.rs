@@ -108,7 +108,7 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
     let address = config.address(variables)?;
     let profiles = Profiles::new(variables, env.fs.clone());
     let region = config.assumed_region(&address, &profiles, variables)?;
-    // Objects are deleted one at a time, and some services lack the multi-object delete.
+    // Bulk delete is disabled: objects are deleted one at a time anyway, and some services do not support it.
     let defaults = AmazonS3Builder::new().with_disable_bulk_delete(true);
     let mut builder = variables
         .keys("AWS_")
@@ -144,7 +144,8 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
         None => builder.with_skip_signature(true),
     };
     if !is_express || address.amazon_region().is_none() {
-        // With this style `object_store` takes the URL as it is, and this key overrides every other endpoint.
+        // With virtual-hosted style, `object_store` uses the endpoint URL unchanged. `S3Endpoint` overrides every other
+        // endpoint setting.
         builder = builder
             .with_virtual_hosted_style_request(true)
             .with_config(Key::S3Endpoint, address.url(&region));
@@ -164,7 +165,8 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
         },
         trace: config.trace.enable,
     };
-    // Only `object_store` holds the session credentials of S3 Express, so its requests cannot be signed again.
+    // S3 Express bypasses the `Requests` layer, which signs requests again: only `object_store` holds the session
+    // credentials.
     let client = if is_express {
         tracing::warn!("AWS_S3_EXPRESS disables put_user_metadata, kms_encryption_context, send_content_md5 and trace");
         clients.store
@@ -210,7 +212,7 @@ impl S3Config {
     }
 
     fn assumed_region(&self, address: &Address, profiles: &Profiles, variables: &Variables) -> anyhow::Result<String> {
-        // The credential chain reports an unreadable profile if it needs one.
+        // An unreadable profile is ignored here. The credential chain reports the error if it needs the profile.
         let profile = profiles
             .read(variables.get("AWS_PROFILE").unwrap_or("default"))
             .ok()
@@ -320,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_url_follows_endpoint_region_and_lookup_type() {
+    fn bucket_url_is_built_from_endpoint_region_and_lookup_type() {
         for (fields, url) in [
             ("bucket: b", "https://b.s3.eu-west-1.amazonaws.com"),
             (

@@ -119,7 +119,7 @@ impl TlsConfig {
 
 fn certificates(path: &str, env: &Env) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let pem = config::read(&*env.fs, path.as_ref())?;
-    // PEM errors can quote the file, which may hold a key.
+    // The parser's error is discarded, because it can quote the file, which may hold a private key.
     let found: Option<Vec<_>> = CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::ok).collect();
     found
         .filter(|found| !found.is_empty())

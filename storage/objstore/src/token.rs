@@ -100,7 +100,7 @@ pub(super) fn form(url: &str, fields: &[(&str, &str)]) -> anyhow::Result<HttpReq
         .body(body.into())?)
 }
 
-/// The body of a successful response.
+/// Sends `request` and returns the response body. A status other than 2xx is an error.
 pub(super) async fn send(client: &HttpClient, request: HttpRequest) -> anyhow::Result<String> {
     let host = request.uri().host().unwrap_or_default().to_owned();
     let response = client

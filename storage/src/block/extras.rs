@@ -26,7 +26,7 @@ pub(crate) const METADATA_FILE: &str = "metadata";
 /// Maximum number of metadata entries kept per metric family, as in the head.
 const FAMILY_ENTRIES_MAX: usize = 4;
 
-/// The memory of an exemplar or a metadata entry and of its copy in a response, besides its text.
+/// Estimated bytes of memory for an exemplar or a metadata entry plus its copy in a response, excluding its strings.
 const ITEM_BYTES: usize = 192;
 
 /// The size that `meta.json` records for a file; `None` if the block has no such file.
@@ -35,8 +35,8 @@ pub(crate) fn listed_size(meta: &BlockMeta, name: &str) -> Option<u64> {
     files.find(|file| file.rel_path == name).map(|file| file.size_bytes)
 }
 
-/// The times that the exemplars of a block with this span may have. An exemplar precedes the sample that reports it, and
-/// so may precede the block.
+/// Returns the time range in which the exemplars of a block covering `span` may lie. It starts one block range earlier,
+/// because an exemplar can be older than the sample that reports it.
 pub fn exemplar_span(span: TimeRange) -> TimeRange {
     TimeRange::new(span.min.saturating_sub(BLOCK_RANGE_MS), span.max)
 }
@@ -57,21 +57,21 @@ pub fn content_span(meta: &BlockMeta) -> TimeRange {
     }
 }
 
-/// The part of `range` that is within a retention `period` at `now`.
+/// Returns the part of `range` that has not expired at `now`, given the retention `period`.
 pub fn unexpired(range: TimeRange, period: Option<Duration>, now: Timestamp) -> TimeRange {
     let millis = period.and_then(|period| i64::try_from(period.as_millis()).ok());
     let oldest = millis.map_or(i64::MIN, |millis| now.saturating_sub(millis));
     TimeRange::new(range.min.max(oldest), range.max)
 }
 
-/// The pages of a whole file.
+/// Reads the page directory from the complete contents of a file.
 pub(crate) fn pages_of(file: &[u8]) -> Result<Vec<Page>, String> {
     let trailer = &file[file.len().saturating_sub(TRAILER_BYTES)..];
     let range = directory_range(trailer, file.len() as u64)?;
     read_directory(&file[range.start as usize..], range.start)
 }
 
-/// The warning about a file of which some or all cannot be read.
+/// Builds the query warning for a block file that is partly or wholly unreadable.
 pub(crate) fn warning(meta: &BlockMeta, file: &str, reason: &str) -> String {
     let ulid = meta.ulid;
     format!("the {file} file of block {ulid} cannot be read, so the result may be incomplete: {reason}")
@@ -86,7 +86,7 @@ pub fn remove_exemplars(all: &mut Vec<ExemplarSeries>, deleted: impl Fn(&Labels)
     });
 }
 
-/// Sorts by labels and time, and keeps each series and exemplar once.
+/// Sorts series by labels and their exemplars by time, merging duplicate series and dropping duplicate exemplars.
 pub fn merge_exemplars(mut all: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
     all.sort_by(|a, b| a.labels.cmp(&b.labels));
     all.dedup_by(|next, kept| {
@@ -103,7 +103,8 @@ pub fn merge_exemplars(mut all: Vec<ExemplarSeries>) -> Vec<ExemplarSeries> {
     all
 }
 
-/// Keeps the exemplars in `range` of the series that match a selector, and charges them to the current read.
+/// Keeps the exemplars in `range` of the series that match a selector, and charges their memory to the current read's
+/// quota.
 pub(crate) async fn select_exemplars(
     page: Vec<ExemplarSeries>,
     (selectors, range): (&[Vec<Matcher>], TimeRange),
@@ -149,7 +150,8 @@ pub async fn matches_any(
 pub struct MetadataSet(BTreeMap<String, Vec<Metadata>>);
 
 impl MetadataSet {
-    /// Adds the entries of `family`, or all, and charges the new ones to the current read.
+    /// Adds the entries of `family`, or of all families if it is `None`. The memory of new entries is charged to the
+    /// current read's quota.
     pub fn add(&mut self, entries: Vec<Metadata>, family: Option<&str>) -> Result<(), SelectError> {
         for entry in entries {
             if family.is_some_and(|family| family != entry.family) {
@@ -164,7 +166,7 @@ impl MetadataSet {
         Ok(())
     }
 
-    /// The entries by family, and the newest of each first.
+    /// Returns the entries sorted by family, newest first within each family.
     pub fn into_entries(self) -> Vec<Metadata> {
         self.0.into_values().flatten().collect()
     }

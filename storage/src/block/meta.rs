@@ -248,7 +248,7 @@ fn is_false(flag: &bool) -> bool {
     !*flag
 }
 
-/// Go writes an empty map or list as `null`.
+/// Deserializes `null` as the default value, because Go writes a nil map or list as `null`.
 fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_collections_are_empty() {
+    fn null_maps_and_lists_are_parsed_as_empty() {
         let thanos: ThanosMeta = serde_json::from_str(r#"{"labels": null, "files": null}"#).unwrap();
         assert_eq!(thanos, ThanosMeta::default());
     }

@@ -212,7 +212,7 @@ impl Inner {
         Arc::clone(&self.tombstones.read())
     }
 
-    /// The segment of a chunk; empty if it is missing.
+    /// Returns the bytes of the segment that holds the chunk, or an empty slice if that segment is missing.
     pub(super) fn segment(&self, reference: &ChunkRef) -> &[u8] {
         (self.segments.get(reference.segment() as usize)).map_or(&[], |segment| segment)
     }
@@ -254,7 +254,7 @@ fn open_segments(fs: &dyn Fs, dir: &Path) -> Result<Vec<Bytes>, BlockError> {
     Ok(segments)
 }
 
-// Released names.
+// Former method names, kept because earlier releases exposed them.
 impl Block {
     #[doc(hidden)]
     #[inline]

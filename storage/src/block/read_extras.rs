@@ -13,7 +13,7 @@ use model::{
 };
 
 impl Block {
-    /// Whether it has a file of exemplars.
+    /// Whether the block has an exemplars file.
     pub fn has_exemplars(&self) -> bool {
         extras::listed_size(self.meta(), EXEMPLARS_FILE).is_some()
     }
@@ -44,7 +44,8 @@ impl Block {
         id.map_or_else(|| vec![TimeRange::ALL], |id| tombstones.of(id).to_vec())
     }
 
-    /// The exemplars that are not deleted. A series may come in several parts.
+    /// Returns the exemplars in `range` of the series that match a selector, except deleted ones. A series may appear
+    /// more than once.
     pub async fn find_exemplars(
         &self,
         selectors: &[Vec<Matcher>],
@@ -63,7 +64,8 @@ impl Block {
         Ok(found)
     }
 
-    /// Adds the metadata of `family`, or all, to `set`. Returns warnings.
+    /// Adds the block's metadata of `family`, or of all families if it is `None`, to `set`. Returns warnings about
+    /// unreadable pages.
     pub fn find_metadata(&self, family: Option<&str>, set: &mut MetadataSet) -> Result<Vec<String>, SelectError> {
         let mut warnings = Vec::new();
         let (file, pages) = self.pages(METADATA_FILE, &mut warnings);

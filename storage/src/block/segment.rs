@@ -92,7 +92,8 @@ pub fn read_frame(bytes: &Bytes, offset: usize) -> Result<ChunkFrame, FrameError
     })
 }
 
-/// The encoding byte and data of the chunk at `offset`, its stored checksum, unverified, and the length of its frame.
+/// Splits the chunk frame at `offset` without verifying it. Returns the encoding byte followed by the data, the stored
+/// checksum, and the length of the frame.
 #[inline]
 pub(super) fn split_frame(bytes: &[u8], offset: usize) -> Result<(&[u8], u32, usize), FrameError> {
     // The length varint takes at most five bytes.

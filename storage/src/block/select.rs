@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outside_subtracts_deleted_intervals() {
+    fn deleted_intervals_are_subtracted_from_a_range() {
         let range = |min, max| TimeRange::new(min, max);
         let deleted = [range(10, 20), range(30, i64::MAX)];
         assert_eq!(outside(range(0, 100), &deleted), [range(0, 9), range(21, 29)]);

@@ -401,7 +401,7 @@ fn tombstoned_samples_are_not_returned() {
 }
 
 #[test]
-fn remove_leftovers_deletes_only_temporary_directories() {
+fn leftover_cleanup_deletes_only_temporary_directories() {
     let dir = tempfile::tempdir().unwrap();
     let meta = write(dir.path(), &some_series(1), SEGMENT_BYTES_MAX);
     Disk.create_dir(&dir.path().join("x.tmp-for-creation/chunks")).unwrap();

@@ -117,7 +117,8 @@ pub(crate) fn is_covered(range: TimeRange, intervals: &[TimeRange]) -> bool {
     intervals.iter().any(covers)
 }
 
-/// Adds an interval to ascending, disjoint ones, and joins those that touch. An empty one is ignored.
+/// Adds `interval` to the sorted, disjoint `intervals`, merging it with any that it overlaps or touches. An empty
+/// interval is ignored.
 pub fn add_interval(intervals: &mut Vec<TimeRange>, interval: TimeRange) {
     if interval.is_empty() {
         return;

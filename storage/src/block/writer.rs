@@ -98,7 +98,7 @@ pub struct BlockWriter {
     /// The temporary directory; empty once it has been renamed.
     temporary: PathBuf,
     meta: BlockMeta,
-    /// Taken by `finish`.
+    /// The index and segment writers; `None` once the block has been completed.
     parts: Option<Parts>,
     refs: Vec<ChunkRef>,
     /// The exemplars and metadata files, once they have content.
@@ -185,8 +185,8 @@ impl BlockWriter {
         self.index_series(chunks.len(), |index, refs| index.add_numbered_series(pairs, refs))
     }
 
-    /// Adds exemplars in any order. Copies count once, and those outside [`extras::exemplar_span`] are left out.
-    /// Copies in different calls are not detected.
+    /// Adds exemplars in any order. Duplicates within one call are stored once; duplicates across calls are not
+    /// detected. Exemplars outside [`extras::exemplar_span`] are left out.
     pub fn add_exemplars(&mut self, mut all: Vec<ExemplarSeries>) -> io::Result<()> {
         let span = extras::exemplar_span(self.meta.range());
         all.retain_mut(|series| {
@@ -199,7 +199,7 @@ impl BlockWriter {
         }
     }
 
-    /// Adds metadata, sorted by family and with the newest entry of each first.
+    /// Adds metric metadata. `all` must be sorted by family, newest first within each family.
     pub fn add_metadata(&mut self, all: &[Metadata]) -> io::Result<()> {
         match all.is_empty() {
             true => Ok(()),

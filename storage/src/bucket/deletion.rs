@@ -49,10 +49,10 @@ use ulid::Ulid;
 /// The prefix of deletion requests. It is not a ULID, so Thanos ignores it.
 pub const DELETIONS_DIR: &str = "narthex-deletions";
 
-/// The largest request that is written or read. It has room for about 500,000 blocks.
+/// Size limit for writing or reading a deletion request. It has room for about 500,000 blocks.
 const REQUEST_BYTES_MAX: u64 = 16 << 20;
 
-/// Requests read concurrently.
+/// Maximum number of deletion requests read from the bucket concurrently.
 const READS_IN_FLIGHT: usize = 16;
 
 /// The key in Thanos's part of `meta.json` that lists applied requests.
@@ -69,7 +69,8 @@ pub struct DeletionRequest {
     min_time: Timestamp,
     max_time: Timestamp,
     blocks: Vec<BlockGroup>,
-    /// Absent in requests of earlier releases, which are final at once. Those releases ignore it.
+    /// How the deletion is carried out. Requests from earlier releases lack this field and are final at once; those
+    /// releases ignore it when reading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terms: Option<Terms>,
     /// One source ID of each block that was in the time range but had no matching series.
@@ -89,11 +90,11 @@ struct Terms {
     purge: bool,
     /// The time range as the user requested it. The request's own range is narrowed to the blocks that it covers.
     requested: Option<(Timestamp, Timestamp)>,
-    /// The ring members that must apply it.
+    /// The ring members that must apply the deletion.
     members: BTreeSet<String>,
     /// The newest sample time known to have been written before the deletion.
     written_until: Option<Timestamp>,
-    /// The deletion that this request extends to more blocks, and whose state it shares.
+    /// The ID of the original deletion, if this request extends that deletion to more blocks. Both share one state.
     part_of: Option<Ulid>,
 }
 
@@ -102,12 +103,12 @@ struct Terms {
 struct BlockGroup {
     /// The external labels that the selectors see.
     visible_labels: BTreeSet<String>,
-    /// One source of each block.
+    /// One ID from `compaction.sources` of each covered block.
     sources: BTreeSet<Ulid>,
 }
 
 impl DeletionRequest {
-    /// A request that covers no block yet. The timestamp of `id` is its creation time.
+    /// Creates a request that covers no block yet. The timestamp of `id` is its creation time.
     pub fn new(id: Ulid, tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
         let text = |matcher: &Matcher| {
             let operator = matcher.op.as_str().to_owned();
@@ -206,7 +207,7 @@ impl DeletionRequest {
         self.id.timestamp_ms() as Timestamp
     }
 
-    /// Until when it can be cancelled, unless a compactor with a shorter delete delay makes it final earlier.
+    /// The deadline for cancelling the deletion. A compactor with a shorter delete delay may make it final earlier.
     pub fn cancellable_until(&self) -> Option<Timestamp> {
         self.terms.as_ref()?.cancellable_until
     }
@@ -222,7 +223,7 @@ impl DeletionRequest {
         self.terms.is_some()
     }
 
-    /// Whether it was requested in a ring.
+    /// Whether the deletion lists ring members that must apply it.
     pub fn has_members(&self) -> bool {
         self.members().next().is_some()
     }
@@ -264,12 +265,12 @@ impl DeletionRequest {
         TimeRange::new(min, written.max.max(min))
     }
 
-    /// Whether it covers any block.
+    /// Whether the request covers any block.
     pub fn has_blocks(&self) -> bool {
         !self.blocks.is_empty()
     }
 
-    /// One source of each covered block.
+    /// Returns one ID from `compaction.sources` of each covered block.
     pub(crate) fn covered_sources(&self) -> impl Iterator<Item = &Ulid> {
         self.blocks.iter().flat_map(|group| &group.sources)
     }

@@ -125,7 +125,7 @@ pub(crate) async fn compare_with_file(
 ) -> Result<(), DownloadError> {
     for range in ranges(fs.size(path)?) {
         let bytes = body(get(store, object, range.clone()).await?, object, &range).await?;
-        // A mapping per range keeps only that range resident.
+        // The file is mapped again for each range, so that only one range is resident in memory at a time.
         if fs.map(path)?.get(range.start as usize..range.end as usize) != Some(&bytes[..]) {
             return Err(BucketError::invalid(object, "the stored object differs from the upload").into());
         }

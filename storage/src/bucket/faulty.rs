@@ -79,7 +79,8 @@ impl<I: Injector> FaultyBucket<I> {
         }
     }
 
-    /// Runs `operation` unless the request fails first. Its argument says whether it must fail silently.
+    /// Runs `operation` with the outcome that the injector chooses for `request`. `operation` receives `true` if it
+    /// must simulate a silent failure.
     async fn call<T, F>(&self, request: Request<'_>, operation: impl FnOnce(bool) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

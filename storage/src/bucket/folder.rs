@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hard_linked_object_and_source_change_independently() {
+    async fn overwriting_or_deleting_a_hard_linked_object_does_not_affect_its_source_or_vice_versa() {
         let fixture = Fixture::new(Path::new("bucket"));
         for location in ["one/index", "two/a/b/index"] {
             fixture.put(&fixture.file, location).await;
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn foreign_missing_and_cross_device_sources_are_copied() {
+    async fn sources_that_are_outside_the_data_dir_missing_or_on_another_device_are_copied() {
         let fixture = Fixture::new(Path::new("bucket"));
         let foreign = fixture.dir.path().join("foreign/index");
         write(&foreign, b"written once");

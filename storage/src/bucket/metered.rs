@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_option_is_no_failure() {
+    fn unsupported_put_option_is_not_counted_as_a_failure() {
         let mut registry = Registry::default();
         let metrics = Metrics::new(TestClock::with(0, Sleep::Forever), &mut registry);
         let error = Error::NotImplemented {

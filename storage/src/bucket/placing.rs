@@ -120,7 +120,7 @@ fn write_all(fs: &dyn Fs, folder: &Path, objects: &[Object]) -> Vec<io::Result<(
             return Ok(());
         };
         if object.is_new {
-            // Remove it so that a later existence check does not mistake it for durable.
+            // Remove the new object, so that a later existence check does not mistake it for a durable one.
             let _ = fs.remove_file(object.target);
         }
         Err(io::Error::new(error.kind(), error.to_string()))
@@ -171,7 +171,7 @@ fn create_temporary(fs: &dyn Fs, target: &Path) -> io::Result<(Box<dyn model::en
         let mut temporary = target.as_os_str().to_owned();
         temporary.push(format!("#{number}"));
         match with_parent_dir(fs, target, || fs.create(Path::new(&temporary))) {
-            // Taken by another upload, possibly one interrupted by a crash.
+            // The temporary name is taken by another upload, possibly one interrupted by a crash.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
             file => return Ok((file?, temporary.into())),
         }

@@ -65,7 +65,7 @@ mod tests {
     use object_store::{ObjectStoreExt as _, PutPayload, memory::InMemory};
 
     #[test]
-    fn block_is_missing_only_if_absent_and_not_compacted() {
+    fn block_counts_as_missing_only_if_absent_and_not_a_source_of_a_compacted_block() {
         let store = InMemory::new();
         let [there, compacted, gone, larger] = [5, 6, 7, 8].map(|at| Ulid::from_parts(at, 1));
         let mut successor = BlockMeta::new(larger, 0, 10);

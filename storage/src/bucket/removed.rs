@@ -12,10 +12,11 @@ use ulid::Ulid;
 
 const REMOVED_DIR: &str = "narthex-compactor/removed";
 
-/// How long a record is kept. A node that was down for longer may upload an expired block, which then expires again.
+/// How long a removal record is kept. A node that was down for longer may upload an expired block, which then expires
+/// again.
 const KEPT_MS: i64 = 30 * 86_400_000;
 
-/// Larger records are ignored.
+/// Size limit for reading a removal record. Larger records are ignored.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
 
 /// Records that the block `ulid` with these sources is deleted on purpose.
@@ -26,7 +27,7 @@ pub(crate) async fn record_removal(store: &dyn ObjectStore, ulid: Ulid, sources:
     put.map(drop).map_err(BucketError::store(format!("write {path}")))
 }
 
-/// Withdraws the record of a block that is in use again.
+/// Deletes the removal record of a block that is in use again.
 pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
     super::mark::delete_object(store, &Path::from(format!("{REMOVED_DIR}/{ulid}.json"))).await
 }
@@ -47,7 +48,7 @@ pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, B
     Ok(blocks)
 }
 
-/// Deletes old records.
+/// Deletes the removal records that are older than `KEPT_MS`.
 pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
     for record in list(store).await? {
         if now.saturating_sub(record.last_modified.timestamp_millis()) > KEPT_MS {

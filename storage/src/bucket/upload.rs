@@ -20,7 +20,7 @@ use std::{
 const SINGLE_PUT_BYTES_MAX: usize = 16 << 20;
 /// Size of a multipart upload part. S3 allows 10,000 parts, so objects can reach about 156 GiB.
 const PART_BYTES: usize = 16 << 20;
-/// Parts in flight at once: bounds memory to four parts.
+/// Maximum number of parts of one object that are uploaded concurrently, which bounds memory.
 const PARTS_IN_FLIGHT: usize = 4;
 
 /// The result of a block upload.
@@ -118,7 +118,8 @@ pub async fn upload_block_as(
     upload_open_block_as(store, fs, dir, &block, (labels, source), false, now).await
 }
 
-/// Like [`upload_open_block`], with these external labels and this source.
+/// Like [`upload_open_block`], but the uploaded `meta.json` gets the external `labels` and names `source` as the
+/// component that made the block.
 pub async fn upload_open_block_as(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn reupload_repairs_a_complete_block_but_never_replaces_it() {
+    fn reupload_repairs_a_truncated_object_but_rejects_different_content() {
         let (fs, store, ulid) = (MemoryFs::new(), InMemory::new(), Ulid::from_parts(1, 7));
         let [first, second] = [("/a", 5), ("/b", 50)].map(|(folder, samples)| write(&fs, folder, ulid, samples));
         let uploaded = block_on(upload_block(&store, &fs, &first, 1)).unwrap();

@@ -118,7 +118,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_round_trip(parts in proptest::array::uniform5(proptest::option::of(
+        fn aggregates_round_trip_and_truncated_chunks_are_errors(parts in proptest::array::uniform5(proptest::option::of(
             (1u8..7, proptest::collection::vec(any::<u8>(), 1..300)),
         ))) {
             let borrowed = parts.each_ref().map(|part| part.as_ref().map(|(encoding, data)| (*encoding, &data[..])));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn counter_yields_totals_and_the_last_raw_value() {
+    fn decoding_a_counter_aggregate_yields_running_totals_and_the_last_raw_value() {
         let count = encode_floats(&[299, 400], &[3.0, 2.0]);
         let counter = encode_floats(&[10, 299, 400, 400], &[5.0, 9.0, 12.0, 3.0]);
         let parts = [Some(&count), None, None, None, Some(&counter)];

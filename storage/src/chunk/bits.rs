@@ -269,7 +269,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn all_widths_round_trip_and_reading_past_the_end_fails() {
+    fn all_bit_widths_round_trip_and_reading_past_the_end_fails() {
         let mut writer = BitWriter::default();
         for width in 1..=64u32 {
             writer.write(u64::MAX / 3, width);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn varbit_width_changes_at_the_asymmetric_boundaries() {
+    fn varbit_integers_use_the_next_width_exactly_beyond_each_value_range() {
         // (number, bits used): 3 payload bits hold -3 to 4, 6 hold -31 to 32.
         for (number, bits) in [
             (0, 1),

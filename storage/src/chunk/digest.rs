@@ -20,11 +20,11 @@ pub struct Outline {
     pub range: TimeRange,
     /// The chunk's encoding byte.
     pub encoding: u8,
-    /// The number of its samples.
+    /// The number of samples in the chunk.
     pub samples: u16,
-    /// The length of its data.
+    /// The length of the chunk's data in bytes.
     pub len: usize,
-    /// Its [`checksum`], or a hash of its data.
+    /// The chunk's [`checksum`], or a hash of its data.
     pub sum: u64,
 }
 

@@ -83,9 +83,9 @@ impl Default for Number {
 
 /// Whether a histogram can be appended to the current chunk.
 enum Fit {
-    /// It can be appended after these layout changes.
+    /// The histogram can be appended after these layout changes.
     Fits(Widening),
-    /// It needs a new chunk with this counter reset header.
+    /// The histogram needs a new chunk with this counter reset header.
     NewChunk(ResetHeader),
 }
 

@@ -20,8 +20,8 @@ pub(super) struct Layout {
 /// Marker byte for a zero threshold that follows as a full float.
 const THRESHOLD_IN_FULL: u64 = 255;
 
-/// Custom bounds that are whole thousandths up to this count take at most four bytes; others are written as full
-/// floats.
+/// Largest custom bound, in thousandths, that can use the short encoding of at most four bytes. Larger bounds, and
+/// those that are not whole thousandths, are written as full floats.
 const THOUSANDTHS_MAX: f64 = 33_554_430.0;
 
 impl Layout {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_round_trips() {
+    fn histogram_layout_with_custom_bounds_round_trips() {
         let layout = Layout {
             schema: CUSTOM_BUCKETS_SCHEMA,
             zero_threshold: 0.0,

@@ -23,7 +23,7 @@ const UNCERTAIN: u8 = 1;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Note {
-    /// The first and the last sample of each run of backfill that was added to other windows.
+    /// The time range, from first to last sample, of each run of backfilled samples that was added to existing windows.
     pub(crate) added: Vec<TimeRange>,
     /// The windows whose count and sum may be wrong.
     pub(crate) uncertain: Vec<TimeRange>,
@@ -39,7 +39,7 @@ fn split(counts: &[u8]) -> (&[u8], &[u8]) {
 }
 
 impl Note {
-    /// The notes of all `chunks` together.
+    /// Reads the notes of all aggregate chunks in `chunks` and combines them into one.
     pub(crate) fn of<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Self {
         let mut note = Self::default();
         for chunk in chunks.into_iter().filter(|chunk| chunk.encoding == ENCODING_AGGREGATE) {

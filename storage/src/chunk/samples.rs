@@ -54,7 +54,7 @@ impl ChunkSamples {
         }
     }
 
-    /// Takes ascending chunks of a local block.
+    /// Wraps time-ordered chunks that point into a memory-mapped local block.
     pub(crate) fn mapped(chunks: Chunks, origin: Arc<str>) -> Self {
         Self {
             chunks,

@@ -23,7 +23,7 @@ pub(super) struct SeriesDecoder<'a> {
     chunks: &'a [Chunk],
     range: TimeRange,
     lanes: Option<Box<Lanes>>,
-    /// The chunks that were examined last, and whether they are in `lanes`.
+    /// The index range of the current group of chunks, and whether that group was decoded into `lanes`.
     group: (Range<usize>, bool),
 }
 

@@ -235,7 +235,7 @@ fn start_timestamps_of_histograms_are_read() {
 }
 
 #[test]
-fn unknown_encodings_and_empty_data_are_errors() {
+fn decoding_unknown_encodings_or_empty_data_is_an_error() {
     for encoding in 0..=255u8 {
         let mut out = SampleBuffer::default();
         assert!(decode(encoding, &[], TimeRange::ALL, &mut out).is_err());
@@ -375,7 +375,7 @@ proptest! {
 }
 
 #[test]
-fn interleaved_floats_and_histograms_get_disjoint_chunks() {
+fn interleaved_floats_and_histograms_are_encoded_in_chunks_that_do_not_overlap() {
     let mut samples = samples_of(&vec![with_buckets(true, &[(0, 5.0)]); 40]);
     let first = samples.histograms[0].at;
     for index in 0..300 {

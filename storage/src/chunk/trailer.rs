@@ -17,7 +17,8 @@ const MAGIC: [u8; 4] = *b"\xf5ST1";
 #[derive(Debug, Clone, Default)]
 pub struct StartRuns {
     encoded: Vec<u8>,
-    /// The start of the current run; `None` if each sample starts at the one before it.
+    /// The start timestamp shared by the samples of the current run; `None` if each sample's start is the previous
+    /// sample's timestamp.
     fixed: Option<Timestamp>,
 }
 
@@ -41,7 +42,8 @@ impl StartRuns {
         }
     }
 
-    /// The runs of all samples of a chunk, given as timestamp and start.
+    /// Encodes the start timestamps of all samples of a chunk. Each item is a sample's timestamp and its start
+    /// timestamp.
     pub fn of(samples: impl IntoIterator<Item = (Timestamp, Timestamp)>) -> Self {
         let (mut runs, mut previous) = (Self::default(), 0);
         for (index, (at, start)) in (0..=u16::MAX).zip(samples) {
@@ -51,7 +53,7 @@ impl StartRuns {
         runs
     }
 
-    /// Whether no sample has a start.
+    /// Whether no sample has a start timestamp.
     pub fn is_empty(&self) -> bool {
         self.encoded.is_empty()
     }
@@ -158,7 +160,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 48, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
         #[test]
-        fn starts_survive_encoding_and_a_merge_with_a_copy_that_has_none(
+        fn start_timestamps_survive_encoding_and_a_merge_with_a_copy_that_has_none(
             runs in proptest::collection::vec((0u8..4, 1i64..400, any::<i64>(), 0u8..5), 1..8),
             (from, span, gap) in (0i64..500_000, 0i64..2_000_000, 2i64..2000),
         ) {

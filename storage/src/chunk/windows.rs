@@ -20,7 +20,7 @@ pub fn window_of(at: Timestamp, resolution: i64) -> TimeRange {
     TimeRange::new(at.saturating_sub(offset), at.saturating_add(resolution - 1 - offset))
 }
 
-/// Extends a range to whole windows of a width above 0.
+/// Extends `range` outwards to the boundaries of windows of width `resolution`, which must be positive.
 pub fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
     TimeRange::new(
         window_of(range.min, resolution).min,
@@ -80,7 +80,7 @@ struct CounterWindow {
     total: f64,
     min: f64,
     max: f64,
-    /// The raw value at its end.
+    /// The counter's raw value at the end of the window.
     raw: f64,
 }
 

@@ -163,7 +163,8 @@ mod tests {
         bytes.clear();
         put_varint(&mut bytes, 400);
         put_bytes(&mut out, &bytes);
-        // 1: delta 15000, value 3.0 in a new window. 1.0 ^ 3.0 = 0x7ff8 << 48: one leading zero, 51 trailing, 12 significant.
+        // Sample 1: time delta 15000, and value 3.0 in a new XOR window. 1.0 ^ 3.0 = 0x7ff8 << 48 has 1 leading zero
+        // bit, 12 significant bits and 51 trailing zero bits.
         bytes.clear();
         put_uvarint(&mut bytes, 15_000);
         put_bytes(&mut out, &bytes);
@@ -174,23 +175,26 @@ mod tests {
         out.write(u64::from(leading), 5);
         out.write(u64::from(significant), 6);
         out.write(xor >> trailing, significant);
-        // 2: nothing changed.
+        // Sample 2: same time delta and value.
         out.write(0, 1);
-        // 3: a stale marker at the same interval; the start becomes 120000, 10000 before sample 2 at 130000.
+        // Sample 3: a stale marker with the same time delta. The start timestamp becomes 120000, encoded as its
+        // distance from sample 2 at 130000.
         out.write(0b11111, 5);
         out.write_varbit_int(130_000 - 120_000);
-        // 4: a delta shorter by 4096, the lowest of 13 bits; the value is back at 3.0; the same start: distance grows by 15000.
+        // Sample 4: the time delta shrinks by 4096, the lowest 13-bit number, and the value is 3.0 again. The start
+        // timestamp is unchanged, so its distance from the previous sample grows by 15000.
         out.write(0b110, 3);
         out.write(0x1000, 13);
         out.write(0, 1);
         out.write_varbit_int(15_000);
-        // 5: a delta longer by 100000 in 20 bits, back to 1.0 in the same window; same start.
+        // Sample 5: the time delta grows by 100000, encoded in 20 bits. The value is 1.0 in the same XOR window, and
+        // the start timestamp is unchanged.
         out.write(0b1110, 4);
         out.write(100_000, 20);
         out.write(0b10, 2);
         out.write(xor >> trailing, significant);
         out.write_varbit_int(15_000 - 4096);
-        // 6: same interval, 3.0 in the same window.
+        // Sample 6: same time delta, and value 3.0 in the same XOR window.
         out.write(0b10, 2);
         out.write(0, 1);
         out.write(xor >> trailing, significant);
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn decodes_every_control_code() {
+    fn chunk_that_uses_every_control_code_decodes_to_the_expected_samples() {
         let (chunk, expected) = sample_chunk();
         let mut out = SampleBuffer::default();
         decode(&chunk, TimeRange::ALL, &mut out).unwrap();

@@ -30,11 +30,12 @@ const PAGE_BITS: usize = PAGE_BYTES * 8 - SAMPLE_BITS_MAX;
 /// Number of valid bits in an eight-byte load at any bit offset.
 const WINDOW_BITS: u32 = 57;
 
-/// Deltas and timestamps within these bounds cannot overflow, so positive deltas imply increasing timestamps.
+/// Time deltas below 2^`DELTA_BITS` and timestamps up to `TIME_MAX` cannot overflow, so positive deltas imply
+/// increasing timestamps.
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
 
-/// A run of fewer equal intervals than this indicates jitter.
+/// A run of fewer than this many samples with equal intervals indicates that the timestamps jitter.
 const SHORT_RUN: usize = 8;
 
 /// Jittered samples are checked, and compared with the end of the range, in batches of this size.
@@ -290,14 +291,14 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
         mut trailing,
     } = begin;
     let (mut count, mut changes, mut deltas) = (0, 0, 0);
-    // At least 42 bits from `position` on.
+    // `next` always holds at least 42 valid bits of the stream, starting at `position`.
     let mut next = window(page, position);
     for (time, slot) in timestamps.iter_mut().zip(values) {
         if next >> 62 == 0b11 {
             break;
         }
         let is_changed = (next as i64 >> 63) as u64;
-        // The 14 bits encode -8191 to 8192.
+        // Decode the 14-bit delta of deltas, which ranges from -8191 to 8192.
         let change = (((next << 2).wrapping_sub(1 << 50) as i64 >> 50) + 1) as u64 & is_changed;
         let extra = (is_changed & 15) as usize;
         let control = next << extra << 1;

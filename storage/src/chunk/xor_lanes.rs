@@ -15,16 +15,17 @@ pub(super) const LANES: usize = 8;
 const PAGE_BYTES: usize = 2048;
 const SAMPLES_MAX: usize = 256;
 
-/// Zeros behind a chunk, which its lane reads as repeated samples until the longest chunk ends.
+/// Number of zero bytes after a chunk in its page. A lane decodes them as repeated samples until the longest chunk of
+/// the group ends.
 const PADDING_BYTES: usize = SAMPLES_MAX / 4 + 16;
 
-/// Times and intervals within these bounds cannot overflow in one chunk.
+/// Timestamps up to `TIME_MAX` and intervals up to `DELTA_MAX` cannot overflow within one chunk.
 const TIME_MAX: u64 = 1 << 62;
 const DELTA_MAX: u64 = 1 << 40;
 
 type Page = [u8; PAGE_BYTES + PADDING_BYTES];
 
-/// One sample of each lane.
+/// One decoded sample from each lane.
 #[derive(Clone, Copy, Default)]
 #[repr(align(64))]
 struct Row {
@@ -156,22 +157,23 @@ mod avx2 {
         unsafe { std::mem::transmute::<[u8; 16], __m128i>(bytes.copied().unwrap_or_default()) }
     }
 
-    /// All ones in the lanes whose top bit is set.
+    /// Returns a mask with all bits set in each lane whose top bit is set, and zero in the other lanes.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn top(bits: __m256i) -> __m256i {
         _mm256_cmpgt_epi64(splat(0), bits)
     }
 
-    /// What four lanes carry from sample to sample, besides their last [`Row`].
+    /// The decoder state that four lanes keep between samples, in addition to their last [`Row`].
     struct State {
         delta: __m256i,
-        /// How many bits of a changed value are not stored, and how many of those trail.
+        /// Number of value bits outside the XOR window. `trailing` is how many of them are at the low end.
         unused: __m256i,
         trailing: __m256i,
     }
 
-    /// Fills `rows` from the second on. Two vectors take turns, so that one computes while the other loads.
+    /// Decodes into `rows[1..]`; the first row must already hold each chunk's first sample. The two halves of four
+    /// lanes alternate, so that one computes while the other loads.
     #[target_feature(enable = "avx2")]
     pub(super) fn decode(pages: &[Page; LANES], deltas: &[u64; LANES], rows: &mut [Row]) {
         let [first, second, rest @ ..] = rows else { return };
@@ -220,7 +222,7 @@ mod avx2 {
             let bits = window(offset);
             let changed = top(bits);
             let (length, change) = match _mm256_movemask_pd(_mm256_castsi256_pd(and(bits, add(bits, bits)))) {
-                // The 14 bits encode -8191 to 8192.
+                // Common case: no lane has a delta of deltas wider than 14 bits, which cover -8191 to 8192.
                 0 => (and(changed, splat(15)), signed(right_by::<48>(bits), splat(8191))),
                 _ => {
                     std::hint::cold_path();
@@ -237,7 +239,8 @@ mod avx2 {
             state.delta = add(state.delta, and(change, changed));
         }
 
-        // The value: 0 for the same, 10 for the same width, or 11 with five bits of leading zeros and six of width.
+        // The value's control bits: `0` means unchanged, `10` reuses the XOR window, and `11` is followed by a new
+        // window (five bits for the leading zeros, six for the width).
         let control = left(high, offset);
         let changed = top(control);
         let is_new = top(and(control, add(control, control)));
@@ -256,7 +259,7 @@ mod avx2 {
         store(xor(vector(&last.values, HALF), difference), &mut row.values, HALF);
     }
 
-    /// The number from `-bias` to `bias + 1` in the low bits of `bits`.
+    /// Decodes the low bits of each lane as a signed number from `-bias` to `bias + 1`.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn signed(bits: __m256i, bias: __m256i) -> __m256i {

@@ -71,7 +71,7 @@ fn read_all(chunk: &[u8]) -> Result<Vec<(i64, u64)>, ChunkError> {
     Ok(samples)
 }
 
-/// Asserts that the column decoder gives the same result as the sample-by-sample reader.
+/// Asserts that the column decoder gives the same samples or error as the sample-by-sample reader.
 fn assert_matches_reader(chunk: &[u8], range: TimeRange) {
     let one_by_one = || {
         let mut reader = XorReader::new(chunk)?;
@@ -126,7 +126,9 @@ fn any_samples() -> impl Strategy<Value = Vec<(i64, u64)>> {
 
 #[test]
 fn encoding_matches_golden_bytes() {
-    // Count 3; varint 1000, 1.0; uvarint 15000, same value; same step, value 2.0 in a new window of 11 bits after 1 zero bit.
+    // The expected bytes are the sample count 3, then for each sample: timestamp 1000 as a varint and the value 1.0;
+    // time delta 15000 as a uvarint and an unchanged value; an unchanged delta and the value 2.0 in a new XOR window of
+    // 11 bits after 1 leading zero.
     let chunk = encode(&[
         (1000, 1f64.to_bits()),
         (16_000, 1f64.to_bits()),
@@ -195,7 +197,8 @@ proptest! {
         let mut chunk = encode(&samples[..cut]);
         if cut > 0 {
             let mut appender = XorAppender::resume(&chunk).unwrap();
-            // Old writers add a zero byte after a chunk that ends on a byte boundary.
+            // Some older chunk writers add a zero byte after a chunk that ends on a byte boundary, so resuming must
+            // tolerate it.
             chunk.push(0);
             for &(at, value) in &samples[cut..] {
                 appender.append(&mut chunk, at, f64::from_bits(value));
@@ -238,7 +241,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Long enough for several pages, with intervals that may turn negative and with changes at the limits of 14 bits.
+    /// The generated chunks span several decoder pages. Their intervals may turn negative, and their deltas of deltas
+    /// reach the limits of the 14-bit encoding.
     #[test]
     fn column_decoder_matches_sample_reader_on_jittered_timestamps(
         interval in prop_oneof![Just(15_000i64), Just(40_000), 1..20i64],

@@ -45,7 +45,7 @@ impl Default for XorAppender {
 }
 
 impl XorAppender {
-    /// The state of an empty chunk.
+    /// Creates the encoder state of an empty chunk.
     pub const fn new() -> Self {
         Self {
             at: 0,

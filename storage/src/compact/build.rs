@@ -27,7 +27,7 @@ use std::{
     },
 };
 
-/// The inputs are remapped after about this many bytes were read.
+/// The input files are mapped again after about this many bytes were read, which bounds resident memory.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Estimated size of a series entry in bytes, excluding its chunks.
@@ -39,7 +39,7 @@ pub type Relabel = Arc<dyn Fn(&Labels) -> Option<Labels> + Send + Sync>;
 /// Everything needed to write a block.
 pub(super) struct Build {
     pub(super) fs: Arc<dyn Fs>,
-    /// The block is written to a subdirectory named by its ULID.
+    /// The parent directory of the new block, which is written to a subdirectory named by its ULID.
     pub(super) dir: PathBuf,
     /// The input blocks, all of the same resolution. They are downsampled if `meta` has a coarser one.
     pub(super) inputs: Vec<LocalBlock>,
@@ -329,7 +329,8 @@ impl Attempt<'_> {
         pairs
     }
 
-    /// Adds the symbols that an input contributes, and returns its series in the order of their new labels.
+    /// Adds the label names and values that `input` contributes to `symbols`, and returns its series IDs sorted by the
+    /// labels that the series will have in the new block.
     fn prepare<'a>(&self, input: &'a Input<'_>, symbols: &mut BTreeSet<Cow<'a, str>>) -> Result<Ids, CompactError> {
         let ids = input.series_ids()?.into_iter();
         let is_replica_label = |name: &str| {

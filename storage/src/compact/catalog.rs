@@ -38,9 +38,9 @@ pub(super) struct Stored {
     /// The parsed `meta.json`, or the reason why it is invalid. `None` for a partial upload.
     pub(super) meta: Option<Result<BlockMeta, String>>,
     pub(super) marked_at: Option<Timestamp>,
-    /// Why it is marked for deletion.
+    /// Why the block is marked for deletion, if it is.
     pub(super) reason: Option<Reason>,
-    /// Why it is quarantined.
+    /// Why the block is quarantined, if it is.
     pub(super) quarantine: Option<String>,
 }
 
@@ -215,7 +215,7 @@ impl Catalog {
         copy
     }
 
-    /// The blocks with a valid `meta.json`, marked or not.
+    /// Returns the blocks that have a valid `meta.json`, including those marked for deletion.
     pub(super) fn described(&self) -> impl Iterator<Item = (&Stored, &BlockMeta)> {
         self.blocks
             .values()

@@ -34,19 +34,20 @@ const RECHECK_AFTER: Duration = Duration::from_secs(5);
 /// A block that is due for deletion.
 pub(super) struct Garbage<'a> {
     pub(super) stored: &'a Stored,
-    /// The block's sources, if it is raw and no remaining raw block has them.
+    /// The block's source IDs, if it is a raw block and no remaining raw block has them. They are recorded as removed
+    /// on purpose before the block is deleted.
     orphaned: Option<Vec<Ulid>>,
     /// The blocks that this one replaced. They must be deleted first; otherwise their replacement would appear to be
     /// lost.
     pub(super) after: Vec<Ulid>,
 }
 
-/// Whether the time has come to delete a block or an upload.
+/// Whether a marked block or an abandoned upload is due for deletion at `now`.
 pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timestamp) -> bool {
     let age = |at| now.saturating_sub(at).max(0);
     let is_due = match (stored.marked_at, &stored.meta) {
         (Some(at), Some(_)) => age(at) >= millis(settings.delete_delay),
-        // An interrupted deletion.
+        // A deletion mark without `meta.json` is left by an interrupted deletion.
         (Some(_), None) => true,
         (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS,
         (None, Some(_)) => false,
@@ -54,7 +55,7 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
     is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))
 }
 
-/// Finds the blocks to delete, in the order in which they may go.
+/// Finds the blocks that are due for deletion, in an order in which they can be deleted safely.
 pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
     let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
     // Replaced blocks whose replacement is also marked for deletion, keyed by resolution and a source that no live
@@ -159,8 +160,8 @@ impl<'a> Successor<'a> {
     }
 }
 
-/// Pauses if `garbage` includes seemingly abandoned uploads, so that any that are still running change before the
-/// recheck.
+/// Pauses if `garbage` includes uploads that look abandoned, so that any that are still in progress change before they
+/// are listed again.
 pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
     if garbage.iter().any(|block| block.stored.marked_at.is_none()) {
         clock.sleep(RECHECK_AFTER).await;

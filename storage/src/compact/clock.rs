@@ -14,7 +14,8 @@ use object_store::{ObjectStoreExt as _, path::Path};
 /// requests.
 pub(super) const TOLERANCE_MS: i64 = 15 * 60_000;
 
-/// How many expirations and deletions are due at `now`.
+/// Counts the time-based actions that are due at `now`: block deletions, expirations, series retention rules, and
+/// deletion requests that would become final.
 pub(super) fn due_at(catalog: &Catalog, settings: &CompactorSettings, now: Timestamp) -> usize {
     let expires = matches!(settings.scope, Scope::All | Scope::Retention);
     let deletes = matches!(settings.scope, Scope::All | Scope::Cleanup);

@@ -17,10 +17,10 @@ use model::time::Timestamp;
 use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;
 
-/// The requests that jobs apply; `None` if they could not be read.
+/// The final deletion requests, which jobs must apply; `None` if they could not be read.
 type Due = Option<Vec<Arc<DeletionRequest>>>;
 
-/// Reads the requests: those that are final, and the others.
+/// Reads all deletion requests and splits them into the final ones and the held (cancellable or cancelled) ones.
 pub(super) async fn read_requests(store: &dyn ObjectStore) -> Result<(Due, Held), BucketError> {
     let stored = list_deletion_states(store).await?.into_iter();
     let (due, held): (Vec<_>, _) = stored.partition(|stored| stored.state == DeletionState::Final);
@@ -34,7 +34,7 @@ pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
     requests.any(|request| request.is_purge() && request.is_pending_for(meta))
 }
 
-/// The requests that no job may apply.
+/// The deletion requests that no job may apply, because they can still be cancelled or have been.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Held(Vec<StoredDeletion>);
 
@@ -118,7 +118,7 @@ fn is_ripe(stored: &StoredDeletion, settings: &CompactorSettings, now: Timestamp
 /// The held requests whose time range overlaps a block.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
-    /// Requests that the block predates.
+    /// IDs of the requests made when the block, or one of its sources, was already in the bucket.
     earlier: BTreeSet<Ulid>,
     /// Requests made before the block was uploaded.
     later: BTreeSet<Ulid>,
@@ -127,7 +127,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// The coverage of the result of a job.
+    /// Combines the coverage of a job's inputs into the coverage of its result.
     pub(super) fn union<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
         for input in inputs {

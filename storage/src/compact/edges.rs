@@ -51,7 +51,8 @@ impl Edges {
             }
             let [own, other] = [expected, replica_of(used)].map(|replica| speed(parts, replica));
             let is_alike = |(own, other): (f64, f64)| (own - other).abs() <= own * SPEED_TOLERANCE;
-            // The samples are then shifted to where the expected replica would have been.
+            // If the preferred replica is expected and both rise at the same rate, the merge shifts the substitute's
+            // samples to match it, so no false step occurs.
             let is_shifted = expected == preferred && own.zip(other).is_some_and(is_alike);
             (!is_shifted).then_some(used)
         })

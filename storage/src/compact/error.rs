@@ -25,7 +25,7 @@ pub enum CompactError {
     /// The work directory is too small for the job.
     #[error("not enough disk space in the work directory (need {needed} bytes, {free} free)")]
     DiskSpace {
-        /// Twice the size of the inputs.
+        /// Bytes needed: twice the size of the inputs.
         needed: u64,
         /// Available bytes.
         free: u64,

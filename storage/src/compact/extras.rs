@@ -22,7 +22,7 @@ struct File<'a> {
     fs: &'a dyn Fs,
     block: &'a LocalBlock,
     name: &'static str,
-    /// Leave out what is damaged instead of failing.
+    /// Whether damaged pages are skipped with a warning instead of causing an error.
     salvage: bool,
 }
 

@@ -62,7 +62,7 @@ impl Impact {
         self.range = Some(TimeRange::new(known.min.min(range.min), known.max.max(range.max)));
     }
 
-    /// Adds the samples of `chunk` that lie in the `removed` intervals.
+    /// Adds to this impact the samples of `chunk` that lie in the `removed` intervals.
     fn add(&mut self, chunk: Chunk, removed: &[TimeRange]) -> Result<(), ChunkError> {
         let span = TimeRange::new(chunk.min_time, chunk.max_time);
         let count = |chunk: &Chunk| sample_count(chunk.encoding, &chunk.data).map(u64::from);
@@ -108,7 +108,7 @@ pub(super) fn shown(at: Timestamp) -> String {
     jiff::Timestamp::from_millisecond(at).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
-/// The steps that change the series of a block, in their order.
+/// The changes applied to each series of a block, in field order: a filter, relabelling, and a second filter.
 #[derive(Clone, Default)]
 pub(super) struct Edit {
     pub(super) before: Filter,

@@ -45,7 +45,7 @@ use std::{
 use tokio::sync::oneshot;
 use ulid::Ulid;
 
-/// Blocks downloaded concurrently; each holds one range in memory.
+/// Maximum number of blocks downloaded concurrently. Each download holds one byte range in memory.
 const DOWNLOADS_IN_FLIGHT: usize = 4;
 const REQUESTS_IN_FLIGHT: usize = 16;
 
@@ -104,7 +104,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         self.cancelled.store(true, Ordering::Relaxed);
-        // The next pass removes what is left.
+        // If removal fails, the next pass cleans up.
         let _ = self.env.fs.remove_dir(&self.dir);
     }
 }
@@ -284,7 +284,8 @@ impl JobRun<'_> {
     }
 
     fn new_meta(&self) -> BlockMeta {
-        // A search for a block's successor reads only blocks with later IDs.
+        // The new ULID's timestamp must not precede any input's, because the search for the block that replaced another
+        // reads only later ULIDs.
         let newest = self.job.inputs.iter().map(Ulid::timestamp_ms).max().unwrap_or(0);
         let time = u64::try_from(self.env.clock.now()).unwrap_or(0).max(newest);
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
@@ -366,7 +367,8 @@ impl JobRun<'_> {
 
     async fn upload(&self, ulid: Ulid, dir: PathBuf) -> Result<(), CompactError> {
         match self.stage(ulid, dir).await {
-            // A failed put may still have succeeded, so nothing may be removed after this point.
+            // Do not delete the uploaded objects if this fails: a put that reports failure may still have made the
+            // block visible.
             Ok(meta) => Ok(publish_meta(self.store, &meta).await?),
             Err(error) => {
                 // If this fails too, the partial upload is removed when it is old.
@@ -376,7 +378,8 @@ impl JobRun<'_> {
         }
     }
 
-    /// Uploads everything except `meta.json`, reads it back, and checks that the inputs are still wanted.
+    /// Uploads everything except `meta.json`, reads it back, and checks that no input has been deleted or marked in the
+    /// meantime.
     async fn stage(&self, ulid: Ulid, dir: PathBuf) -> Result<BlockMeta, CompactError> {
         let fs = &*self.env.fs;
         let meta = upload_data(self.store, fs, &dir, self.env.clock.now()).await?;

@@ -36,7 +36,7 @@ pub(super) struct Leases {
     pub(super) owner: String,
     /// Whether the store honours `If-None-Match`.
     can_create: bool,
-    /// Whether it honours `If-Match`.
+    /// Whether the store honours `If-Match`.
     can_update: bool,
 }
 
@@ -112,7 +112,7 @@ impl Leases {
         lease.owner != self.owner && (1..=LEASE_TTL_MS + CLOCK_SKEW_MAX_MS).contains(&remaining)
     }
 
-    /// Renews the lease until another compactor has taken it.
+    /// Renews the lease `name` periodically. Returns only once another compactor has taken it.
     pub(super) async fn keep(&self, name: &str) {
         loop {
             self.clock.sleep(RENEWAL_INTERVAL).await;
@@ -124,7 +124,7 @@ impl Leases {
         }
     }
 
-    /// Gives up the lease. After a failure it expires by itself.
+    /// Releases the lease `name` if this compactor holds it. If that fails, the lease expires by itself.
     pub(super) async fn release(&self, name: &str) {
         let path = path_of(name);
         if let Ok(true) = self.is_held(&path).await {

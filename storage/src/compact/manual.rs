@@ -34,10 +34,12 @@ use ulid::Ulid;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Semantics {
-    /// As in a query: they see external labels, and a missing label is empty. Relabelling comes afterwards.
+    /// As in a query: selectors see external labels, and a missing label counts as empty. Relabelling is applied after
+    /// the deletions.
     #[default]
     Query,
-    /// As in Thanos's `rewrite`: they see the series labels after relabelling, and a missing label matches nothing.
+    /// As in Thanos's `rewrite`: selectors see the series labels after relabelling, and a missing label matches
+    /// nothing.
     Thanos,
 }
 
@@ -47,7 +49,7 @@ pub enum Semantics {
 pub struct Rewrite {
     /// Selectors, each with the interval that it deletes.
     pub deletions: Vec<(Vec<Matcher>, TimeRange)>,
-    /// Applied to the series labels.
+    /// A function that changes each series' labels or drops the series.
     pub relabel: Option<Relabel>,
     /// Compute the result, but change nothing in the bucket.
     pub dry_run: bool,
@@ -61,7 +63,7 @@ pub struct Rewrite {
 pub enum Repair {
     /// The block's parents were intact and have been restored. Holds their number.
     Restored(usize),
-    /// It was rewritten without its damaged series and chunks.
+    /// The block was rewritten without its damaged series and chunks.
     Salvaged(Outcome),
     /// The block was downsampled from intact blocks, and has been marked for deletion so that the compactor rebuilds
     /// it.

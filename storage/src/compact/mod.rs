@@ -67,7 +67,7 @@ pub struct Compactor {
     settings: CompactorSettings,
     metrics: CompactorMetrics,
     catalog: Catalog,
-    /// Opened by the first pass.
+    /// Access to the bucket's leases; `None` until the first pass opens it.
     leases: Option<Leases>,
     /// The reasons for blocked work that have already been logged.
     logged_obstacles: Vec<plan::Obstacle>,

@@ -15,14 +15,14 @@ use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
-/// The bucket is listed at most this often, however many requests arrive.
+/// Minimum interval between two listings of the bucket, however many HTTP requests arrive.
 const REFRESH_MS: i64 = 5000;
 
 /// The complete blocks that are not marked for deletion.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Overview {
-    /// Sorted by id.
+    /// The metadata of each block, sorted by ULID.
     pub blocks: Vec<BlockMeta>,
     /// The reason for each quarantined block.
     pub quarantined: BTreeMap<Ulid, String>,
@@ -172,8 +172,9 @@ impl BlockOverview {
         })
     }
 
-    /// Why a compactor with `settings` and `free_bytes` of disk space leaves blocks unmerged, not downsampled or past
-    /// their retention. Each text completes "the block …".
+    /// Returns, by block, the reasons why a compactor with `settings` and `free_bytes` of disk space would leave it
+    /// unmerged, not downsampled or past its retention. Each text is the rest of a sentence that starts with "the
+    /// block".
     pub async fn obstacles(
         &self,
         settings: &CompactorSettings,

@@ -110,7 +110,7 @@ pub(super) struct State {
     tried_restorations: HashSet<Ulid>,
     /// Blocks whose replacement was missing in one scan. They are restored if a second scan confirms it.
     suspects: HashSet<Ulid>,
-    /// For each block that this pass wrote or verified, whether it was intact.
+    /// For each block that this pass wrote or verified, whether the block was intact.
     verified: HashMap<Ulid, bool>,
     /// See [`Catalog::clock_lead`]. `None` until an expiry or deletion requires measuring it.
     clock_lead: Option<i64>,
@@ -170,7 +170,8 @@ impl Pass<'_> {
         let mut is_outdated = false;
         for restoration in restorations(catalog, self.settings) {
             let (ulid, ground) = (restoration.ulid, restoration.ground);
-            // A listing that overlaps a compaction can show the marks but not the result.
+            // Restore only after a second scan confirms the loss: a listing made during a compaction can show the
+            // inputs' deletion marks but not yet the new block.
             if ground == Ground::SuccessorLost && self.state.suspects.insert(ulid) {
                 is_outdated = true;
             } else if self.state.tried_restorations.insert(ulid) {
@@ -220,7 +221,7 @@ impl Pass<'_> {
         catalog.clock_lead = lead;
     }
 
-    /// Counts the blocked blocks, and logs the obstacles that are new.
+    /// Counts the blocks whose work is blocked, and logs the obstacles that have not been logged before.
     fn log_obstacles(&mut self, catalog: &Catalog) {
         let mut obstacles = std::mem::take(&mut self.state.obstacles);
         obstacles.extend(unreadable(catalog).filter(|_| self.settings.scope != Scope::Cleanup));
@@ -258,7 +259,7 @@ impl Pass<'_> {
                         self.quarantine(ulid, &reason).await;
                         has_damage = true;
                     }
-                    // Another compactor has replaced it since the scan.
+                    // Another compactor has replaced and deleted the block since the scan.
                     Err(CompactError::Bucket(error)) if is_not_found(&error) => {}
                     Err(error) => self.fail("verify a block before its inputs are deleted", &error),
                 }
@@ -270,7 +271,8 @@ impl Pass<'_> {
         has_damage
     }
 
-    /// Deletes what is due. Returns whether the bucket has to be scanned again first.
+    /// Deletes the blocks and abandoned uploads that are due. If it finds a damaged replacement block, it deletes
+    /// nothing and returns `true`, so that the bucket is scanned again.
     async fn clean_up(&mut self, catalog: &Catalog) -> bool {
         let mut garbage = find_garbage(catalog, self.settings);
         // Keep blocks that should have been restored but whose mark could not be removed.

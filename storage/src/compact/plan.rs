@@ -27,23 +27,24 @@ use ulid::Ulid;
 
 const HOUR: i64 = 3_600_000;
 
-/// The aligned time ranges that blocks are merged into.
+/// Lengths of the aligned time ranges that blocks are merged into, in milliseconds.
 pub(super) const RANGES: [i64; 4] = [2 * HOUR, 8 * HOUR, 48 * HOUR, 14 * 24 * HOUR];
 
 /// Length of the aligned ranges for downsampling. A block is downsampled once the range in which it ends is complete.
 const DOWNSAMPLING_RANGE: i64 = RANGES[2];
 
-/// A range that no block fills to its end counts as complete this long after its end.
+/// How long to wait for late uploads. If no block reaches the end of a range, the range counts as complete this long
+/// after its end.
 const UPLOAD_GRACE: i64 = 4 * HOUR;
 
 /// The settings and circumstances of a plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Policy {
     pub(super) now: Timestamp,
-    /// The time for retention, which is never far ahead of the bucket's clock.
+    /// The current time as used for retention: `now`, corrected if the local clock is far ahead of the bucket's.
     pub(super) trusted_now: Timestamp,
     pub(super) retention: Periods,
-    /// Whether blocks are marked as expired.
+    /// Whether to plan marking expired blocks for deletion.
     pub(super) expire: bool,
     /// Whether to plan jobs that write blocks.
     pub(super) write: bool,
@@ -165,7 +166,8 @@ impl<'a> Planner<'a> {
         is_expired && self.downsampling_due(block).is_none() && self.is_needed_for_rebuild(block).is_none()
     }
 
-    /// Returns why a block whose coarser resolutions are up to date will be needed to rebuild them.
+    /// Returns why the block must be kept to rebuild its downsampled blocks later, even though they are up to date now.
+    /// Returns `None` if it is not needed.
     fn is_needed_for_rebuild(&self, block: &Candidate) -> Option<Why> {
         let late = partners(block, &self.late).find(|other| self.may_join(&[block, other]));
         let late = late
@@ -198,7 +200,8 @@ impl<'a> Planner<'a> {
         self.policy.downsample || block.reflected().filter(|id| is_manual_revision(id)).any(is_missed)
     }
 
-    /// The resolution that the block has to be downsampled to, whether or not it may be.
+    /// Returns the resolution at which the block's samples are missing or outdated, and the reason. Ignores whether
+    /// downsampling the block is allowed.
     fn next_resolution(&self, block: &Candidate) -> Option<(i64, Need)> {
         let need = |resolution| self.lineage.need(block, resolution);
         let is_kept = |resolution| self.is_kept_at(resolution, block);
@@ -229,13 +232,14 @@ impl<'a> Planner<'a> {
         end <= now && (end <= self.newest || end.saturating_add(UPLOAD_GRACE) <= now)
     }
 
-    /// Whether the downsampling range in which a block ends at `max_time` is complete.
+    /// Whether no more blocks are expected in the downsampling range that contains a block's end time `max_time`.
     fn is_final(&self, max_time: Timestamp) -> bool {
         let start = range_start(max_time.saturating_sub(1), DOWNSAMPLING_RANGE);
         self.is_complete(start.saturating_add(DOWNSAMPLING_RANGE))
     }
 
-    /// Whether a time range may still change: it has a fresh block, or one of the `jobs`.
+    /// Whether a time range may still change, because it overlaps a block that is still within the consistency delay,
+    /// or one of `jobs`.
     fn is_changing(&self, min_time: Timestamp, max_time: Timestamp, jobs: &[Job]) -> bool {
         self.fresh.iter().any(|block| block.overlaps(min_time, max_time))
             || jobs
@@ -269,7 +273,8 @@ impl<'a> Planner<'a> {
         plan.jobs.append(&mut jobs);
     }
 
-    /// The job for a block that is not merged in this round. `finer` are the jobs of the finer resolutions.
+    /// Returns the downsampling or rewrite job for a block that is not merged in this round, or why due work must wait.
+    /// `finer` holds the jobs already planned for finer resolutions.
     fn next_job(&self, block: &Candidate, blocks: &[&Candidate], finer: &[Job]) -> Result<Option<Job>, Why> {
         if block.quarantined {
             return Err(Why::Quarantined);
@@ -355,7 +360,7 @@ pub(super) struct Forecast {
     pub(super) rounds: Vec<Plan>,
     /// The obstacles that leave work undone.
     pub(super) obstacles: Vec<Obstacle>,
-    /// Every block that exists at some point.
+    /// All blocks that exist at any point of the forecast: the initial ones and every job's result.
     pub(super) blocks: HashMap<Ulid, Candidate>,
     /// The inputs of each new block.
     pub(super) inputs: HashMap<Ulid, Vec<Ulid>>,

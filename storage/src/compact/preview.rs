@@ -162,7 +162,7 @@ impl Preview {
         self.steps.extend(round.jobs.iter().map(|job| describe(stream, job)));
     }
 
-    /// The steps, and then the blocks that are left as they are.
+    /// Returns one line per step, followed by one line per obstacle that leaves a block unchanged.
     pub(super) fn lines(self) -> Vec<String> {
         let lines = |(ulid, texts): (Ulid, Vec<String>)| {
             texts
@@ -176,7 +176,7 @@ impl Preview {
     }
 }
 
-/// The existing blocks that a block of a forecast is made of.
+/// Returns the existing blocks from which the forecast's block `ulid` would be built, directly or through other jobs.
 fn ancestors(forecast: &Forecast, ulid: Ulid) -> Vec<Ulid> {
     match forecast.inputs.get(&ulid) {
         Some(inputs) => inputs.iter().flat_map(|input| ancestors(forecast, *input)).collect(),

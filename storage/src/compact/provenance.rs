@@ -21,10 +21,11 @@ pub(super) struct Provenance {
     /// The id of the compactor that wrote the block; empty for a manual rewrite.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) compactor: String,
-    /// Fingerprints of the series retention rules that no series of the block matches.
+    /// Fingerprints of the series retention rules that have been applied to the block, so that none of its series
+    /// matches them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) retention_applied: BTreeSet<String>,
-    /// Revisions among the sources that the samples do not reflect.
+    /// Revisions that the block lists in its sources although their changes are not applied to its samples.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) nominal: Vec<Ulid>,
     /// The time ranges that a downsampled block was merged from.

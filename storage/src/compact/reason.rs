@@ -26,10 +26,10 @@ const THANOS_REPLACED: [&str; 5] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Another block is supposed to contain the block's samples.
+    /// The block was replaced: another block is supposed to contain its samples.
     Replaced,
     Expired,
-    /// Every sample was to be removed.
+    /// A job removed all of the block's samples, so no replacement was written.
     Emptied,
     /// Anything else, such as an operator's decision.
     Manual,
@@ -39,7 +39,8 @@ pub(super) enum Cause {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reason {
     pub(super) cause: Cause,
-    /// Fingerprints of the series retention rules that the block still has samples of.
+    /// Fingerprints of the series retention rules that were due for the block when it was marked. The block still has
+    /// the samples that they remove.
     pub(super) rules: Vec<String>,
     /// Whether a separate retention tool or Thanos made the mark. A compactor without a retention setting must then not
     /// assume that retention was lifted.
@@ -66,7 +67,8 @@ impl Reason {
     }
 }
 
-/// The `details` of a mark, from one of the texts above.
+/// Builds the `details` of a deletion mark. `text` is one of this module's constants, and `rules` are fingerprints of
+/// series retention rules.
 pub(super) fn details(text: &str, rules: &[String], by_tool: bool) -> String {
     let is_retention = text == EXPIRED || !rules.is_empty();
     let separator = if rules.is_empty() { "" } else { RULES };

@@ -14,16 +14,17 @@ use std::sync::Arc;
 
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 
-/// By how many samples scrape latency and clock skew may displace a value.
+/// Tolerance, in samples, for how far scrape latency and clock skew can shift a counter value in time between replicas.
 const SKEW_SAMPLES: usize = 2;
 
 /// Maximum distance from a replica switch at which samples are used to compare bases.
 const NEAR_MS: i64 = 300_000;
 
-/// Where neither replica spans a switch, a step of up to this many times the steepest increase is taken to be real.
+/// A step in a counter counts as real if its rate is at most this many times the steepest rate observed. Used where no
+/// replica has samples on both sides of the step.
 const BURST_FACTOR: f64 = 10.0;
 
-/// Blocks begin and end at multiples of this.
+/// Length of a level-1 block in milliseconds. Block boundaries are multiples of it.
 const BLOCK_MS: i64 = super::plan::RANGES[0];
 
 /// Maximum number of points at which the bases of two replicas are compared.
@@ -35,7 +36,8 @@ trait Value: Clone {
     fn is_reset_since(&self, earlier: &Self) -> bool;
     /// `self + plus - minus`; `None` if they cannot be combined.
     fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self>;
-    /// The value at `share` of the way to `other`. Whole counts of a histogram stay whole.
+    /// Interpolates linearly from `self` to `other` by the fraction `share`. The counts of an integer histogram stay
+    /// integers.
     fn towards(&self, other: &Self, share: f64) -> Self;
 }
 
@@ -127,8 +129,8 @@ pub(super) struct Rebased {
     pub(super) bases_differ: bool,
 }
 
-/// Removes the false resets and jumps from `merged`, if the `replicas` that it was chosen from are those of a counter.
-/// `twin` is a replica that is known to have the base of the first.
+/// If the series is a counter, removes the false resets and jumps that `merged` has where it switches between
+/// `replicas`. `twin` is the index of a replica known to have no offset from the first replica.
 pub(super) fn rebase(
     metric: &str,
     merged: &mut SampleBuffer,
@@ -145,8 +147,8 @@ pub(super) fn rebase(
     }
 }
 
-/// Shifts the blocks of a counter that an earlier merge took wholly from a replica with another base. Returns whether
-/// there were any.
+/// Corrects the block-long stretches of a counter that an earlier merge took entirely from a replica with a different
+/// offset. Returns whether any sample changed.
 pub(super) fn rebase_blocks(merged: &mut SampleBuffer) -> bool {
     let (float_changes, histogram_changes) = (block_changes(&floats(merged)), block_changes(&histograms(merged)));
     apply(merged, &float_changes, &histogram_changes)
@@ -229,7 +231,8 @@ fn changed<V: Clone>(changes: &[Point<Option<V>>], at: Timestamp, value: V) -> O
     }
 }
 
-/// Whether floats behave like a counter. One that hardly grows is recognised by its name.
+/// Whether a float series behaves like a counter. A series that hardly grows counts as one if its metric name has a
+/// counter suffix.
 fn is_counter(metric: &str, replicas: &[Vec<Point<f64>>]) -> bool {
     let steps = || replicas.iter().flat_map(|points| points.windows(2));
     let rises = steps().filter(|pair| pair[1].1 > pair[0].1).count();
@@ -244,7 +247,8 @@ fn is_counter(metric: &str, replicas: &[Vec<Point<f64>>]) -> bool {
     }
 }
 
-/// The new values of the samples that must change, ascending; `None` drops a sample.
+/// Computes the corrections for the samples of `merged` that came from a less preferred replica. Returns the new values
+/// in time order; `None` drops a sample.
 fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>], twin: Option<usize>) -> Vec<Point<Option<V>>> {
     let mut rest = Vec::from_iter(replicas.iter().map(Vec::as_slice));
     let origin = |(at, value): &Point<V>| {
@@ -314,14 +318,15 @@ fn changes<V: Value>(merged: &[Point<V>], replicas: &[Vec<Point<V>>], twin: Opti
     changes
 }
 
-/// A replica's samples from `min` to `max`, and those that skew may have moved out of that time.
+/// Returns a replica's samples from `min` to `max`, plus `SKEW_SAMPLES` more on each side to allow for clock skew.
 fn around<V>(replica: &[Point<V>], min: Timestamp, max: Timestamp) -> &[Point<V>] {
     let start = replica.partition_point(|(at, _)| *at < min);
     let end = replica.partition_point(|(at, _)| *at <= max) + SKEW_SAMPLES;
     &replica[start.saturating_sub(SKEW_SAMPLES)..end.min(replica.len())]
 }
 
-/// Whether a replica had the value of `anchor` at about its time. `None` if it has no samples on both sides.
+/// Whether `replica` passed through the given value at about the given time, which means that it has no offset from
+/// that sample's replica. Returns `None` if it lacks nearby samples on both sides, or was reset there.
 fn has_base_of<V: Value>(replica: &[Point<V>], (at, value): &Point<V>) -> Option<bool> {
     let near = around(replica, *at, *at).iter();
     let near = Vec::from_iter(near.filter(|(time, _)| time.abs_diff(*at) <= NEAR_MS.unsigned_abs()));
@@ -334,9 +339,10 @@ fn has_base_of<V: Value>(replica: &[Point<V>], (at, value): &Point<V>) -> Option
 /// Consecutive samples of a replica other than the preferred one.
 struct Fill<'a, V> {
     points: &'a [Point<V>],
-    /// All samples of that replica.
+    /// All samples of the replica that `points` come from.
     replica: &'a [Point<V>],
-    /// The adjacent samples, from replicas with higher preference. At least one is set.
+    /// The samples just before and after `points`, from more preferred replicas. At least one of `before` and `after`
+    /// is set.
     before: Option<&'a Point<V>>,
     after: Option<&'a Point<V>>,
     /// The largest increase per millisecond that any replica saw.
@@ -361,7 +367,8 @@ impl<V: Value> Fill<'_, V> {
         let is_shifted = shifted.is_some();
         let values = shifted.unwrap_or_else(|| self.points.iter().map(|(_, value)| value.clone()).collect());
         let mut values = Vec::from_iter(values.into_iter().map(Some));
-        // Samples at the ends may be out of order with their neighbours, through skew or a faster count.
+        // Drop samples at either end that would look like a reset next to `before` or `after`. They arise from clock
+        // skew or from a replica that counts faster.
         let has_reset = |min: Timestamp, max: Timestamp| {
             let mut near = around(self.replica, min, max).windows(2);
             near.any(|pair| pair[1].1.is_reset_since(&pair[0].1))
@@ -429,7 +436,8 @@ impl<V: Value> Fill<'_, V> {
             values.push(total.clone());
             previous = value.clone();
         }
-        // The preferred replica may have counted less in the same time.
+        // If the preferred replica increased less in the same time, scale the filled values down so that they stay
+        // below `after`.
         if let Some(after) = self.after.filter(|after| !after.1.is_reset_since(&before.1)) {
             let (room, used) = (after.1.size() - before.1.size(), total.size() - before.1.size());
             if used > room {
@@ -465,7 +473,7 @@ impl<V: Value> Fill<'_, V> {
 mod tests {
     use super::*;
 
-    /// One sample a minute for four blocks, from the block's number and the minute.
+    /// Generates one sample per minute for four two-hour blocks. `value` receives the block's number and the minute.
     fn blocks(value: impl Fn(i64, f64) -> f64) -> SampleBuffer {
         let mut samples = SampleBuffer::default();
         (0..480).for_each(|minute| samples.push_float(minute * 60_000 + 5_000, value(minute / 120, minute as f64)));
@@ -493,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn real_steps_at_block_boundaries_are_kept() {
+    fn real_counter_jumps_and_resets_at_block_boundaries_are_not_corrected() {
         let shapes: [fn(i64, f64) -> f64; 4] = [
             |block, minute| minute + if block >= 1 { 1e6 } else { 0.0 },
             |_, minute| minute % 120.0,

@@ -118,7 +118,8 @@ impl Orphans {
         if replaced.is_empty() {
             return orphans;
         }
-        // Successors first, so that only the last state of a chain is restored.
+        // Visit successors before the blocks they replaced, so that only the last block of a chain of replacements is
+        // restored.
         replaced.sort_by_key(|(stored, meta)| {
             let compaction = &meta.compaction;
             let age = (meta.ulid.timestamp_ms(), compaction.level, compaction.sources.len());
@@ -150,7 +151,7 @@ impl Orphans {
 pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, BucketError> {
     let mut catalog = Catalog::default();
     let mut orphans: Option<Vec<Ulid>> = None;
-    // A listing that overlaps a compaction can show the marks but not the result.
+    // Scan twice: a listing made during a compaction can show the inputs' deletion marks but not yet the new block.
     for _ in 0..2 {
         catalog.scan(store, 0).await?;
         if let Some(error) = catalog.errors.pop().filter(|_| catalog.unread > 0) {
@@ -194,7 +195,7 @@ impl fmt::Display for Ground {
     }
 }
 
-/// A block that is to be used again.
+/// A block whose deletion mark is to be removed, and the reason.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Restoration {
     pub(super) ulid: Ulid,
@@ -212,7 +213,7 @@ impl Restoration {
     }
 }
 
-/// Takes back a deletion mark, and the record that tells ingesters that the block is gone.
+/// Removes a block's deletion mark, and the record that tells ingesters that the block was removed on purpose.
 pub(super) async fn unmark(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
     forget_removal(store, ulid).await?;
     delete_object(store, &block_object(ulid, DELETION_MARK_FILE)).await
@@ -220,7 +221,7 @@ pub(super) async fn unmark(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), Bu
 
 /// Lists the blocks whose deletion marks a compactor with these settings removes.
 pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> Vec<Restoration> {
-    // A block that could not be read may be the successor.
+    // Restore no replaced block while any block is unreadable, because the unreadable one may be its successor.
     let orphans = if catalog.unread == 0 {
         Orphans::find(catalog).needed
     } else {

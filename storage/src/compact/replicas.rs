@@ -12,10 +12,11 @@ use model::{label::Labels, sample::SampleBuffer, select::Chunk, time::TimeRange}
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The key in `meta.json`.
+/// The key under which `ReplicaHistory` is stored in `meta.json`.
 const KEY: &str = "narthex_replicas";
 
-/// Facts that later merges need, since the replica labels have been removed.
+/// Facts about the HA replicas that were merged into a block. Later merges need them, because the replica labels have
+/// been removed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ReplicaHistory {
@@ -55,7 +56,8 @@ impl ReplicaHistory {
         }
     }
 
-    /// Whether the label `name` of a series, which is among the replica labels, names its replica.
+    /// Whether the configured replica label `name` identifies a replica when it appears on `series`. It does not if it
+    /// was an external label, or if the metric's series are known not to be replicas.
     pub(super) fn is_replica_label(&self, series: &Labels, name: &str) -> bool {
         !self.external.contains(name) && !self.distinct_metrics.contains(metric_name(series))
     }

@@ -7,11 +7,11 @@ use std::{collections::BTreeMap, time::Duration};
 /// Retention periods by resolution. Zero keeps data forever.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Periods {
-    /// Raw samples.
+    /// Retention period of raw samples.
     pub raw: Duration,
-    /// The 5m resolution.
+    /// Retention period of the 5m resolution.
     pub five_minutes: Duration,
-    /// The 1h resolution.
+    /// Retention period of the 1h resolution.
     pub one_hour: Duration,
 }
 
@@ -39,16 +39,17 @@ impl Periods {
 /// exist at one resolution only.
 #[derive(Debug, Clone)]
 pub struct SeriesRule {
-    /// The tenant; `None` for all.
+    /// The tenant that the rule applies to; `None` for all tenants.
     pub tenant: Option<String>,
-    /// Matched against the labels that queries show.
+    /// The matchers that select the series. They see the labels that queries show.
     pub selector: Vec<Matcher>,
     /// How long matching series are kept. Must be positive.
     pub period: Duration,
 }
 
 impl SeriesRule {
-    /// Identifies the selector in the `meta.json` of blocks that it was applied to.
+    /// Returns a hash of the selector. It identifies the rule in the `meta.json` of the blocks that the rule was
+    /// applied to.
     pub(super) fn fingerprint(&self) -> String {
         let matchers = self.selector.iter();
         let matchers = matchers.map(|matcher| (&*matcher.name, matcher.op.as_str(), &*matcher.value));
@@ -60,9 +61,9 @@ impl SeriesRule {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// For tenants without an entry in `tenants`.
+    /// The retention periods of tenants without an entry in `tenants`.
     pub default: Periods,
-    /// By tenant id.
+    /// Retention period overrides by tenant ID.
     pub tenants: BTreeMap<String, Periods>,
     /// Shorter periods for some series.
     pub series: Vec<SeriesRule>,
@@ -100,7 +101,7 @@ pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// A short name for `text` that is the same in every process.
+/// Returns a short hexadecimal hash of `text` that is the same in every process.
 pub(super) fn digest(text: &str) -> String {
     use md5::{Digest as _, Md5};
     let digest = Md5::digest(text.as_bytes());

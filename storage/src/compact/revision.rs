@@ -8,7 +8,8 @@ use crate::chunk::aggregate::RESOLUTION_5M;
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The 80 random bits of a revision are this tag, the manual bit, two bits of level, and a hash.
+/// Identifies a ULID as a revision. A revision's 80 random bits consist of this tag, a flag for manual changes, two
+/// bits for the resolution, and a hash.
 const TAG: u128 = 0xff_4e58_5256;
 const HASH_BITS: u32 = 37;
 const MANUAL: u128 = 1 << (HASH_BITS + 2);
@@ -34,12 +35,12 @@ pub(super) fn is_revision(id: &Ulid) -> bool {
     id.random() >> (HASH_BITS + 3) == TAG
 }
 
-/// Whether it is a revision by `rewrite` or a repair, which no compactor could repeat.
+/// Whether `id` is a revision made by a manual `rewrite` or repair, which no compactor could repeat.
 pub(super) fn is_manual_revision(id: &Ulid) -> bool {
     is_revision(id) && id.random() & MANUAL != 0
 }
 
-/// Whether it is a revision of a block of this or a finer resolution.
+/// Whether `id` is a revision of a block at `resolution` or a finer one.
 pub(super) fn is_revision_up_to(id: &Ulid, resolution: i64) -> bool {
     is_revision(id) && (id.random() >> HASH_BITS) & 3 <= level(resolution)
 }

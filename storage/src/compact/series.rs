@@ -27,7 +27,7 @@ pub(super) struct Part {
     pub(super) input: usize,
     /// The values of the replica labels; empty unless HA pairs are merged.
     pub(super) replica: Vec<String>,
-    /// If the input's own replicas were merged before, the one that was preferred.
+    /// If the input block is itself a merge of HA replicas, the label values of the replica that this merge preferred.
     pub(super) base: Option<Arc<[String]>>,
     pub(super) chunks: Vec<Chunk>,
 }
@@ -120,7 +120,8 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
         }
         let replicas = Vec::from_iter(replicas.into_values().map(distinct));
         if replicas.len() > 1 && !replicas.contains(&all) {
-            // Blocks that were merged before have the base of the replica that they preferred.
+            // A block that was merged before has the counter offset of the replica that it preferred, so that replica
+            // needs no shifting.
             let base = ranked().find_map(|(part, rank)| part.base.as_deref().filter(|_| rank == 0));
             let twin = ranked().find(|(part, _)| base == Some(&part.replica[..]));
             return merge_ha(metric, (replicas, twin.map(|(_, rank)| rank)), all, merge);

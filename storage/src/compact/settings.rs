@@ -10,7 +10,7 @@ pub type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
 /// Which labels tell HA replicas apart, and how their series are merged.
 #[derive(Debug, Clone)]
 pub struct Deduplication {
-    /// External or series labels. Merged blocks do not have them.
+    /// Names of the replica labels, which may be external or series labels. They are removed from merged blocks.
     pub labels: Vec<String>,
     /// The function that merges the replicas of a series.
     pub merge: ReplicaMerge,
@@ -46,7 +46,7 @@ pub struct CompactorSettings {
     pub retention: Retention,
     /// Whether to write the 5m and 1h resolutions.
     pub downsample: bool,
-    /// Merges HA pairs if set.
+    /// If set, the blocks of HA replicas are merged with these settings.
     pub deduplication: Option<Deduplication>,
     /// Whether the replica labels are also looked for among series labels. Thanos looks only at external ones.
     pub deduplicates_series_labels: bool,
@@ -62,7 +62,7 @@ pub struct CompactorSettings {
 }
 
 impl CompactorSettings {
-    /// The defaults.
+    /// Creates the default settings with the given work directory.
     pub fn new(work_dir: impl Into<PathBuf>) -> Self {
         Self {
             work_dir: work_dir.into(),

@@ -10,7 +10,8 @@ use model::{
 };
 use std::{collections::BTreeMap, fmt};
 
-/// The external labels and the source of blocks written for a stream.
+/// Identifies a compaction group: its tenant, and the external labels and `thanos.source` given to blocks written for
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Stream {
     pub(super) tenant: String,
@@ -44,7 +45,7 @@ impl Stream {
         let stored = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
         self.labels
             .extend(stored.filter(|(name, _)| !replica_labels.contains(name)));
-        // Without the tenant label, only the source tells readers that they are copy labels.
+        // Without the tenant label, readers recognise copy labels only if `thanos.source` is `receive`.
         if self.labels.len() > before && !self.labels.contains_key(TENANT_LABEL) {
             self.source = "receive";
         }
@@ -54,7 +55,7 @@ impl Stream {
     /// Gives a new block the labels and source of this stream.
     pub(super) fn label(&self, meta: BlockMeta) -> BlockMeta {
         if self.labels.is_empty() {
-            // A block in a bucket needs a label. Readers hide this one.
+            // A block in a bucket needs at least one external label, so add a copy label, which queries do not see.
             let hidden = [(COPY_LABELS[1].to_owned(), "merged".to_owned())];
             return meta.with_thanos(hidden.into(), "receive");
         }

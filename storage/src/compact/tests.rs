@@ -61,7 +61,7 @@ fn late_block_is_merged_into_every_resolution() {
     world.upload(0, "receive tenant_id=t replica=0", &["m=late"], 0..1, |_| 1.0);
     world.compact();
     assert_eq!(world.sizes(), [(0, 23), (5, 23), (60, 5)]);
-    // Also when the raw block that it belongs to has expired.
+    // A late block is also merged after the raw block for its time has expired.
     let mut world = world;
     world.settings.retention.default.raw = days(1);
     world.compact();
@@ -108,7 +108,7 @@ fn ha_replicas_are_merged_when_deduplication_is_configured() {
             minutes(),
             |_| 1.0,
         );
-        // Removing the series label reverses the order of these two.
+        // Removing the `replica` label reverses the sort order of these two series.
         let series = [format!("m=a replica={replica}"), format!("m=a n=b replica={replica}")];
         world.upload(
             0,
@@ -125,7 +125,7 @@ fn ha_replicas_are_merged_when_deduplication_is_configured() {
 }
 
 #[test]
-fn a_counter_is_not_merged_where_it_would_jump_between_blocks() {
+fn ha_replicas_are_not_merged_if_a_counter_would_jump_at_a_block_boundary() {
     use model::select::{Chunk, Samples, SelectError, WindowReader, WindowedSamples};
     /// Mimics query deduplication: uses the first replica's samples, and the others' at the remaining timestamps.
     struct Filled(Vec<Box<dyn Samples>>);
@@ -152,7 +152,8 @@ fn a_counter_is_not_merged_where_it_would_jump_between_blocks() {
             unreachable!("the compactor reads samples")
         }
     }
-    // The first replica is down for some minutes of the second block, and counts at this speed.
+    // Each case: the minutes of the second block in which replica `a` is down, its counter's increase per minute, and
+    // whether the replicas are merged.
     for (down, speed, is_merged) in [
         (30..60, 0.5, true),
         (100..120, 1.0, true),
@@ -247,7 +248,7 @@ fn retention_applies_by_resolution_tenant_and_selector() {
 }
 
 #[test]
-fn damaged_blocks_are_quarantined_and_the_rest_continues() {
+fn damaged_blocks_are_quarantined_and_the_others_are_still_compacted() {
     let world = World::new();
     let [chunk, index, meta, ..] = [0, 2, 4, 6, 8].map(|hour| world.upload_copy(hour, 12));
     world.damage(chunk);
@@ -314,7 +315,7 @@ fn no_query_mark_survives_a_rewrite_and_prevents_downsampling() {
 }
 
 #[test]
-fn stand_down_skips_work_for_a_day_after_another_compactor_wrote_a_block() {
+fn compactor_in_stand_down_mode_skips_work_for_a_day_after_another_wrote_a_block() {
     let mut world = World::new();
     world.upload_copy(0, 0);
     world.settings.stand_down = true;
@@ -330,7 +331,7 @@ fn stand_down_skips_work_for_a_day_after_another_compactor_wrote_a_block() {
 }
 
 #[test]
-fn a_held_lease_is_respected_and_a_dry_run_changes_nothing() {
+fn compactor_skips_a_job_leased_by_another_and_a_dry_run_changes_nothing() {
     let world = World::new();
     world.upload_copy(0, 0);
     world.upload_copy(0, 1);

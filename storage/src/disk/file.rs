@@ -38,14 +38,14 @@ impl DiskFile {
         }
     }
 
-    /// Drops synced pages from the cache. Keeps the newest step, because dropping just-written pages makes Linux wait
-    /// for all CPUs.
+    /// Drops synced pages from the page cache. The newest `DROP_BYTES` or more stay cached, because dropping
+    /// just-written pages makes Linux wait for all CPUs.
     fn drop_cached(&mut self) {
         let until = (self.end / DROP_BYTES).saturating_sub(1) * DROP_BYTES;
         if let Some(from) = self.dropped_until
             && let Some(len) = NonZeroU64::new(until.saturating_sub(from))
         {
-            // A failure only costs memory.
+            // Ignore errors: if the advice fails, the pages merely stay cached.
             #[cfg(target_os = "linux")]
             let _ = rustix::fs::fadvise(&self.file, from, Some(len), rustix::fs::Advice::DontNeed);
             self.dropped_until = Some(from + len.get());

@@ -10,7 +10,7 @@ use std::io;
 /// as often, and the file takes a third longer to write.
 const PIECE_BYTES: u64 = 256 << 10;
 
-/// A file that syncs after every piece. The caller must call [`File::sync`] for the last one.
+/// A file that syncs after every `PIECE_BYTES` written. The caller must call [`File::sync`] for the remainder.
 pub struct Paced {
     file: Box<dyn File>,
     unsynced: u64,
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn syncs_after_each_piece_and_propagates_errors() {
+    fn paced_file_syncs_after_each_piece_and_propagates_sync_errors() {
         let syncs = Arc::new(Mutex::new(Vec::new()));
         let mut file = Paced::new(Box::new(RecordingFile(Arc::clone(&syncs), 0)));
         let half = vec![0; PIECE_BYTES as usize / 2];

@@ -22,7 +22,7 @@ use std::{
 /// Bytes freed per step. Files up to this size are removed at once.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// Pause between steps.
+/// Pause between two truncations of an unlinked file.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A file's device and inode number.

@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use ulid::Ulid;
 
-/// The key in `meta.json`.
+/// The key under which the backfill records are stored in `meta.json`.
 const KEY: &str = "narthex_backfill";
 
 /// Describes backfill in a downsampled block: the shorter of two blocks whose windows were added together.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Backfill {
     min_time: Timestamp,
-    /// Inclusive.
+    /// End of the overlap, inclusive.
     max_time: Timestamp,
     pub(crate) sources: Vec<Ulid>,
 }

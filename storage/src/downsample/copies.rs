@@ -8,17 +8,17 @@ use super::part::Window;
 use crate::chunk::windows::window_of;
 use model::time::{TimeRange, Timestamp};
 
-/// How far a scrape may be from its schedule.
+/// Maximum deviation of a sample's timestamp from its scrape schedule, in milliseconds.
 const JITTER_MS: i64 = 200;
 
 /// Sample interval above which a series counts as sparse. Its windows then hold so few samples that equal counts may be
 /// chance.
 const SPARSE_MS: f64 = 120_000.0;
 
-/// Even for sparse samples, this many windows with the same count show a fixed interval.
+/// Minimum number of windows with the same sample count for a sparse series to count as having a fixed interval.
 const STEADY_WINDOWS_MIN: usize = 12;
 
-/// The windows of one chunk, or raw samples as windows of their own. Not empty.
+/// A non-empty sequence of windows: those of one aggregate chunk, or raw samples that are each treated as one window.
 #[derive(Clone, Copy)]
 pub(super) struct Run<'a> {
     pub(super) windows: &'a [Window],
@@ -26,7 +26,7 @@ pub(super) struct Run<'a> {
     pub(super) resolution: i64,
 }
 
-/// When a series is scraped.
+/// A scrape schedule: samples occur at `origin` plus any multiple of `interval`.
 struct Schedule {
     origin: Timestamp,
     interval: i64,
@@ -69,7 +69,8 @@ impl Run<'_> {
         (self.resolution > 0 && usual >= 2 && usual as i64 * 2 >= windows).then_some(median)
     }
 
-    /// The schedule, if the first and the last sample are a whole number of intervals apart.
+    /// Infers the scrape schedule. Returns `None` unless the first and the last sample are a whole number of intervals
+    /// apart.
     fn schedule(&self) -> Option<Schedule> {
         let [Some(origin), Some(last)] = self.ends() else {
             return None;
@@ -85,7 +86,8 @@ impl Run<'_> {
         schedules.find(|schedule| schedule.has(last))
     }
 
-    /// [`Self::usual_count`], unless the windows of a sparse, irregular series may agree on it by chance.
+    /// Like [`Self::usual_count`], but returns `None` for a sparse, irregular series, whose windows may have equal
+    /// counts by chance.
     pub(super) fn steady_count(&self) -> Option<f64> {
         self.usual_count().filter(|usual| {
             let agreeing = self.windows.iter().filter(|window| window.count == *usual).count();
@@ -170,8 +172,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     let schedule = schedule.or_else(|| Some((fine.schedule()?, coarse)));
     let scheduled = (schedule.as_ref()).map_or(0, |(schedule, _)| coarse.resolution / schedule.interval);
     let capacity = counts.fold(scheduled as f64, f64::max);
-    // Collect the pairs that together exceed a window's capacity. Other pairs may complement each other, as where a gap
-    // was filled.
+    // Collect the pairs of overlapping windows that together have more samples than one window can hold. Other pairs
+    // may complement each other, as where a gap was filled.
     let mut crowded = Vec::new();
     for other in &grouped {
         let index = coarse.windows.partition_point(|own| own.span.max < other.span.min);
@@ -185,14 +187,15 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
         crowded.iter().filter(|(own, other)| test(own, other)).count() * 2 >= crowded.len()
     };
     let usual = coarse.steady_count();
-    // A late sample stays raw for a while after it was added to its window, which is then fuller than the others.
+    // A late sample is still available as raw data for a while after it was added to its window. That window then has
+    // more samples than usual.
     let was_added = |own: &Window, other: &Window| {
         fine.resolution == 0 && usual.is_some_and(|usual| own.count - other.count >= usual) && could_contain(own, other)
     };
     if crowded.is_empty() {
         return false;
     }
-    // Two scrapers of a constant series make identical windows too.
+    // Identical windows alone do not prove a copy: two scrapers of a constant series also produce them.
     let repeated = crowded.iter().filter(|(own, other)| is_identical(own, other));
     let averages = Vec::from_iter(repeated.map(|(own, _)| own.sum / own.count));
     let varies = averages
@@ -231,7 +234,8 @@ fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
         if !(is_identical(stored, own) || is_edge && could_contain(stored, own)) {
             return false;
         }
-        // The two halves of a constant series' window are identical too.
+        // Do not count a match if the neighbouring windows have twice the samples: the two halves of a constant series'
+        // window are identical without being copies.
         let is_twice = |other: Option<&Window>| other.is_some_and(|other| other.count == 2.0 * stored.count);
         let is_half = is_twice(coarse.windows[..index].last()) || is_twice(coarse.windows.get(index + 1));
         is_any_identical |= is_identical(stored, own) && !(is_half && coarse.usual_count() == Some(2.0 * stored.count));

@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-/// The totals of one chunk, or the raw samples.
+/// A sequence of counter values: the running totals of one aggregate chunk, or the raw samples if `chunk` is `None`.
 struct Run<'a> {
     chunk: Option<&'a AggregateChunk>,
     samples: Cow<'a, SampleBuffer>,
@@ -57,7 +57,7 @@ impl<'a> Run<'a> {
         self.chunk.map_or(0, |chunk| chunk.replica)
     }
 
-    /// The raw value of the counter at float `index`, if it is known.
+    /// Returns the counter's raw value, without reset corrections, at the float sample `index`, if it is known.
     fn raw_value(&self, index: usize) -> Option<f64> {
         let values = &self.samples.values;
         let has_no_reset = self.chunk.is_none() || self.last_raw == values.last().copied();
@@ -68,7 +68,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The increase from float `index` to the next one, scaled to `elapsed` milliseconds.
+    /// Returns the increase from the float sample at `index` to the next one, prorated to `elapsed` milliseconds but
+    /// never more than the full increase.
     fn increase_after(&self, index: usize, elapsed: i64) -> Option<f64> {
         let (times, values) = (&self.samples.timestamps, &self.samples.values);
         let (before, after) = (values[index], *values.get(index + 1)?);
@@ -133,7 +134,8 @@ pub(super) fn read(
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
         };
-        // The first raw sample of this chunk, and the end of the previous one if it stops inside a window.
+        // Drop the extra samples at a chunk boundary: the first raw sample of this chunk, and the last sample of the
+        // previous chunk if that ends inside a window.
         for index in [first_float, first_float.saturating_sub(1)] {
             if is_surplus(index, chunk.resolution, |index| out.timestamps.get(index).copied())
                 && out.values[index] >= out.values[index - 1]
@@ -203,7 +205,8 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let (before, after) = (last.run.raw_value(last.index), run.raw_value(index));
     let after = if index == 0 { Some(total) } else { after };
     let is_same_counter = last.run.replica() == run.replica();
-    // A run that continues from the same time has the exact increase, with the resets in between.
+    // If this run also has a sample at the last written timestamp, its own totals give the exact increase from there,
+    // including any resets.
     let previous = index
         .checked_sub(1)
         .filter(|previous| run.samples.timestamps[*previous] == last_at);
@@ -214,13 +217,14 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
         return written + (after - total) - if after >= before { before } else { 0.0 };
     }
-    // The values are not comparable, so the increase comes from whichever run spans the switch.
+    // The raw values of the two runs cannot be compared, so estimate the increase from whichever run has samples on
+    // both sides of the switch.
     let elapsed = at.saturating_sub(last_at);
     let ours = index
         .checked_sub(1)
         .and_then(|previous| run.increase_after(previous, elapsed));
     let increase = ours.or_else(|| last.run.increase_after(last.index, elapsed));
-    // Replicas can count from different bases, so the step between two of them says nothing.
+    // The counters of two replicas can differ by an offset, so the difference between their values is not an increase.
     let increase = increase.or_else(|| (!is_same_counter).then(|| run.increase_after(index, elapsed).unwrap_or(0.0)));
     written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
 }

@@ -14,17 +14,17 @@ use model::{
 /// The aggregate chunk that is being written.
 pub(super) struct FloatWindows {
     resolution: i64,
-    /// In the order of [`Aggregate::ALL`].
+    /// One encoder per aggregate, in the order of [`Aggregate::ALL`].
     columns: [Column; 5],
     /// Timestamp of the first complete window.
     min_time: Timestamp,
-    /// `None` between chunks.
+    /// The window that is being filled; `None` between chunks.
     open: Option<Window>,
-    /// Timestamp and start of the last raw sample that was added with a start.
+    /// The timestamp and start timestamp of the last raw sample added by `add_started_samples`.
     started: (Timestamp, Timestamp),
 }
 
-/// The open window, and the counter since the start of the chunk.
+/// The aggregates of the window that is being filled, and the counter state accumulated since the start of the chunk.
 #[derive(Clone, Copy)]
 struct Window {
     end: Timestamp,
@@ -104,7 +104,8 @@ impl FloatWindows {
         for ((&at, &value), &start) in all.filter(|((_, value), _)| !value.is_nan()) {
             self.end_full_chunk(at, out);
             let is_reset = self.open.is_some_and(|open| {
-                // A start at the previous sample counts only if that one covers an interval too, as in PromQL.
+                // As in PromQL, a start timestamp equal to the previous sample's time is a reset only if the previous
+                // sample also has a start timestamp before its own time.
                 let follows = self.started.0 == open.last_at && self.started.1 != 0 && self.started.1 < open.last_at;
                 start != 0 && start < at && (start > open.last_at || (start == open.last_at && follows))
             });

@@ -10,7 +10,7 @@ use crate::{
 use model::time::{TimeRange, Timestamp};
 use serde::Deserialize;
 
-/// The key in `meta.json`. Its value lists inclusive pairs of times.
+/// The key under which the gaps are stored in `meta.json`, as a list of inclusive start and end times.
 const KEY: &str = "narthex_gaps";
 
 /// The gaps of a block, ascending and disjoint. If none are recorded, they are those between its parents.

@@ -22,7 +22,7 @@ const LAYOUT_CHANGED: ChunkError = ChunkError::Malformed("the sum of a window do
 pub(super) struct HistogramWindows {
     resolution: i64,
     counts: Column,
-    /// Sum and counter of the complete windows.
+    /// The encoded sum and counter aggregates of the completed windows.
     written: Option<(HistogramChunk, HistogramChunk)>,
     open: Option<Window>,
 }

@@ -21,10 +21,11 @@ use model::{
 };
 use std::ops::Range;
 
-/// The weight of windows from an HA replica other than the first. Scrape jitter alone must not cause a switch.
+/// Weight factor for the windows of an HA replica other than the preferred one. It is below 1 so that scrape jitter
+/// alone does not cause a switch of replica.
 const OTHER_REPLICA_WEIGHT: f64 = 0.75;
 
-/// Added for each window, and twice for a raw sample, so that finer data wins a tie.
+/// A tie-breaking weight, added once per window and twice per raw sample, so that finer data is preferred.
 const DETAIL_WEIGHT: f64 = 1e-6;
 
 /// The aggregate chunks of one series, which may overlap each other and its raw samples.
@@ -46,7 +47,8 @@ struct Cell {
     window: Window,
     /// Whether `window` differs from what the chunk has.
     is_amended: bool,
-    /// The piece that holds the counter's start, if that is in an earlier-starting window that was added to this one.
+    /// Set if a window that starts earlier was added to this one: the chunk and time span from which the counter's
+    /// earlier values are read.
     lead: Option<Piece>,
 }
 
@@ -125,7 +127,8 @@ impl Overlapping {
                 amended.extend(cell.is_amended.then_some(cell.window));
             }
         }
-        // Finer data outside the range may not have been read.
+        // Keep only the uncertain windows inside `range`. Outside it, finer data that would resolve them may not have
+        // been read.
         note.uncertain.retain(|span| span.intersect(range) == *span);
         for piece in &pieces {
             let stored = piece.chunk.iter().flat_map(|chunk| &self.chunks[*chunk].note.uncertain);
@@ -305,7 +308,7 @@ impl Overlapping {
             order.then(average(a).total_cmp(&average(b)))
         });
         let mut sums: Vec<Cell> = Vec::with_capacity(cells.len());
-        // The stored windows that went into the last sum.
+        // The stored windows that were added together into the last element of `sums`.
         let mut parts: Vec<&Cell> = Vec::new();
         for cell in cells.iter().rev() {
             let span = cell.window.span;
@@ -356,7 +359,7 @@ fn windows_of(cells: &[Cell]) -> Vec<Window> {
     cells.iter().map(|cell| cell.window.clone()).collect()
 }
 
-/// Those of the ascending `windows` that end in `span`.
+/// Returns the sorted `windows` that end within `span`.
 fn within(windows: &[Window], span: TimeRange) -> &[Window] {
     let rest = &windows[windows.partition_point(|window| window.span.max < span.min)..];
     &rest[..rest.partition_point(|window| window.span.max <= span.max)]
@@ -393,8 +396,8 @@ fn keep_extremes(chosen: &mut [Cell], copy: &Window) {
 /// the selected cells, ascending, and the rest.
 fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
     candidates.sort_by_key(|(cell, _)| cell.window.span.max);
-    // `best[n]` is the best weight among the first `n` candidates. `before[n]` is `Some` if that takes the last of
-    // them, and then says how many end before it starts.
+    // `best[n]` is the highest total weight achievable with the first `n` candidates. If that selection includes
+    // candidate `n - 1`, `before[n]` is the number of candidates that end before it starts; otherwise `None`.
     let (mut best, mut before) = (vec![0.0], vec![None]);
     for (index, (cell, weight)) in candidates.iter().enumerate() {
         let earlier = candidates[..index].partition_point(|(other, _)| other.window.span.max < cell.window.span.min);
@@ -421,7 +424,7 @@ fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
 /// The windows of a series after overlaps were resolved. Raw samples are used for all other times.
 pub struct Resolved {
     pub(super) chunks: Vec<AggregateChunk>,
-    /// Ascending and disjoint; each has a chunk.
+    /// The time spans that are read from aggregate chunks, sorted and disjoint. `Piece::chunk` is always set.
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
@@ -474,7 +477,7 @@ impl Resolved {
         Ok(())
     }
 
-    /// The windows of a piece.
+    /// Returns the `stored` windows that end within `piece`, each replaced by its amended version if it has one.
     pub(super) fn windows(&self, piece: &Piece, stored: &[Window]) -> Vec<Window> {
         let current = |window: &Window| {
             let at = TimeRange::new(window.span.max, window.span.max);
@@ -483,7 +486,7 @@ impl Resolved {
         within(stored, piece.span).iter().map(current).collect()
     }
 
-    /// Whether a piece is all of its chunk, as it is stored.
+    /// Whether `piece` covers its whole chunk and none of its windows was amended.
     pub(super) fn is_untouched(&self, piece: &Piece) -> bool {
         let is_whole = piece.chunk.is_some_and(|chunk| self.chunks[chunk].span == piece.span);
         is_whole && within(&self.amended, piece.span).is_empty()

@@ -62,12 +62,12 @@ pub(super) struct Window {
     /// The time range in which the window's samples can lie. It ends at the window's timestamp.
     pub(super) span: TimeRange,
     pub(super) count: f64,
-    /// For histograms, the number of their observations.
+    /// The sum of the samples' values. For histograms, the total number of observations.
     pub(super) sum: f64,
-    /// NaN for histograms, and if the aggregate was not requested from the store.
+    /// The smallest sample. NaN for histograms, and if the aggregate was not requested from the store.
     pub(super) min: f64,
     pub(super) max: f64,
-    /// The sum of histograms.
+    /// For histogram samples, their sum; `None` for floats.
     pub(super) histogram: Option<Arc<Histogram>>,
 }
 
@@ -127,7 +127,8 @@ impl Window {
         true
     }
 
-    /// Replaces the value at this window's timestamp, among the floats and histograms of `out` from `start` on.
+    /// Overwrites the value in `out` at this window's timestamp with the window's `projection`. Only the floats and
+    /// histograms from the indexes in `start` on are searched.
     pub(super) fn overwrite(&self, projection: Projection, start: (usize, usize), out: &mut SampleBuffer) {
         let at = self.span.max;
         if let Ok(index) = out.timestamps[start.0..].binary_search(&at) {
@@ -152,12 +153,12 @@ impl Window {
 /// An aggregate chunk and what is known of it without decoding.
 pub(super) struct AggregateChunk {
     pub(super) chunk: Chunk,
-    /// From its first raw sample, as far as that is known, to its last.
+    /// The time from the chunk's first raw sample, or the earliest time it can have, to its last.
     pub(super) span: TimeRange,
     pub(super) resolution: i64,
     /// The HA replica's position in the order of preference.
     pub(super) replica: usize,
-    /// The block that it comes from, where that is known.
+    /// The index of the input block that the chunk comes from; 0 if unknown.
     pub(super) origin: usize,
     pub(super) note: Note,
 }

@@ -53,7 +53,8 @@ impl Resolved {
         let (mut next, mut previous) = (0, None);
         for window in &windows {
             let at = window.span.max;
-            // Only the end of a chunk records when a series paused.
+            // End the chunk where the series has a gap, because only a chunk's last window records the time of its last
+            // sample.
             let pauses = |previous: i64| {
                 let end = window_of(previous, resolution).max;
                 previous < end && window_of(at, resolution).min > end.saturating_add(1)

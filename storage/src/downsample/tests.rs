@@ -71,7 +71,7 @@ fn increase(values: &[f64]) -> f64 {
         .sum()
 }
 
-/// The increase that a reader finds in the counter aggregate.
+/// Computes the total increase from the counter aggregates of `chunks`, as a reader would.
 fn counter_increase(chunks: &[Chunk]) -> f64 {
     let (mut total, mut last_raw) = (0.0, None);
     for chunk in chunks {
@@ -152,7 +152,7 @@ proptest! {
 }
 
 #[test]
-fn readers_recognise_the_resolution_after_a_histogram_reset() {
+fn resolution_is_inferred_from_chunks_on_both_sides_of_a_histogram_reset() {
     let raw = (0..600).map(|minute| (minute * 60_000, histogram(0, ((minute + 800) % 997) as f64)));
     for (resolution, chunks) in levels(&histograms(raw)) {
         let found: Vec<i64> = chunks.iter().map(crate::chunk::windows::resolution_of).collect();
@@ -161,7 +161,7 @@ fn readers_recognise_the_resolution_after_a_histogram_reset() {
 }
 
 #[test]
-fn a_series_that_changes_type_keeps_both_kinds() {
+fn series_that_alternates_between_floats_and_histograms_keeps_both_when_downsampled() {
     let gauge = |count| Histogram {
         reset_hint: ResetHint::Gauge,
         ..histogram(0, count)
@@ -207,7 +207,7 @@ fn overlapping_copies_yield_each_window_once() {
     assert_eq!(counter_increase(&merged), counter_increase(&copy(0..0)));
 }
 
-/// Merges blocks that have no source in common.
+/// Merges the aggregate chunks that several blocks without common sources have of one series.
 fn merged(blocks: &[Vec<Chunk>], resolution: i64) -> Vec<Chunk> {
     let mut all = Overlapping::default();
     for (origin, chunks) in blocks.iter().enumerate() {
@@ -234,7 +234,7 @@ fn by_window(chunks: &[Chunk], resolution: i64) -> BTreeMap<i64, [f64; 4]> {
 }
 
 #[test]
-fn backfill_is_added_and_repeated_samples_count_once() {
+fn backfill_is_added_to_windows_and_repeated_samples_are_counted_once() {
     type Seconds = Vec<i64>;
     let minutes = |range: std::ops::Range<i64>| Seconds::from_iter(range.map(|minute| minute * 60));
     let around = |gap: std::ops::Range<i64>| [minutes(0..gap.start), minutes(gap.end..240)].concat();
@@ -316,20 +316,20 @@ fn counted(chunks: &[Chunk], raw: &[(i64, f64)]) -> (f64, bool) {
     (counts.values.iter().sum(), !resolved.uncertain().is_empty())
 }
 
-/// The value 1, `second` seconds into each of the minutes.
+/// Generates one sample of value 1 in each of `minutes`, `second` seconds into the minute.
 fn ones(minutes: impl Iterator<Item = i64>, second: i64) -> Vec<(i64, f64)> {
     minutes.map(|minute| (minute * 60_000 + second * 1000, 1.0)).collect()
 }
 
 #[test]
-fn a_constant_series_on_a_second_schedule_is_added() {
+fn raw_samples_of_a_constant_series_on_another_scrape_schedule_are_added_to_window_counts() {
     for (resolution, stored) in levels(&floats(ones(0..240, 7))) {
         assert_eq!(counted(&stored, &ones(60..120, 27)).0, 300.0, "{resolution}");
     }
 }
 
 #[test]
-fn a_late_sample_that_equals_the_only_one_of_its_window_warns() {
+fn late_sample_with_the_value_of_a_single_sample_window_counts_as_a_copy_with_a_warning() {
     let stored = ones([0, 7, 21, 33, 58, 71].into_iter(), 7);
     let chunks = downsample(&floats(stored.clone()), RESOLUTION_5M).unwrap();
     assert_eq!(counted(&chunks, &ones([22].into_iter(), 40)), (6.0, true));
@@ -337,21 +337,22 @@ fn a_late_sample_that_equals_the_only_one_of_its_window_warns() {
 }
 
 #[test]
-fn a_ring_copy_of_added_backfill_counts_once_or_warns() {
+fn copy_of_already_merged_backfill_is_counted_once_or_causes_a_warning() {
     let stored = floats(ones((0..62).chain(98..131).chain(134..200).chain(210..240), 7));
     let late = ones((62..98).chain(131..134).chain(200..210), 27);
     let [stored, late_windows] = [stored, floats(late.clone())].map(|raw| downsample(&raw, RESOLUTION_5M).unwrap());
     let five_minutes = merged(&[stored, late_windows], RESOLUTION_5M);
     for chunks in [downsample(&five_minutes, RESOLUTION_1H).unwrap(), five_minutes] {
         assert_eq!(counted(&chunks, &late[..36]), (240.0, false));
-        // Nothing records the times of the samples in the middle.
+        // The chunk records only the first and last time of the backfill, so the samples in between may not be
+        // recognised as copies.
         let (count, warns) = counted(&chunks, &late);
         assert!(count == 240.0 || warns, "{count}");
     }
 }
 
 #[test]
-fn an_uncertain_window_stays_so_through_merges_downsampling_and_deletions() {
+fn uncertain_windows_stay_flagged_through_merges_downsampling_and_deletions() {
     let parts = [ones((0..62).chain(98..240), 7), ones(61..99, 7)];
     let chunks = merged(
         &parts.map(|raw| downsample(&floats(raw), RESOLUTION_5M).unwrap()),
@@ -374,7 +375,7 @@ fn an_uncertain_window_stays_so_through_merges_downsampling_and_deletions() {
 }
 
 #[test]
-fn new_samples_of_an_irregular_series_are_added_without_a_warning() {
+fn new_samples_of_an_irregular_series_are_added_to_its_windows_without_a_warning() {
     let mut seed = 54u64;
     let mut random = |bound: i64| {
         seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -405,7 +406,7 @@ fn new_samples_of_an_irregular_series_are_added_without_a_warning() {
 }
 
 #[test]
-fn gaps_are_kept_through_later_merges() {
+fn time_gaps_between_inputs_stay_recorded_through_later_merges() {
     let block = |min: i64, max: i64| BlockMeta::new(ulid::Ulid::nil(), min * RESOLUTION_1H, max * RESOLUTION_1H);
     let hours = |meta: &BlockMeta| {
         let gaps = gaps_of(meta).into_iter();
@@ -424,7 +425,7 @@ fn gaps_are_kept_through_later_merges() {
 }
 
 #[test]
-fn backfilled_histograms_are_added() {
+fn merge_adds_backfilled_histograms_to_window_counts_and_sums() {
     let part = |is_late: bool| {
         let minutes = (0..240).filter(|minute| (62..100).contains(minute) == is_late);
         levels(&histograms(
@@ -471,9 +472,10 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Whatever two blocks share, no extreme is lost, and the count lies between the larger one and their sum.
+    /// However the blocks overlap, each merged window keeps the overall minimum and maximum, and its count lies between
+    /// the largest input count and the sum of the input counts.
     #[test]
-    fn merging_never_erases_a_window(
+    fn merged_windows_keep_their_extremes_and_at_least_the_largest_input_count(
         blocks in proptest::collection::vec(proptest::collection::btree_map(0i64..600, 0u8..9, 1..300), 2..4),
     ) {
         let raw = |block: &BTreeMap<i64, u8>| floats(block.iter().map(|(at, value)| (at * 20_000, f64::from(*value))));
@@ -492,7 +494,8 @@ proptest! {
 #[test]
 fn the_counter_includes_resets_that_only_start_timestamps_show() {
     type StartOf = fn(i64) -> i64;
-    // Each case has the expected increase over 400 samples of the value 5.
+    // Each case maps a sample's time to its start timestamp, and gives the expected increase over 400 samples of the
+    // value 5. Each reset adds 5, so 1995 is 399 resets.
     let cases: [(StartOf, f64); 5] = [
         (|at| at - 15_000, 1995.0),
         (|at| at - 1, 1995.0),

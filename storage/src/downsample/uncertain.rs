@@ -10,7 +10,7 @@ use super::{
 use crate::chunk::windows::window_of;
 use model::time::TimeRange;
 
-/// Those of the ascending, disjoint `windows` that overlap `span`.
+/// Returns the part of the sorted, disjoint `windows` that overlaps `span`.
 pub(super) fn overlapping(windows: &[Window], span: TimeRange) -> &[Window] {
     let rest = &windows[windows.partition_point(|window| window.span.max < span.min)..];
     &rest[..rest.partition_point(|window| window.span.min <= span.max)]
@@ -22,8 +22,9 @@ fn total(windows: &[Window]) -> Option<Window> {
     Some(total)
 }
 
-/// Finds the windows in which a discarded copy may have samples that the `chosen` windows lack: it has other extremes,
-/// or it differs and they are not full. `chosen` is ascending and not empty.
+/// Finds the windows in which a discarded copy may have samples that the `chosen` windows lack. That is the case if the
+/// copy's minimum or maximum lies outside theirs, or if its count or sum differs and they have fewer samples than
+/// usual. `chosen` must be sorted and not empty.
 pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64) -> Vec<TimeRange> {
     let run = |windows| Run { windows, resolution };
     let grouped = run(chosen).at_resolution(resolution);
@@ -57,9 +58,10 @@ pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
     (own - other).abs() <= own.abs() * 1e-12
 }
 
-/// Finds the `sums` at the times `shared` that may count a sample twice. A sum that is at least full is trusted,
-/// because its parts complement each other or have different scrape schedules, unless it is exactly a constant window
-/// doubled. `fullest` is the largest count among the parts.
+/// Finds the added-up windows (`sums`) that may count a sample twice, among those that overlap the spans in `shared`. A
+/// window with at least the usual sample count is trusted, because its parts complement each other or have different
+/// scrape schedules. The exception is a constant window with exactly twice `fullest`, the largest count among the
+/// parts.
 pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
     let usual = sums.steady_count();
     let is_uncertain = |sum: &&Window| {

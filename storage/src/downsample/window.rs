@@ -16,8 +16,8 @@ pub(super) fn window_end(at: Timestamp, resolution: i64) -> Timestamp {
     at.saturating_add(resolution - 1 - at.rem_euclid(resolution))
 }
 
-/// Whether a chunk with `windows` complete windows should end between two samples. Chunks end on the hour if they can,
-/// so that the next level never has to split a window.
+/// Whether a chunk with `windows` complete windows should end between the samples at `last` and `next`. Chunks end on
+/// the hour if they can, so that downsampling to 1h never has to split a window.
 pub(super) fn ends_chunk(windows: u16, last: Timestamp, next: Timestamp) -> bool {
     let windows = usize::from(windows) + 1;
     windows >= 2 * CHUNK_SAMPLES || (windows >= CHUNK_SAMPLES && next > window_end(last, RESOLUTION_1H))

@@ -26,7 +26,7 @@ enum Phase {
     Waiting,
     /// Producing a batch since this time.
     Working(Duration),
-    /// Waiting for the client to request the next batch since this time.
+    /// Waiting, since the given time, for the client to request the next batch.
     Idle(Duration),
 }
 
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_lapses_while_the_client_is_not_reading() {
+    fn admission_lease_lapses_while_the_client_is_not_reading() {
         let clock = TestClock::with(0, Sleep::Yield);
         let admission = Admission::new(clock.clone(), 150 * BLOCK_BYTES);
         let first = admission.enter(100).now_or_never().unwrap();

@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 type Work<T> = BoxFuture<'static, Result<T, SelectError>>;
 
-/// A read, which is canceled when this is dropped.
+/// A bucket read that may run in the background. Dropping this value cancels it.
 pub(super) struct Ahead<T> {
-    /// Taken by the task or the consumer, whichever comes first.
+    /// The read's future. It is taken and run by the background task or by `finish`, whichever comes first.
     work: Arc<Mutex<Option<Work<T>>>>,
     result: Option<oneshot::Receiver<Result<T, SelectError>>>,
 }
 
 impl<T: Send + 'static> Ahead<T> {
-    /// A read that has not started.
+    /// Wraps a read without starting it.
     pub(super) fn new(work: impl Future<Output = Result<T, SelectError>> + Send + 'static) -> Self {
         Self {
             work: Arc::new(Mutex::new(Some(Box::pin(work)))),

@@ -55,7 +55,8 @@ pub(super) struct RemoteSet {
     context: Arc<ReadContext>,
     /// Batches whose chunks are being read, in order.
     requested: VecDeque<Requested>,
-    /// A batch for which there was no memory to read ahead.
+    /// A batch that has been collected but whose chunks are not requested yet, because memory was short or it is still
+    /// being filled.
     gathered: Option<Batch>,
     /// A series that did not fit into the previous batch.
     pending: Option<Wanted>,
@@ -219,7 +220,8 @@ impl RemoteSet {
         self.gathered.is_some() || self.pending.is_some() || self.cursors.series_max().min(self.left) > 0
     }
 
-    /// Whether the pool has room for another batch like the last.
+    /// Whether to request another batch before the client needs it: the bucket is remote, series remain, and the pool
+    /// has room for a batch as large as the last.
     fn may_read_ahead(&self) -> bool {
         let shared = &self.context.shared;
         let fits = |last: &Requested| last.bytes <= shared.memory.read_ahead_room();
@@ -227,7 +229,8 @@ impl RemoteSet {
         has_latency && self.requested.len() < STREAMS && self.requested.back().is_some_and(fits) && self.has_more()
     }
 
-    /// Whether a batch is small enough to wait for more entries before its memory is charged.
+    /// Whether a batch is less than half full, so that more index entries should be read to fill it before its chunks
+    /// are requested.
     fn is_underfilled(&self, batch: &Batch) -> bool {
         !self.labels_only && batch.series.len() < BATCH_SERIES / 2 && batch.bytes < self.batch_bytes_max() / 2
     }

@@ -25,7 +25,7 @@ use model::{
 };
 use std::{collections::VecDeque, sync::Arc};
 
-/// Bounds on the number of series per window. The minimum keeps each request worthwhile.
+/// Minimum number of series per window of index entries, so that each request is worthwhile.
 const WINDOW_SERIES_MIN: u64 = 16;
 const WINDOW_SERIES_MAX: u64 = 65_536;
 
@@ -51,11 +51,11 @@ pub(super) type Found = (usize, usize);
 /// Settings for reading index entries, shared by all blocks of a query.
 #[derive(Clone, Copy)]
 pub(super) struct Windows {
-    /// The size of a window.
+    /// Target size of one window of index entries, in bytes.
     pub(super) bytes: u64,
-    /// Whether the next window is requested when one arrives.
+    /// Whether to request the next window as soon as the current one arrives.
     pub(super) reads_ahead: bool,
-    /// Series that are decoded at once.
+    /// Number of series decoded from a window at a time.
     pub(super) step: usize,
     /// The number of candidate series in all blocks.
     pub(super) candidates: usize,
@@ -73,13 +73,13 @@ pub(super) struct BlockCursor {
     next: usize,
     /// Matchers that must still be checked against each series' labels.
     rest: Vec<Matcher>,
-    /// The times that are read from blocks of another resolution.
+    /// The time ranges to skip in this block, because they are read from blocks of another resolution.
     pub(super) skipped: Vec<TimeRange>,
     /// The time range that is read.
     range: TimeRange,
     /// The scan position and the fetched entries of the current window.
     window: Option<(Scan, Entries)>,
-    /// The window that starts at `next`.
+    /// The read-ahead of the next window of index entries, which starts at `next`.
     ahead: Option<Ahead<Entries>>,
     order: Order<Part>,
     /// Records the data missing from the result.
@@ -147,7 +147,7 @@ impl BlockCursor {
         self.window.is_none() && self.next < self.ids.len()
     }
 
-    /// The series of the next window.
+    /// Returns the IDs of the series in the next window.
     fn next_ids(&self, windows: Windows) -> &[u32] {
         let cost = self.entry_bytes() / self.ids.len().max(1) as u64;
         let count = (windows.bytes / cost.max(1)).clamp(WINDOW_SERIES_MIN, WINDOW_SERIES_MAX) as usize;

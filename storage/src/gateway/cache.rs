@@ -27,17 +27,17 @@ use ulid::Ulid;
 const OVERHEAD_BYTES: u64 = 240;
 /// Memory per part on disk: its slot in a map that is half empty after growing, and its share of the write buffer.
 const LOCATION_BYTES: u64 = 160;
-/// The disk tier's index gets one in this many bytes of the memory limit.
+/// The disk tier's index may use the cache's memory limit divided by this number.
 const LOCATIONS_SHARE: u64 = 4;
 /// Size of a cache file. This much is buffered in memory before it is written.
 const FILE_BYTES: usize = 256 << 10;
-/// One in this many files is removed when the disk tier is full.
+/// When the disk tier is full, the number of files divided by this is removed at once, oldest first.
 const FILES_REMOVED_SHARE: usize = 16;
 /// Maximum number of mapped files, since touched pages count as process memory while mapped.
 const MAPPED_FILES_MAX: usize = 8;
 /// Maps and queues up to this capacity are never shrunk.
 const SHRINK_CAPACITY_MIN: usize = 4096;
-/// Larger parts are not cached.
+/// Maximum size of a cached part. Larger parts are not cached.
 const PART_BYTES_MAX: usize = 256 << 10;
 
 /// The cache key of a part. Kept small because there are many.
@@ -62,7 +62,8 @@ impl Part {
         }
     }
 
-    /// The range at `offset` of the exemplars or metadata file; `None` beyond 4 GiB.
+    /// Returns the key of the bytes at `offset` in the exemplars or metadata file, or `None` if the offset is beyond 4
+    /// GiB.
     pub(super) fn extra(block: Ulid, is_metadata: bool, offset: u64) -> Option<Self> {
         Some(Self {
             block: block.to_bytes(),
@@ -90,7 +91,7 @@ pub(super) struct Cache {
 }
 
 impl memory::Cache for Cache {
-    /// Evicted parts do not move to disk, because the disk tier's index takes memory too.
+    /// Frees `bytes` of memory. Evicted parts do not move to disk, because the disk tier's index takes memory too.
     fn evict(&self, bytes: usize) {
         let mut memory = self.memory.lock();
         let (bytes_max, lacking) = (memory.bytes.saturating_sub(bytes as u64), bytes as u64 > memory.bytes);
@@ -465,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn reused_parts_survive_a_large_scan() {
+    fn cached_parts_that_were_read_again_survive_a_large_scan() {
         let (cache, _) = cache(100_000, 0);
         for number in 0..50 {
             cache.put(part(number), vec![number as u8; 500].into());
@@ -518,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_bounds_the_cache_and_evicts_from_it() {
+    fn cache_stays_within_the_memory_budget_and_is_evicted_when_reads_need_memory() {
         let (budget, fs) = (Budget::new(1 << 20), MemoryFs::new());
         let cache = Arc::new(Cache::new(Arc::new(fs), "parts".into(), 1 << 30, 0, &budget));
         budget.register_cache(Arc::downgrade(&cache) as _);

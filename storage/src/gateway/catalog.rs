@@ -14,8 +14,8 @@ use std::{collections::HashSet, sync::Arc};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 impl Gateway {
-    /// Names the bucket, without secrets. A querier lets gateways replace each other only if they have the same name,
-    /// block filters and oldest block. Call it after [`Self::with_ha_labels`].
+    /// Sets the bucket's name, which must not contain secrets. A querier treats gateways as interchangeable only if
+    /// they have the same bucket name, block filters and oldest block. Call it after [`Self::with_ha_labels`].
     pub fn with_bucket_name(self, name: &str) -> Self {
         let (settings, ha_labels) = (&self.shared.settings, self.shared.ha_labels.read().clone());
         let tenants = (&settings.tenant_label, &settings.default_tenant);
@@ -86,7 +86,7 @@ impl TenantBlocks {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
         let oldest = firsts.map(|block| block.ulid()).min();
-        // Gateways that have listed the bucket and found it empty agree as well.
+        // Use the nil ULID for a bucket that was listed and found empty, so that such gateways also get equal IDs.
         let is_empty = || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {

@@ -57,15 +57,16 @@ fn is_revision(source: &Ulid) -> bool {
     source.random() >> 40 == 0xff_4e58_5256
 }
 
-/// The blocks to read, by time.
+/// The blocks that a query reads, sorted by start time.
 #[derive(Default)]
 pub(super) struct Chosen {
     pub(super) blocks: Vec<Arc<RemoteBlock>>,
-    /// The times to skip in some of them.
+    /// For each block that is only partly read, the time ranges to skip because another resolution supplies them.
     pub(super) skipped: HashMap<Ulid, Vec<TimeRange>>,
 }
 
-/// The blocks in or near `range` that are not replaced, and those that may hold the same samples.
+/// Returns the blocks in or near `range` that are not replaced, plus any that overlap those and so may hold the same
+/// samples.
 pub(super) fn around<'a>(
     blocks: &'a [Arc<RemoteBlock>],
     replaced: &HashSet<Ulid>,
@@ -96,7 +97,7 @@ pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution:
     chosen
 }
 
-/// Those of `blocks` that a querier may choose, depending on what its other sources have.
+/// Returns the `blocks` to offer to a querier, which makes the final choice based on what its other sources have.
 pub(super) fn offer(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
     let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
     let near = candidates(&lineage, with_neighbours(range, RESOLUTION_1H), resolution);

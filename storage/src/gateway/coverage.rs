@@ -26,7 +26,8 @@ use ulid::Ulid;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Samples that are this much older than the last listing are never covered. Local blocks do not last longer.
+/// Local data never substitutes for the bucket for samples more than this much older than the last listing, because
+/// local blocks are not kept longer.
 const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 
 /// The data that the receiver in this process holds for one tenant.
@@ -35,17 +36,18 @@ const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 pub struct LocalData {
     /// The receiver still holds every sample that it was sent from this time on.
     pub since: Timestamp,
-    /// The visible external labels of its blocks.
+    /// The visible external labels of the receiver's blocks.
     pub labels: Labels,
     /// For [`Tenant::all`], the labels of each tenant's blocks.
     pub label_sets: BTreeSet<Labels>,
-    /// Its intact blocks in and around the queried range that are not about to be deleted.
+    /// The receiver's intact local blocks in and around the queried range that are not about to be deleted.
     pub blocks: Vec<Ulid>,
     /// The copy labels of the other ring members, which serve their own blocks.
     pub peers: Vec<String>,
 }
 
-/// Maps the receivers' blocks of the last three days to the ring member that uploaded them; see [`State::writers`].
+/// Maps each block that a receiver uploaded in the last three days to that receiver's copy label value; see
+/// [`State::writers`].
 pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, now: Timestamp) -> HashMap<Ulid, String> {
     let writer = |meta: &BlockMeta| {
         let thanos = meta.thanos.as_ref().filter(|thanos| thanos.source == "receive")?;
@@ -58,7 +60,7 @@ pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, no
 /// A callback that reports the local receiver's data, or `None` while the receiver cannot be read.
 pub(super) type LocalCheck = Box<dyn Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync>;
 
-/// The times on which coverage depends.
+/// The timestamps that determine from when on local data can substitute for the bucket.
 #[derive(Debug, Clone, Copy)]
 struct Times {
     now: Timestamp,
@@ -79,16 +81,18 @@ impl Times {
             // The listing includes the blocks from before this disk was in use, so even a new node covers the last
             // hour.
             Some(listed) => (self.first_start.saturating_sub(HOUR_MS)).max(listed.saturating_sub(BEFORE_LISTING_MS)),
-            // An earlier disk may have uploaded samples up to the moment at which this one replaced it.
+            // Without a listing, blocks uploaded from an earlier disk are unknown, and they may reach up to this disk's
+            // first start.
             None => self.first_start,
         };
-        // Prometheus and receivers cut a block an hour after its end.
+        // Another writer's samples older than an hour may be only in the bucket, because Prometheus and receivers cut a
+        // block an hour after its end.
         let uncut = self.has_other_writer.then(|| self.now.saturating_sub(HOUR_MS));
         known.max(self.local).max(uncut.unwrap_or(Timestamp::MIN))
     }
 }
 
-/// One read of the gateway.
+/// The parameters of one read of the gateway.
 pub(super) struct Read<'a> {
     pub(super) tenant: &'a Tenant,
     pub(super) matchers: &'a [Matcher],
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn covered_since_depends_on_first_start_listing_local_data_and_other_writers() {
+    fn time_covered_by_local_data_depends_on_first_start_last_listing_and_other_writers() {
         // In hours: the first start, the last listing, the oldest local sample, another writer, and the result.
         let cases = [
             ("young node", 100, Some(100), -1000, false, 99),

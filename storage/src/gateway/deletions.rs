@@ -28,14 +28,16 @@ use std::{
 };
 use ulid::Ulid;
 
-/// Requests that one tenant may have in the bucket. Every reader keeps all of them in memory.
+/// Maximum number of deletion requests that one tenant may have in the bucket. Every reader keeps all of them in
+/// memory.
 const TENANT_REQUESTS_MAX: usize = 10_000;
 
 /// When a tenant reaches the request limit, requests that apply to no block and have been final for this long are
 /// removed.
 const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 
-/// Limits on the series and the distinct intervals in which a cancellation deletes replaced samples.
+/// Limits on the samples that a cancellation deletes because they were overwritten since the deletion: the number of
+/// series here, and the number of distinct time intervals below.
 const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 
@@ -143,7 +145,8 @@ impl Gateway {
         Ok(Cancellation::Done(warnings))
     }
 
-    /// Deletes the samples from the blocks of a cancelled request that `corrections` replace. Returns a warning.
+    /// Deletes from the blocks of a cancelled request the samples that `corrections` replace. Returns a warning instead
+    /// if a limit is exceeded.
     async fn delete_replaced(
         &self,
         tenant: &Tenant,
@@ -170,7 +173,8 @@ impl Gateway {
         Ok(None)
     }
 
-    /// For each interval of replaced samples, selectors that match exactly its series.
+    /// Finds the samples that `corrections` replace. Maps each time interval of such samples to selectors that match
+    /// exactly the affected series.
     async fn find_replaced(
         &self,
         tenant: &Tenant,
@@ -343,7 +347,8 @@ impl Shared {
         Ok(warnings)
     }
 
-    /// Writes a request and applies it here. Returns a warning.
+    /// Writes a deletion request to the bucket and syncs, so that this gateway applies it. Returns a warning if the
+    /// sync fails.
     async fn store(&self, request: &DeletionRequest) -> Result<Option<String>, String> {
         let (id, tenant) = (request.id(), request.tenant());
         self.make_room(tenant).await?;
@@ -377,7 +382,8 @@ impl Shared {
         }
     }
 
-    /// Extends `request` to the wanted blocks of its tenant that may hold matching samples in `range`, served here or not.
+    /// Extends `request` to cover the blocks of its tenant that `is_wanted` accepts and that may hold matching samples
+    /// in `range`, including blocks that this gateway does not serve.
     async fn covering(
         &self,
         mut request: DeletionRequest,
@@ -419,7 +425,8 @@ impl Shared {
                 unaffected.push(meta);
             }
         }
-        // An open range must not reach later samples that a compactor unaware of requests merges into these blocks.
+        // Narrow the request to the time span of the covered blocks. An open-ended range would otherwise delete later
+        // samples if a compactor that ignores requests merged them into these blocks.
         request.narrow(span.map_or(request.shown_range(), |span| range.intersect(span)));
         if request.has_blocks() && request.cancellable_until().is_some() {
             let range = request.range();

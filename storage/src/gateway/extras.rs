@@ -30,13 +30,13 @@ use std::{
     time::Duration,
 };
 
-/// Files or pages that one query reads at a time.
+/// Maximum number of files or pages that one query reads concurrently.
 const READS_IN_FLIGHT: usize = 8;
 
-/// Longer ranges are cached in pieces of this size.
+/// Byte ranges are cached in pieces of at most this size.
 const PIECE_BYTES: u64 = 128 << 10;
 
-/// Memory held after decoding, per byte read.
+/// Estimated bytes of memory after decoding, per byte read from the bucket.
 const DECODED_GROWTH: usize = 4;
 
 pub(super) type TenantPeriod = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
@@ -56,11 +56,13 @@ struct File<'a> {
     name: &'static str,
 }
 
-/// The inner error is a warning, after which the query continues.
+/// The result of reading part of a file: the decoded value with its memory reservation. The outer error fails the
+/// query; the inner one is a warning, after which the query continues.
 type Outcome<T> = Result<Result<(T, Hold), String>, SelectError>;
 
 impl<'a> File<'a> {
-    /// Reads and decodes a range. Only what decodes is cached, and a cached copy that does not is read again.
+    /// Reads and decodes a byte range of the file. Bytes are cached only if they decode. If a cached copy fails to
+    /// decode, the range is fetched again.
     async fn read<T>(self, range: Range<u64>, decode: impl Fn(&[u8]) -> Result<T, String>) -> Outcome<T> {
         let (Self { shared, block, name }, length) = (self, (range.end - range.start) as usize);
         let hold = Hold::of(length.saturating_mul(DECODED_GROWTH))?;
@@ -114,8 +116,8 @@ impl<'a> File<'a> {
         decode: fn(&Page, &[u8]) -> Result<T, String>,
     ) -> BoxFuture<'a, (Self, Outcome<T>)> {
         Box::pin(async move {
-            // Yield, because with cached pages the query would never release the thread and a timeout could not cancel
-            // it.
+            // Yield here, because a query whose pages are all cached would otherwise never release the thread, and a
+            // timeout could not cancel it.
             tokio::task::yield_now().await;
             (self, self.read(page.bytes.clone(), |bytes| decode(&page, bytes)).await)
         })
@@ -123,7 +125,8 @@ impl<'a> File<'a> {
 }
 
 impl TenantBlocks {
-    /// The blocks in `range` that have the file `name`, newest first, and the warnings for that range.
+    /// Returns the blocks that have the file `name`, newest first, and the warnings for `range`. Includes the blocks
+    /// that overlap `range` and those that start up to one block range after it, whose exemplars may lie in it.
     async fn blocks_with(&self, name: &str, range: TimeRange) -> (Vec<Arc<RemoteBlock>>, Vec<String>) {
         let read = Read {
             tenant: &self.tenant,
@@ -145,7 +148,7 @@ impl TenantBlocks {
         (blocks, warnings)
     }
 
-    /// Reads the directories, and returns the pages that `is_needed` selects.
+    /// Reads the page directory of the file `name` in each block, and returns the pages that `is_needed` selects.
     async fn needed_pages<'a>(
         &'a self,
         (blocks, name): (&'a [Arc<RemoteBlock>], &'static str),

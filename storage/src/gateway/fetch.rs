@@ -12,10 +12,10 @@ pub(super) const REQUEST_BYTES: u64 = 600_000;
 /// Number of parallel requests that a large read is split into, since one response transfers only about 90 MB/s.
 pub(super) const STREAMS: usize = 8;
 
-/// A range is not split for speed below this size.
+/// Minimum size of the pieces into which a range is split for parallel requests.
 pub(super) const STREAM_BYTES_MIN: u64 = 8 << 20;
 
-/// Gaps of this total size are read whatever [`PlanBounds::waste_percent`] says.
+/// Total gap bytes that a plan may always read, even if [`PlanBounds::waste_percent`] allows less.
 const WASTE_BYTES_FLOOR: u64 = 64 << 10;
 
 /// A byte range of a file that a query needs.
@@ -85,7 +85,7 @@ pub(super) struct PlanBounds {
     pub(super) fetch_bytes_max: u64,
     /// Maximum gap bytes read, as a percentage of the wanted bytes.
     pub(super) waste_percent: u64,
-    /// Into how many requests a long range is split, so that they flow in parallel.
+    /// Number of parallel requests into which a long range is split.
     pub(super) streams: usize,
 }
 
@@ -117,7 +117,8 @@ pub(super) fn plan(mut wants: Vec<Want>, bounds: &PlanBounds) -> Vec<Fetch> {
     fetches
 }
 
-/// The length of a range if the transfer for the sorted `wants` is divided among `streams`.
+/// Returns the maximum length of one request if the bytes to transfer for the sorted `wants` are divided among
+/// `streams` parallel requests.
 fn stream_bytes(wants: &[Want], gap_max: u64, streams: usize) -> u64 {
     if streams <= 1 {
         return u64::MAX;
@@ -207,7 +208,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn layout_maps_each_part_to_its_bytes_in_the_runs(
+        fn fetch_layout_locates_each_wanted_part_in_the_concatenated_byte_ranges(
             parts in proptest::collection::vec((0u32..2, 0u64..200, 0u64..20), 0..40),
             gap in 0u64..30,
             longest in 1u64..300,
@@ -259,7 +260,7 @@ mod tests {
 
     #[test]
     fn plan_reads_the_shortest_gaps_within_the_waste_limit() {
-        // A thousand parts of 300 bytes, with gaps from 1 to 1000 times 30 bytes.
+        // A thousand parts of 300 bytes each, separated by gaps of 30 to 30,000 bytes in shuffled order.
         let (mut at, mut wants) = (0, Vec::new());
         for number in 0..1000u64 {
             at += 30 * (1 + number * 7919 % 1000);

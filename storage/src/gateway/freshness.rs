@@ -13,7 +13,7 @@ use tokio::sync::watch;
 /// Sync periods that may pass without a listing before responses warn.
 const PERIODS_MAX: u32 = 3;
 
-/// Added to that limit, so that a short sync interval tolerates a busy machine.
+/// Extra time allowed on top of `PERIODS_MAX` sync periods, so that a short sync interval tolerates a busy machine.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long after startup queries wait for the first sync.
@@ -68,7 +68,7 @@ impl Freshness {
         self.warning(clock.monotonic())
     }
 
-    /// Why the block list may be out of date, if it may.
+    /// Returns a warning if the first sync has not finished or the last listing is overdue.
     pub(super) fn warning(&self, now: Duration) -> Option<String> {
         let (_, interval) = (*self.schedule.lock())?;
         if !*self.has_state.borrow() {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_goes_stale_after_three_periods() {
+    fn listing_is_reported_as_stale_after_three_sync_periods_plus_the_grace_time() {
         let at = Duration::from_secs;
         let freshness = Freshness::default();
         freshness.expect_every(at(60), at(0));

@@ -30,7 +30,7 @@ pub(super) const MAPPED_BYTES_MIN: u64 = 16 << 10;
 /// Where a header is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Location {
-    /// In a file that counts against the bound.
+    /// In a file that counts against the disk limit for headers.
     Disk,
     /// In a file that is unlinked once it is open, because headers in use by queries already fill the disk limit.
     Temporary,
@@ -65,7 +65,7 @@ struct Entry {
     /// A reference that keeps the header open between queries, and the bytes charged for it.
     open: Option<(Arc<Index>, usize)>,
     index: Weak<Index>,
-    /// Locked while it is loaded, so that concurrent queries share one download.
+    /// Locked while the header is being loaded, so that concurrent queries share one download.
     loading: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -129,7 +129,8 @@ impl HeaderCache {
         self.dir.join(ulid.to_string()).join(HEADER_FILE)
     }
 
-    /// Counts the files of an earlier process, and removes those of the oldest blocks if they exceed the bound.
+    /// Registers the header files left by an earlier process, and removes those of the oldest blocks if the disk limit
+    /// is exceeded.
     pub(super) fn recall(&self) {
         let mut state = self.state.lock();
         for entry in self.fs.list(&self.dir).unwrap_or_default() {
@@ -199,7 +200,8 @@ impl HeaderCache {
         let entry = state.touch(ulid);
         entry.index = Arc::downgrade(index);
         let resident = match location {
-            // The kernel can drop all of a mapped header but its sampled offsets.
+            // Charge only part of a mapped header: the kernel can evict its pages, so only the sampled offsets on the
+            // heap must stay in memory.
             Location::Disk => index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize,
             Location::Memory => index.size() as usize,
             Location::Temporary => return,

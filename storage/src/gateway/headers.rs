@@ -72,7 +72,8 @@ impl Shared {
         let newest = blocks.first().map_or(0, |block| block.meta().max_time);
         let since = newest.min(self.env.clock.now()).saturating_sub(PRELOAD_MS);
         let recent = blocks.into_iter().take_while(|block| block.meta().max_time > since);
-        // A header is smaller than its index, so these fit together.
+        // Use the index size as an upper bound for the header's, so that the preloaded headers fit within the disk
+        // limit together.
         let mut room = self.headers.disk_bytes_max();
         let fitting = recent.take(PRELOAD_BLOCKS_MAX).filter(|block| {
             let left = room.checked_sub(index_size(&block.known).unwrap_or(0));
@@ -89,7 +90,7 @@ impl Shared {
         }
     }
 
-    /// Like [`Self::header`]; with `force`, the local copy is not trusted.
+    /// Like [`Self::header`]. With `force`, the cached copy is discarded and the header is downloaded again.
     pub(super) async fn load_header(&self, block: &ManifestBlock, force: bool) -> Result<Arc<Index>, Failure> {
         let (ulid, size) = (block.meta.ulid, index_size(block)?);
         let loading = self.headers.loading(ulid);

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// Name of the history file in the cache directory. If it is lost, local data is only trusted for a shorter time range.
 const FILE: &str = "listed.json";
 
-/// The file is rewritten this often while the blocks stay the same.
+/// While the set of blocks is unchanged, the history file is rewritten at most this often.
 const REFRESH_MS: i64 = 600_000;
 
 /// Number of source-block hashes that identify a bucket (the smallest ones are used). It is large enough that some stay

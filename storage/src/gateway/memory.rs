@@ -26,7 +26,8 @@ impl Memory {
         Self { pool, shown }
     }
 
-    /// The size of a query's next step, up to `most`.
+    /// Returns how many bytes a query may read in its next step: seven eighths of the free pool, but no more than
+    /// `most` and no less than `STEP_BYTES_MIN`.
     pub(super) fn room(&self, most: u64) -> u64 {
         let free = self.pool.max().saturating_sub(self.pool.used()) as u64;
         (free - free / 8).min(most).max(STEP_BYTES_MIN)
@@ -55,7 +56,7 @@ impl Memory {
     }
 }
 
-/// Bytes that a query holds until this is dropped.
+/// A reservation in the query memory pool, released when dropped.
 pub(super) struct Held {
     reservation: Reservation,
     shown: Gauge,
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_shrink_as_the_pool_fills_and_never_block() {
+    fn read_sizes_shrink_as_the_memory_pool_fills_and_reserving_never_blocks() {
         let memory = Memory::new(32 << 20, Gauge::default());
         let mut held = Vec::new();
         for _ in 0..20 {

@@ -242,7 +242,8 @@ impl Gateway {
         metas
     }
 
-    /// When the newest block that a receiver or sidecar uploaded was made, also if it has been compacted since.
+    /// Returns when the newest block uploaded by a receiver or sidecar was created, even if it has been compacted
+    /// since.
     pub fn last_upload(&self) -> Option<model::time::Timestamp> {
         let state = self.shared.state();
         let newest = state.blocks().filter_map(|block| block.sources.last()).max()?;

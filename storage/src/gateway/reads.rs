@@ -51,7 +51,7 @@ const CONCURRENCY_MIN: usize = 16;
 const CONCURRENCY_PER_MS: usize = 8;
 /// Bytes per permit of the in-flight byte limit.
 const GATE_UNIT: u64 = 4096;
-/// The most that the HTTP client buffers of one response.
+/// Maximum bytes of one response that the HTTP client buffers.
 const CONNECTION_BYTES: u64 = 400 << 10;
 
 /// Reads ranges of one bucket.
@@ -71,7 +71,7 @@ pub(super) struct Reads {
     is_local: AtomicBool,
 }
 
-/// How long responses take to start, and what may be spent on hedges.
+/// Tracks the time until responses start, and the budget for hedged requests.
 struct LatencyTracker {
     /// A ring buffer of recent latencies in microseconds.
     latencies: Vec<u32>,

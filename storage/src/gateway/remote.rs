@@ -37,7 +37,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Maximum rereads of a chunk that is longer than estimated: one for its length and one for its data.
 const REREADS_MAX: usize = 2;
 
-/// Series whose entries are read at once to see whether a deletion left any of their samples.
+/// Number of series whose index entries are read at once when checking whether deletions left them any samples.
 const DELETION_BATCH_SERIES: usize = 4096;
 
 /// Ends the warning about a block that was removed while a query read it. The next query syncs first, so a retry finds
@@ -49,9 +49,9 @@ pub(super) struct RemoteBlock {
     /// The block's metadata and file list, shared with the sync ledger.
     pub(super) known: Arc<ManifestBlock>,
     pub(super) tenant: Tenant,
-    /// External labels that its series show and matchers see.
+    /// The external labels that are added to the block's series and that matchers see.
     pub(super) visible: Labels,
-    /// Sizes of its segments.
+    /// Sizes of the block's chunk segments in bytes.
     pub(super) segments: Vec<u64>,
     /// The level-1 blocks whose samples this block holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
@@ -59,7 +59,7 @@ pub(super) struct RemoteBlock {
     pub(super) lineage: Lineage,
     /// The samples that queries must not see.
     pub(super) deletions: BlockDeletions,
-    /// Shared with [`Self::with_labels`].
+    /// Mutable state, shared with the views of this block that [`Self::with_labels`] creates.
     pub(super) status: Arc<BlockStatus>,
     /// The last result of [`Self::with_labels`].
     relabelled: parking_lot::Mutex<Option<Arc<RemoteBlock>>>,
@@ -70,13 +70,14 @@ pub(super) struct RemoteBlock {
 pub(super) struct BlockStatus {
     /// IDs of the series whose samples are all removed by `deletions`, ascending.
     deleted_series: tokio::sync::OnceCell<Vec<u32>>,
-    /// Set when a query could not get one of its files.
+    /// Set when a query could not get one of the block's files.
     pub(super) missing: AtomicBool,
     /// Set once `missing` has triggered a sync.
     pub(super) resynced: AtomicBool,
-    /// Set once a sync has loaded its header.
+    /// Set once a sync has tried to load the block's index header.
     pub(super) prepared: AtomicBool,
-    /// Set while a query loads its header. If the query fails or is canceled, the next sync loads it.
+    /// Set while a query loads the block's index header. If the query fails or is canceled, the flag stays set and the
+    /// next sync loads the header.
     pub(super) wanted: AtomicBool,
     /// Set when the header appears corrupt, so that the next sync downloads it again.
     pub(super) suspect: AtomicBool,
@@ -219,7 +220,8 @@ impl RemoteBlock {
         self.sources.binary_search(source).is_ok()
     }
 
-    /// The time range to read for a query over `range`.
+    /// Returns `range` widened by two downsampling windows on each side, which is what a query reads from this block.
+    /// Unchanged for a raw block.
     pub(super) fn reach(&self, range: TimeRange) -> TimeRange {
         with_neighbours(range, self.meta().resolution())
     }
@@ -453,7 +455,8 @@ impl RemoteBlock {
         let (mut chunks, mut longer) = (Vec::with_capacity(fetch.wants.len()), Vec::new());
         let mut needed = 0;
         for (start, position, inside) in fetch.layout() {
-            // A chunk that is longer than guessed must not continue in the next run.
+            // Slice out this run, so that a chunk that is longer than estimated is reported as truncated instead of
+            // continuing into the next run's bytes.
             let run = bytes.slice(position);
             for want in inside {
                 let ChunkWant { chunk, series, .. } = wants[want.number];

@@ -51,7 +51,8 @@ pub(super) fn skipped_by(request: &SelectRequest, block: &str) -> Vec<TimeRange>
     skipped
 }
 
-/// How [`Lineage::sources`] names the block with this ULID; `None` if it is not one.
+/// Returns the hash by which [`Lineage::sources`] identifies the block `ulid`, or `None` if the text is not a valid
+/// ULID.
 pub fn source_hash(ulid: &str) -> Option<u64> {
     ulid.parse().ok().as_ref().map(hash_of)
 }
@@ -74,8 +75,8 @@ fn spans(block: &Lineage) -> Vec<TimeRange> {
     outside(block.block.range, &gaps)
 }
 
-/// The indexes of the blocks that may be read for `range`, whatever other blocks there are. A block is left out if
-/// levels that the query prefers hold all its sources.
+/// Returns the indexes of the blocks that may have to be read for `range`, regardless of blocks outside this list. A
+/// block is left out if blocks at resolutions that the query prefers hold all its sources.
 pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<usize> {
     let rank = |block: &Lineage| match block.resolution <= resolution.preferred_ms() {
         true => (0, Reverse(block.resolution)),
@@ -175,7 +176,8 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
     choices
 }
 
-/// The times in which `coarse` has added backfill to other windows, and the `finer` blocks lack one of the two.
+/// Returns the time ranges in which `coarse` combines backfill with original data, and the `finer` blocks lack one of
+/// the two.
 fn uncovered_backfill(coarse: &Lineage, finer: &[&Lineage]) -> Vec<TimeRange> {
     let mut uncovered = Vec::new();
     for (span, late) in coarse.backfill.iter().filter(|(_, late)| !late.is_empty()) {
@@ -219,8 +221,8 @@ mod tests {
         )
     }
 
-    /// `LEVEL HOURS SOURCES`, then `+HOURS:SOURCES` for backfill, `+HOURS:` for a gap or `other` for a second stream.
-    /// Sources are letters.
+    /// Parses a test block from `LEVEL HOURS SOURCES`, where each source is a letter. Optional further words:
+    /// `+HOURS:SOURCES` for backfill, `+HOURS:` for a gap, and `other` for a second stream.
     fn block(text: &str) -> Lineage {
         let words = Vec::from_iter(text.split(' '));
         let sources = |letters: &str| Vec::from_iter(letters.bytes().map(u64::from));
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn each_time_is_read_at_one_resolution() {
+    fn resolution_choice_reads_each_time_span_from_one_resolution() {
         let default = Resolution::RAW.with_fallback(i64::MAX);
         let [five_minutes, one_hour] = [HOUR / 12, HOUR].map(Resolution::at_most);
         #[rustfmt::skip]
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn skip_matchers_round_trip_and_exclude_no_block() {
+    fn skip_matchers_round_trip_and_do_not_exclude_any_block_from_the_request() {
         let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
         let spans = [TimeRange::new(-9, -2), TimeRange::new(5, 7)];
         request.blocks = vec![

@@ -17,11 +17,13 @@ const ENTRIES_MAX: usize = 256;
 /// The served blocks of each tenant, and those among them that are replaced.
 type Served<'a> = (&'a HashMap<Tenant, Vec<Arc<RemoteBlock>>>, &'a HashSet<Ulid>);
 
-/// For each tenant, time spans with a number that is added to their versions.
+/// For each tenant, the time spans in which a change was undone, each with a number that is mixed into the data version
+/// of that span.
 #[derive(Default, Clone)]
 pub(super) struct Reversals(HashMap<Tenant, Vec<(TimeRange, u64)>>);
 
-/// The times in which a block can change a result.
+/// Returns the time range in which the block can affect a query result, including the neighbouring downsampling
+/// windows.
 pub(super) fn reach(block: &RemoteBlock) -> TimeRange {
     with_neighbours(block.meta().range(), block.meta().resolution())
 }

@@ -66,7 +66,8 @@ enum Choice {
     Named,
 }
 
-/// Labels are the same at every resolution, so lookups use whatever exists.
+/// Returns a resolution that prefers raw blocks but accepts any. Label lookups use it, because labels are the same at
+/// every resolution.
 pub(super) fn any_resolution() -> Resolution {
     Resolution::RAW.with_fallback(i64::MAX)
 }
@@ -167,7 +168,8 @@ async fn labels_of<'b>(
 }
 
 impl TenantBlocks {
-    /// The values of the label `name` in all blocks of the range, or their label names.
+    /// Returns the values of the label `name`, or all label names if it is `None`, from the blocks that overlap
+    /// `range`.
     async fn collect(
         &self,
         name: Option<&str>,
@@ -258,7 +260,7 @@ impl TenantBlocks {
             .iter()
             .any(|block| !block.status.resynced.load(Ordering::Relaxed))
         {
-            // After a failure the query warns about the missing blocks.
+            // Ignore a failed sync: the query then warns about the missing blocks.
             let _ = self.shared.sync().await;
             missing
                 .iter()

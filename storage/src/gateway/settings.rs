@@ -54,7 +54,7 @@ pub struct GatewaySettings {
     /// How long a block is still served after it is marked for deletion, so that all readers can discover its
     /// successor.
     pub deletion_marks_delay: Duration,
-    /// The cost of a request: a gap of up to this size between two parts is read too, and discarded.
+    /// Maximum gap between two needed parts that is read and discarded to save a request, in bytes.
     pub gap_bytes_max: u64,
     /// Maximum gap bytes read, as a percentage of the needed bytes; `u64::MAX` for no limit.
     pub waste_percent: u64,

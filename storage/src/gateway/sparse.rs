@@ -86,7 +86,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
         #[test]
-        fn streams_and_files_give_exactly_the_runs(
+        fn response_streams_and_local_files_yield_exactly_the_wanted_byte_ranges(
             sizes in vec((1u64..12_000, 0u64..40_000), 1..20),
             piece in 1usize..50_000,
         ) {

@@ -33,7 +33,7 @@ pub struct UnreadableBlock {
     /// Whether the block's tenant ID is valid only in Thanos. No request can name such a tenant, so only reads of all
     /// tenants warn about the block.
     pub(super) foreign: bool,
-    /// Its visible labels and its sources, if only its index could not be fetched.
+    /// The block's visible labels and sources, if the only failure was that its index could not be fetched.
     pub(super) content: Option<(Labels, Vec<Ulid>)>,
 }
 
@@ -56,17 +56,17 @@ impl UnreadableBlock {
 /// Why a valid block is not served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hidden {
-    /// Its deletion mark is older than the deletion marks delay.
+    /// The block's deletion mark is older than the deletion marks delay.
     Marked,
-    /// It has a no-query mark.
+    /// The block has a no-query mark.
     NoQuery,
-    /// It is younger than the consistency delay.
+    /// The block is younger than the consistency delay.
     Fresh,
     /// Never reported, since downsampled blocks are served.
     Downsampled,
-    /// It is outside the served time range.
+    /// The block is outside the served time range.
     Outside,
-    /// The block selector excludes it.
+    /// The block selector excludes the block.
     NotSelected,
 }
 
@@ -163,7 +163,7 @@ impl State {
             .collect()
     }
 
-    /// The blocks of `tenant` among which a query over `range` chooses.
+    /// Returns the candidate blocks of `tenant` for a query over `range`, before a resolution is chosen.
     pub(super) fn around(&self, tenant: &Tenant, range: TimeRange) -> Vec<&Arc<RemoteBlock>> {
         let blocks = self.of(tenant);
         around(blocks, &self.replaced, range)
@@ -200,7 +200,7 @@ impl State {
         self.is_emptied.then_some(text)
     }
 
-    /// Why blocks may be unknown, if the bucket was not listed since the start.
+    /// Returns a warning if the bucket has not been listed since startup, in which case blocks may be missing.
     pub(super) fn listing_warning(&self) -> Option<&'static str> {
         if self.is_from_manifest {
             return Some(

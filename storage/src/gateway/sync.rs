@@ -36,8 +36,8 @@ use ulid::Ulid;
 /// Maximum concurrent reads of `meta.json` files and marks.
 const READS_IN_FLIGHT: usize = 32;
 
-/// How long a suddenly empty bucket is suspected of being the wrong one. A writer uploads a new block to the right one
-/// much sooner.
+/// How long a bucket that has suddenly become empty is assumed to be the wrong one, such as an unmounted directory. The
+/// right one would receive a new block much sooner.
 const EMPTY_GRACE_MS: i64 = 24 * 3_600_000;
 
 /// The result of a sync.
@@ -553,7 +553,7 @@ impl Shared {
         if tag.is_none() {
             ledger.manifest = None;
         } else if tag.as_ref() != seen_tag {
-            // Another gateway has written it, probably with the same blocks.
+            // The tag has changed, so another gateway has rewritten the manifest, probably with the same blocks.
             let stored = read_manifest(&*self.bucket).await.ok().flatten();
             ledger.manifest = stored.map(|(manifest, tag)| (manifest.blocks, tag));
         }

@@ -209,7 +209,7 @@ fn up(job: &str, times: &[i64]) -> (Labels, Vec<Chunk>) {
 }
 
 #[test]
-fn series_merge_across_blocks_and_replicas_with_external_labels() {
+fn series_are_merged_across_blocks_and_replicas_and_get_their_external_labels() {
     let world = World::new();
     let (a, b) = (
         [("tenant_id", "t"), ("replica", "a"), ("zone", "z")],
@@ -238,7 +238,7 @@ fn series_merge_across_blocks_and_replicas_with_external_labels() {
     // Only blocks and samples within the range are returned.
     let (found, _) = world.read("t", vec![], TimeRange::new(2, 3)).unwrap();
     assert_eq!(found, [(x.0.clone(), vec![2, 3])]);
-    // Matchers see visible external labels only, as in the head.
+    // As in the head, matchers see only the visible external labels.
     let (found, _) = world
         .read("t", vec![Matcher::equal("replica", "b")], TimeRange::ALL)
         .unwrap();
@@ -406,7 +406,7 @@ fn corrupt_block_is_skipped_with_a_warning_until_repaired() {
 }
 
 #[test]
-fn corrupt_meta_warns_all_tenants_without_leaking_content() {
+fn corrupt_meta_json_warns_all_tenants_without_leaking_its_content() {
     let world = World::new();
     let broken = world.upload(1, 0, &[("tenant_id", "secret")], &[up("x", &[1])]);
     block_on(

@@ -20,7 +20,7 @@ const EXPRESSION_BYTES_MAX: usize = 4096;
 /// The values that a matcher's value or expression can match, ignoring negation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Candidates<'m> {
-    /// Only these, sorted and distinct.
+    /// Only these literal values, which are sorted and distinct.
     Literals(&'m [Arc<str>]),
     /// Only values that begin with these bytes.
     Prefix(Vec<u8>),
@@ -59,7 +59,7 @@ mod tests {
     use model::matcher::MatchOp;
 
     #[test]
-    fn candidates_extracts_literals_and_prefixes() {
+    fn literal_values_and_common_prefixes_are_extracted_from_regex_matchers() {
         let prefix = |text: &str| Candidates::Prefix(text.as_bytes().to_vec());
         let texts: [Arc<str>; 2] = ["a&x".into(), "b&x".into()];
         for (expression, expected) in [

@@ -6,12 +6,12 @@ use model::{
     select::Listing,
 };
 
-/// Derives each description from the previous one.
+/// Computes the `Description` of each series from that of the previous one.
 pub struct Describer {
     identifier: Identifier,
     previous: Vec<(u32, u32)>,
     description: Description,
-    /// The labels that only the previous series has, and only the current one.
+    /// Scratch buffers for the label pairs that only the previous series has, and those that only the current one has.
     changes: [Vec<(u32, u32)>; 2],
 }
 

@@ -24,7 +24,7 @@ impl Escapes {
         std::str::from_utf8(stored).ok().or_else(escaped)
     }
 
-    /// The bytes of [`Self::text`], without the cost of validation.
+    /// Like [`Self::text`], but returns bytes and skips UTF-8 validation.
     #[inline]
     pub(super) fn bytes<'a>(&'a self, stored: &'a [u8]) -> &'a [u8] {
         self.0.get(stored).map_or(stored, |text| text.as_bytes())

@@ -37,8 +37,8 @@ impl<'a> Plan<'a> {
     fn new(matcher: &'a Matcher, index: &Index) -> Self {
         let excludes = matcher.matches_empty();
         let negated = matches!(matcher.op, MatchOp::NotEqual | MatchOp::NotRegex);
-        // The selected values are those that the pattern matches if negation and exclusion are both absent or cancel
-        // out.
+        // `candidates` lists the values that the pattern matches. They are the ones to look up only if the matcher is
+        // both negated and excluding, or neither.
         let scope = if negated == excludes {
             candidates(matcher)
         } else {

@@ -4,8 +4,8 @@ use super::{Index, IndexError, RawSeries};
 use model::matcher::{Matcher, Pace};
 use std::collections::BTreeSet;
 
-/// Reading each matching series is cheaper than scanning the label's postings if fewer than one in this many series
-/// match.
+/// If fewer than one in this many series match, their entries are read one by one, which is cheaper than scanning the
+/// label's postings.
 const POSTINGS_SCAN_RATIO: usize = 64;
 
 /// Number of series read between two chances to yield.
@@ -18,7 +18,7 @@ impl Index {
         Ok(names.into_iter().map(str::to_owned).collect())
     }
 
-    /// The series that match, without the ascending `deleted`.
+    /// Returns the IDs of the series that match, except those in the sorted list `deleted`.
     pub(crate) async fn matching_except(
         &self,
         matchers: &[Matcher],
@@ -30,7 +30,7 @@ impl Index {
         Ok(ids)
     }
 
-    /// Like [`Self::names_matching`], without the ascending `deleted` series.
+    /// Like [`Self::names_matching`], but ignores the series in the sorted list `deleted`.
     pub(crate) async fn names_except(
         &self,
         matchers: &[Matcher],
@@ -88,7 +88,7 @@ impl Index {
         Ok(values.into_iter().map(str::to_owned).collect())
     }
 
-    /// Like [`Self::values_matching`], without the ascending `deleted` series.
+    /// Like [`Self::values_matching`], but ignores the series in the sorted list `deleted`.
     pub(crate) async fn values_except(
         &self,
         name: &str,

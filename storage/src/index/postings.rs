@@ -93,7 +93,7 @@ struct Name {
 pub(super) struct PostingsTable {
     /// Byte range of the entries, excluding the length, count and checksum.
     content: Range<usize>,
-    /// Ascending by name.
+    /// The label names, sorted.
     names: Vec<Name>,
     /// Offset into the content of the entries 0, 32, 64, … of each name.
     samples: Vec<u32>,
@@ -122,7 +122,7 @@ fn read_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
 }
 
 impl PostingsTable {
-    /// Checks the whole table once: checksum and order.
+    /// Opens the table at `offset`, verifying its checksum and the order of all entries.
     pub(super) fn open(bytes: &[u8], offset: u64) -> Result<Self, IndexError> {
         let (section, intact) = checked_section(bytes, offset).ok_or(IndexError::truncated(TABLE, offset))?;
         if !intact {
@@ -249,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn retain_and_intersects_match_set_operations(
+        fn postings_filtering_and_overlap_checks_agree_with_set_operations(
             a in proptest::collection::btree_set(0u32..300, 0..100),
             b in proptest::collection::btree_set(0u32..300, 0..100),
         ) {

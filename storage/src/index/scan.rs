@@ -102,7 +102,7 @@ impl Scan {
         self
     }
 
-    /// Continues with these series, which are known to match.
+    /// Restarts the scan over the series `ids`, which must already be known to match.
     pub(crate) fn restart(&mut self, ids: impl Iterator<Item = u32>) {
         (self.ids, self.rest, self.position) = (ids.collect(), Vec::new(), 0);
     }

@@ -9,9 +9,9 @@ const PART: &str = "series";
 /// The location and time range of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRef {
-    /// Timestamp of its first sample.
+    /// Timestamp of the chunk's first sample.
     pub min_time: Timestamp,
-    /// Timestamp of its last sample.
+    /// Timestamp of the chunk's last sample.
     pub max_time: Timestamp,
     /// The zero-based segment number in the upper 32 bits and the byte offset in the lower 32.
     pub reference: u64,
@@ -39,7 +39,7 @@ impl ChunkRef {
 pub struct RawSeries {
     /// Symbol numbers of names and values; names ascend.
     pub(super) labels: Vec<(u32, u32)>,
-    /// Its chunks, ascending by time, not overlapping.
+    /// The series' chunks, sorted by time and not overlapping.
     pub chunks: Vec<ChunkRef>,
     /// End offset of the entry in the index.
     pub(super) end: u64,
@@ -90,7 +90,7 @@ pub(super) fn first_chunk(bytes: &[u8]) -> Option<ChunkRef> {
     read_chunk(&mut cursor, None)
 }
 
-/// A symbol number. Most take one to three bytes, which are decoded without a call.
+/// Reads a symbol number as a varint, with an inline fast path for the usual one to three bytes.
 #[inline(always)]
 fn read_symbol(cursor: &mut Cursor<'_>) -> Option<u32> {
     let mut ahead = *cursor;

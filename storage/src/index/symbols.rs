@@ -19,7 +19,7 @@ pub(super) struct Symbols {
 }
 
 impl Symbols {
-    /// Checks the whole table once: checksum and order.
+    /// Opens the table at `offset`, verifying its checksum and the order of all symbols.
     pub(super) fn open(bytes: &[u8], offset: u64) -> Result<Self, IndexError> {
         let (section, intact) = checked_section(bytes, offset).ok_or(IndexError::truncated(PART, offset))?;
         if !intact {

@@ -100,7 +100,7 @@ fn checksummed(bytes: &[u8]) -> Vec<(Range<usize>, usize)> {
 }
 
 #[test]
-fn index_round_trips() {
+fn written_index_returns_its_labels_symbols_and_chunk_references() {
     let bytes = small_index();
     let index = Index::open(Mapped::new(bytes)).unwrap();
     assert_eq!(index.series_count(), 70);
@@ -141,7 +141,7 @@ fn wrong_magic_and_version_have_specific_errors() {
 }
 
 #[test]
-fn every_truncation_is_an_error() {
+fn every_truncation_of_an_index_fails_to_open() {
     let bytes = small_index();
     for end in 0..bytes.len() {
         assert!(Index::open(Mapped::new(bytes[..end].to_vec())).is_err(), "cut at {end}");

@@ -57,7 +57,8 @@ pub struct IndexStats {
 /// Terminates each series in the flat list of pair numbers.
 const SERIES_END: u32 = u32::MAX;
 
-/// Maximum number of postings IDs built at once (16 MiB). Each part costs one pass over the labels of all series.
+/// Maximum number of series IDs in the postings lists that are built in memory at once (16 MiB). Each such batch costs
+/// one pass over the labels of all series.
 const LIST_IDS_MAX: usize = 4 << 20;
 
 /// Writes an index file.

@@ -53,11 +53,11 @@ impl WithExternalLabels {
             ..request.clone()
         };
         let set = self.inner.select(unlimited.clone()).await?;
-        // Checked after the select, so that the check covers every series in `set`.
+        // Check for label name collisions after the select, so that the check covers every series in `set`.
         if !self.may_collide(&request).await? {
             return Ok(Regroup::adding(self.external.clone(), request.sorted).apply(set, &request));
         }
-        // Series may become equal, which can be detected only in sorted input with all labels.
+        // Overriding a label can make two series equal. Detecting that needs sorted input with all labels.
         let set = if request.sorted {
             set
         } else {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn series_are_resorted_and_colliding_ones_merged() {
+    fn adding_external_labels_resorts_series_and_merges_those_that_become_equal() {
         let select = wrapped();
         let mut set = block_on(select.select(SelectRequest::new(vec![], TimeRange::ALL))).unwrap();
         let series = drain(&mut *set);

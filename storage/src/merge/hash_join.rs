@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_group_by_identity_and_the_rest_drain_in_insertion_order() {
+    fn join_table_groups_parts_by_identity_and_drains_leftovers_in_insertion_order() {
         let mut table = JoinTable::default();
         assert!(table.is_empty());
         for (pod, at) in [("b", 1), ("a", 1), ("c", 1), ("a", 2), ("b", 2), ("d", 2)] {

@@ -23,7 +23,7 @@ pub async fn select_identified(
     }
 }
 
-/// Reads all labels and hashes them.
+/// Selects series with all their labels, and computes each identity by hashing them.
 pub(super) async fn by_labels(
     source: &dyn Select,
     request: &SelectRequest,
@@ -63,7 +63,8 @@ impl IdentifiedSet for ByLabels {
     }
 }
 
-/// Adds labels whose names no series has.
+/// Adds fixed labels to every series of a set and updates its identity hash. No series may already have a label of the
+/// same name.
 pub(super) struct WithLabels {
     set: Box<dyn IdentifiedSet>,
     added: Added,
@@ -107,7 +108,7 @@ impl Added {
     }
 }
 
-/// An inventory of a [`WithLabels`].
+/// Wraps an inventory and adds the labels of a [`WithLabels`] set to its summaries and series.
 struct InventoryWithLabels {
     inventory: Box<dyn Inventory>,
     added: Added,

@@ -16,14 +16,14 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// An empty run after what `out` holds.
+    /// Starts an empty run at the current end of `out`.
     #[inline]
     pub(crate) fn after(out: &SampleBuffer) -> Self {
         let begin = Mark::end(out);
         Self { begin, newest: None }
     }
 
-    /// Merges `part` into all that `out` holds.
+    /// Merges `part` with all samples already in `out`.
     pub(super) fn merge_into(part: &SampleBuffer, out: &mut SampleBuffer) {
         let begin = Mark::default();
         let newest = begin.newest(out);
@@ -44,7 +44,8 @@ impl Run {
         append(out)?;
         let mut differ = false;
         if let Some(newest) = self.newest {
-            // A reset hint refers to the previous sample of the same part.
+            // Clear the new part's first reset hint: it refers to the previous sample of that part, not of the merged
+            // run.
             if let Some(first) = out.histograms.get_mut(added.histograms) {
                 first.forget_reset();
             }
@@ -69,7 +70,7 @@ impl Mark {
         Self { floats, histograms }
     }
 
-    /// The first timestamp from here on.
+    /// Returns the earliest timestamp in `samples` at or after this position.
     #[inline]
     fn oldest(self, samples: &SampleBuffer) -> Option<Timestamp> {
         let (float, histogram) = (self.floats, self.histograms);
@@ -81,7 +82,7 @@ impl Mark {
         .time()
     }
 
-    /// The last timestamp from here on.
+    /// Returns the latest timestamp in `buffer` at or after this position.
     #[inline]
     fn newest(self, buffer: &SampleBuffer) -> Option<Timestamp> {
         let float = buffer.timestamps[self.floats..].last().copied();
@@ -110,7 +111,8 @@ fn reorder(buffer: &mut SampleBuffer, begin: Mark, added: Mark) -> bool {
             true => interleave(buffer, &later, &tail),
             false => interleave(buffer, &tail, &later),
         };
-        // A histogram that is back in its position keeps its reset hint.
+        // If the first histogram of the overlap is unchanged, its predecessor is too, so restore its original reset
+        // hint.
         if let (Some(old), Some(new)) = (tail.histograms.first(), buffer.histograms.get_mut(overlap.histograms))
             && old.at == new.at
             && histogram_order(&old.histogram, &new.histogram).is_eq()
@@ -146,7 +148,8 @@ fn take_span(buffer: &mut SampleBuffer, from: Mark, to: Mark) -> SampleBuffer {
     span
 }
 
-/// Whether both hold samples of the same kinds at the same times, as healthy replicas do.
+/// Whether `buffer` from `mark` on and `theirs` hold samples of the same kinds at the same timestamps, as healthy
+/// replicas do.
 fn same_times(buffer: &SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
     let histograms = &buffer.histograms[mark.histograms..];
     buffer.timestamps[mark.floats..] == theirs.timestamps
@@ -157,7 +160,8 @@ fn same_times(buffer: &SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool 
             .all(|(our, their)| our.at == their.at)
 }
 
-/// Merges equal timestamps by replacing stale markers. Returns whether values conflict.
+/// Merges `theirs` into `buffer` from `mark` on when both have the same timestamps: fills in stale markers and missing
+/// start timestamps. Returns whether any values conflict.
 fn fill_stale(buffer: &mut SampleBuffer, mark: Mark, theirs: &SampleBuffer) -> bool {
     let mut differ = false;
     let pairs = buffer.values[mark.floats..].iter().zip(&theirs.values);
@@ -337,7 +341,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether both have the same value.
+    /// Whether the current samples of both cursors have the same value.
     fn agrees(&self, other: &Self) -> bool {
         let histogram = |of: &Self| of.head().1.filter(|_| !of.at_float());
         match (histogram(self), histogram(other)) {

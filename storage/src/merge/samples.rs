@@ -10,10 +10,10 @@ use model::{
 /// Which sample is kept where parts differ at one timestamp. Under either policy a value beats a stale marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conflict {
-    /// The sample of the earliest part. For the sources of one process.
+    /// Keeps the sample of the earliest part. Used to merge the sources within one process.
     First,
-    /// The value that most parts hold ([`elect`]), whatever their order. For replicas: a value that the write quorum
-    /// rejected loses.
+    /// Keeps the value that most parts hold ([`elect`]), whatever their order. Used for replicas, so that a value that
+    /// the write quorum rejected loses.
     Majority,
 }
 
@@ -46,7 +46,7 @@ pub fn read_joined(parts: &[Box<dyn Samples>], range: TimeRange, out: &mut Sampl
     read_merged(parts.iter(), |part, out| part.read(range, out), Conflict::First, out)
 }
 
-/// Merges `part` into all that `out` holds, with [`Conflict::First`].
+/// Merges `part` with all samples already in `out`, using [`Conflict::First`].
 pub fn merge_samples(part: &SampleBuffer, out: &mut SampleBuffer) {
     Run::merge_into(part, out);
 }

@@ -53,7 +53,7 @@ struct Head<T> {
     part: T,
 }
 
-/// Reversed, because the heap yields its greatest element first.
+/// The order is reversed, so that the max-heap yields the smallest labels first.
 impl<T> Ord for Head<T> {
     fn cmp(&self, other: &Self) -> Ordering {
         other.labels.cmp(&self.labels).then(other.input.cmp(&self.input))

@@ -71,11 +71,11 @@ pub struct MergedSet<F: OnFailure> {
     done: bool,
 }
 
-/// Samples with the number of their input.
+/// The index of an input, and that input's samples of one series.
 type Part = (usize, Box<dyn Samples>);
 
 struct Input {
-    /// `None` after the end.
+    /// The input's series set; `None` once it has ended or failed.
     set: Option<Box<dyn SeriesSet>>,
     batch: vec::IntoIter<Series>,
     /// Whether the input's next series is in the merge heap.

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 proptest! {
     #[test]
-    fn overlapping_chunks_read_as_the_union(
+    fn reading_overlapping_chunks_yields_the_union_of_their_samples(
         parts in proptest::collection::vec(proptest::collection::btree_map(0i64..60, 0i32..9, 1..20), 1..5),
         range in (0i64..60, 0i64..60),
     ) {
@@ -184,7 +184,7 @@ proptest! {
     })]
 
     #[test]
-    fn samples_merge_by_the_conflict_policy(
+    fn merged_samples_match_a_naive_union_under_both_conflict_policies(
         base in prop::collection::btree_map(0..60_i64, 0..6_u8, 0..40),
         copies in prop::collection::vec((prop::collection::btree_map(0..60_i64, 0..6_u8, 0..3), -20..60_i64, 0..80_i64), 0..6),
         kinds in prop::sample::select(vec![3_u8, 4, 6]),

@@ -20,8 +20,8 @@ pub struct VotedSamples {
 }
 
 impl VotedSamples {
-    /// Merges the parts, of which there is at least one. A single part is returned as it is. Without `gateways` to vote
-    /// for it, the bucket only adds the timestamps that no process has.
+    /// Merges the local copies and the bucket's part, of which at least one must exist. A single part is returned
+    /// unchanged. If `gateways` is 0, the bucket has no vote and only supplies the timestamps that no process has.
     pub fn of(
         mut local: Vec<(Box<dyn Samples>, usize)>,
         bucket: Option<Box<dyn Samples>>,
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_result_equals_that_of_reading_everything_from_every_process(
+        fn voting_over_distinct_copies_equals_merging_all_data_from_every_process(
             local in proptest::collection::vec((points(), 1usize..3), 1..3),
             bucket in points(),
             stores in 0usize..3,

@@ -12,7 +12,7 @@ const PAGE_BYTES: usize = 32 << 10;
 /// Size of a fragment header.
 const HEADER_BYTES: usize = 7;
 
-/// A larger record is treated as corrupt.
+/// Maximum size of a WAL record. A larger one is treated as corrupt.
 pub(super) const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// How a record is compressed.

@@ -38,8 +38,9 @@ pub struct HeadReport {
     pub span: Option<(Timestamp, Timestamp)>,
 }
 
-/// Reads the samples in `range` of the head in a data folder of Prometheus, by series, as if it had no blocks. The
-/// result takes about 16 bytes for a float. `decompress` undoes what Prometheus compressed.
+/// Reads the head of the Prometheus data directory `data`, and returns its samples in `range` by series, including
+/// those that blocks also hold. The result takes about 16 bytes per float sample. `decompress` decompresses WAL
+/// records.
 pub fn read_head(
     fs: &dyn Fs,
     data: &Path,
@@ -70,7 +71,8 @@ pub(super) fn part(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
     }
 }
 
-/// Visits each series of the head once. In-order samples before `min_time` are left to the blocks.
+/// Replays the head and calls `visit` once for each series. In-order samples before `min_time` are skipped, because the
+/// blocks hold them.
 pub(super) fn replay(
     fs: &dyn Fs,
     data: &Path,

@@ -18,7 +18,7 @@ pub(super) struct HeadChunk {
     pub(super) chunk: Chunk,
 }
 
-/// Visits the chunks of a file up to the first damage. Returns whether there was none.
+/// Calls `visit` for each chunk of a file, stopping at the first damage. Returns `true` if the file is intact.
 pub(super) fn read_file(bytes: &[u8], mut visit: impl FnMut(HeadChunk)) -> bool {
     let is_blank = |bytes: &[u8]| bytes.iter().take(24).all(|&byte| byte == 0);
     let Some(mut rest) = bytes.get(8..).filter(|_| bytes.starts_with(&HEADER)) else {

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_of_samples_are_read() {
+    fn version_1_and_version_2_float_sample_records_are_decoded() {
         let mut first = vec![2];
         first.extend(9u64.to_be_bytes());
         first.extend(1000i64.to_be_bytes());
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_not_utf8_does_not_end_its_record() {
+    fn label_value_that_is_not_utf8_is_escaped_and_the_rest_of_the_record_is_read() {
         let record = b"\x01\0\0\0\0\0\0\0\x01\x01\x01a\x01\xe9\0\0\0\0\0\0\0\x02\x01\x01a\x01b";
         let mut entries = Vec::new();
         assert_eq!(read_record(record, |entry| entries.push(entry)), Ok(()));

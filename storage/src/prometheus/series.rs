@@ -52,17 +52,17 @@ enum Open {
 
 pub(super) struct HeadSeries {
     pub(super) labels: Labels,
-    /// The reference of its latest series record.
+    /// The series reference from this series' latest WAL series record.
     pub(super) reference: u64,
     /// Deleted time ranges, which also apply to samples that arrive later.
     pub(super) tombstones: Vec<TimeRange>,
-    /// Whether it has left the head for good.
+    /// Whether the series has been removed from the head for good.
     pub(super) is_evicted: bool,
     chunks: Mapped,
     open: Open,
     /// Start timestamps of the open chunk's samples.
     starts: StartRuns,
-    /// The end of the head chunks.
+    /// The last timestamp of the in-order chunks from `chunks_head`. WAL samples up to it are copies.
     mapped_until: Option<Timestamp>,
     newest: Option<Timestamp>,
     late: Vec<(Timestamp, Value)>,
@@ -84,7 +84,7 @@ impl HeadSeries {
         }
     }
 
-    /// Replaces all samples by these head chunks. Returns how many it had.
+    /// Replaces all of the series' samples with the head chunks `chunks`. Returns the number of samples dropped.
     pub(super) fn reset(&mut self, chunks: Mapped) -> u64 {
         self.close();
         let dropped = self.chunks.samples() + std::mem::take(&mut self.late).len() as u64;
@@ -93,7 +93,8 @@ impl HeadSeries {
         dropped
     }
 
-    /// Adds a sample of the WAL. Prometheus logs a sample before its last order check, so the WAL has rejected ones too.
+    /// Adds a sample from the WAL, or returns why it is skipped. Prometheus logs a sample before its last order check,
+    /// so the WAL also contains rejected samples.
     pub(super) fn append(&mut self, at: Timestamp, value: &Value) -> Result<(), Skip> {
         if Some(at) <= self.mapped_until {
             return Err(Skip::Copy);
@@ -177,8 +178,9 @@ impl HeadSeries {
         self.late.push((at, value));
     }
 
-    /// The samples that a query would return. Of two with one timestamp, the one that was stored first stays.
-    /// As in Prometheus, a head chunk that ends after the blocks counts as a whole.
+    /// Returns the series' labels, the samples that a query would return, and the first chunk decoding error. Of two
+    /// samples with one timestamp, the one stored first is kept. As in Prometheus, a head chunk that ends after the
+    /// blocks is kept whole.
     pub(super) fn finish(mut self, summary: &mut Summary) -> (Labels, SampleBuffer, Option<ChunkError>) {
         self.close();
         let (mut all, mut buffer, mut error) = (Vec::new(), SampleBuffer::default(), None);
@@ -211,7 +213,8 @@ impl HeadSeries {
                 Value::Float(value, start) => buffer.push_float_started(at, value, start),
                 Value::Histogram(histogram, start) => {
                     let mut sample = HistogramSample { at, start, histogram };
-                    // The hint is about the sample that preceded it in its chunk.
+                    // A reset hint refers to the preceding sample in the original chunk, so clear it if that is no
+                    // longer the predecessor.
                     if index != expected {
                         sample.forget_reset();
                     }

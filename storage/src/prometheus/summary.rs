@@ -6,17 +6,17 @@ use ulid::Ulid;
 /// Why a sample of the head is not imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Skip {
-    /// The blocks cover its time, or have the sample.
+    /// The existing blocks cover the sample's time, or already contain the sample.
     InBlocks,
-    /// It is both in a log and in a head chunk.
+    /// The sample is a second copy: it is both in a log and in a head chunk.
     Copy,
-    /// It is in the WAL, and not newer than the previous sample of its series.
+    /// The sample is in the WAL, but not newer than the previous sample of its series.
     OutOfOrder,
-    /// A tombstone covers it.
+    /// A tombstone covers the sample.
     Deleted,
-    /// A later record removes its series from the head, or creates it again.
+    /// A later record removes the sample's series from the head, or creates the series again.
     Evicted,
-    /// No record names its series.
+    /// No series record defines the sample's series.
     UnknownSeries,
 }
 
@@ -45,15 +45,15 @@ pub struct Summary {
     pub chunk_samples: u64,
     /// Samples of the head that are in the new blocks.
     pub imported_samples: u64,
-    /// The other samples of the head.
+    /// The number of head samples that were not imported, by reason.
     pub(crate) skipped_samples: BTreeMap<Skip, u64>,
     /// Blocks in the directory that could be opened.
     pub blocks_read: u64,
-    /// Those of them that are not imported, with the reason.
+    /// The blocks that could be opened but are not imported, each with the reason.
     pub skipped_blocks: Vec<(Ulid, String)>,
     /// Samples that the tombstones of blocks cover.
     pub deleted_in_blocks: u64,
-    /// Damage that loses no sample by itself.
+    /// Descriptions of damage that does not by itself lose any sample.
     pub notes: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ impl Summary {
         self.skipped_samples.get(&reason).copied().unwrap_or(0)
     }
 
-    /// The summary for an operator.
+    /// Formats the summary as lines of text for an operator.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![
             format!(

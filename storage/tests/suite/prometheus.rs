@@ -27,7 +27,7 @@ use ulid::Ulid;
 const T0: i64 = 1_700_006_400_000;
 const MINUTE: i64 = 60_000;
 
-/// Samples as text, floats by their bits, by labels and time.
+/// Samples by labels and timestamp. Values are formatted as text, floats as their bits in hex.
 type Stored = BTreeMap<Labels, BTreeMap<i64, String>>;
 
 fn folder(version: &str) -> PathBuf {

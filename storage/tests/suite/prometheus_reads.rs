@@ -59,7 +59,8 @@ fn histogram(kind: &str, step: i64) -> Histogram {
     histogram
 }
 
-/// Floats with values of every sort, a stale marker among them, and histograms.
+/// Generates float series with varied values, including infinity and a stale marker, and one histogram series for each
+/// of `kinds`.
 fn series(kinds: &[&str]) -> BTreeMap<Labels, SampleBuffer> {
     let mut all = BTreeMap::new();
     for number in 0..5i64 {
@@ -159,7 +160,8 @@ impl Prometheus {
         String::from_utf8(response).ok()
     }
 
-    /// All samples of a selector as the API shows them: by labels and time, a float, or count, sum and buckets.
+    /// Queries all samples of the metric `name` through the API. Returns them by series and timestamp, each formatted
+    /// as a float or as a histogram's count, sum and buckets.
     fn samples(&self, name: &str) -> BTreeMap<String, BTreeMap<i64, String>> {
         let time = (BEGIN + 2 * HOURS) / 1000;
         let response = self

@@ -106,7 +106,7 @@ fn parse_line(line: &str) -> (String, f64, i64) {
 }
 
 fn bits(value: f64) -> u64 {
-    // The tool prints every NaN alike.
+    // promtool prints all NaNs the same, so normalize them.
     if value.is_nan() {
         f64::NAN.to_bits()
     } else {
@@ -126,7 +126,7 @@ fn promtool_reads_our_blocks() {
     for (labels, samples) in later {
         stored.entry(labels).or_default().extend(samples);
     }
-    // The tool expects a whole data folder.
+    // promtool expects a complete data directory, including `wal`.
     Disk.create_dir(&dir.path().join("wal")).unwrap();
     let folder = dir.path().to_str().unwrap();
     let Some(dump) = promtool(&["tsdb", "dump", folder]) else {
@@ -170,7 +170,7 @@ fn promtool_reads_our_blocks() {
     );
 }
 
-/// A label set as Go quotes it.
+/// Formats a label set as promtool prints it, with Go's quoting.
 fn go_text(labels: &Labels) -> String {
     let quote = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let pairs: Vec<String> = labels

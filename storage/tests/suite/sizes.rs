@@ -69,7 +69,7 @@ fn compare(name: &str, theirs: &Path) {
         writer.add_series(labels, &encode_samples(samples)).unwrap();
     }
     let written = writer.finish().unwrap().unwrap();
-    // Their chunks still contain the tombstoned samples.
+    // Prometheus's sample count still includes the tombstoned samples, which our rewrite drops.
     let deleted = block.meta().stats.num_samples - written.stats.num_samples;
     assert!(deleted < 50, "{deleted} samples are missing");
     assert_eq!(written.stats.num_series, block.meta().stats.num_series);
@@ -109,7 +109,7 @@ fn our_blocks_are_no_larger_than_prometheus_blocks() {
     }
 }
 
-/// Counters, gauges and noise of 300 series, four hours of them.
+/// Generates four hours of OpenMetrics text for 300 series: counters, gauges and noise.
 fn open_metrics() -> String {
     let mut text = String::new();
     for series in 0..300u64 {

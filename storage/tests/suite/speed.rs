@@ -106,7 +106,7 @@ fn measure_xor_decode_and_append() {
     eprintln!("append: {:.2} ns a sample", best.as_nanos() as f64 / 24_000.0);
 }
 
-/// 100,000 series with ten labels each, as a cluster of hosts has them.
+/// Generates 100,000 series with ten labels each, resembling node exporter metrics from 200 hosts.
 fn population() -> Vec<Labels> {
     let mut all = Vec::new();
     let mut builder = LabelsBuilder::default();

@@ -25,7 +25,7 @@ impl CreateContainer {
         let credential = self.credentials.get_credential().await?;
         AzureAuthorizer::new(&credential, &self.account).try_authorize(&mut request)?;
         let (head, body) = buffered(self.client.execute(request).await?).await?.into_parts();
-        // A conflict means that another process was faster.
+        // A conflict means that another process created the container first.
         anyhow::ensure!(
             head.status.is_success() || head.status == StatusCode::CONFLICT,
             "{}: {body:.500}",

@@ -22,7 +22,8 @@ pub(super) fn provider(json: Value, client: HttpClient, env: &Env) -> anyhow::Re
     Ok(renewing(account, |account| Box::pin(account.fetch()), env))
 }
 
-/// Has no `Debug`, because `json` holds secrets.
+/// A Google credentials file and the client that fetches its tokens. It does not derive `Debug`, because `json` holds
+/// secrets.
 struct Account {
     json: Value,
     client: HttpClient,

@@ -27,7 +27,7 @@ impl Style {
         let prefers_host = [".amazonaws.com", ".amazonaws.com.cn", ".aliyuncs.com"]
             .iter()
             .any(|suffix| domain.ends_with(suffix));
-        // A wildcard certificate does not cover a name with dots.
+        // A bucket name with dots cannot go in the host name, because the wildcard certificate would not cover it.
         let is_label = bucket.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
         Ok(match lookup.to_ascii_lowercase().as_str() {
             "" | "auto" if prefers_host && is_label => Self::VirtualHosted,
@@ -46,7 +46,8 @@ impl Style {
 }
 
 impl Address {
-    /// For Amazon's general endpoints, the region in the host name; empty for the global one.
+    /// Returns the region in the host name of a standard Amazon S3 endpoint: empty for the global endpoint, and `None`
+    /// for any other host.
     pub(super) fn amazon_region(&self) -> Option<&str> {
         let host = self.endpoint.authority().trim_end_matches(".cn");
         let middle = host.strip_prefix("s3")?.strip_suffix(".amazonaws.com")?;
@@ -54,7 +55,7 @@ impl Address {
         (region.is_empty() || region.find('-') == Some(2) && is_region(region)).then_some(region)
     }
 
-    /// The URL without a trailing slash.
+    /// Returns the URL of the bucket in `region`, without a trailing slash.
     pub(super) fn url(&self, region: &str) -> String {
         let mut host = self.endpoint.authority().to_owned();
         let dualstack = self.dualstack.unwrap_or(host.contains(".dualstack."));
@@ -79,7 +80,7 @@ pub(super) fn amazon_host(service: &str, region: &str) -> String {
     format!("{service}.{region}.amazonaws.com{country}")
 }
 
-/// Whether the text is safe as a label of a host name.
+/// Whether `text` can be a region name, which must be safe to use as one label of a host name.
 pub(super) fn is_region(text: &str) -> bool {
     (1..64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
 }

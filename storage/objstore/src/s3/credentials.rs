@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// Keys in a profile count as valid for this many milliseconds, so that rotated ones are picked up.
 const PROFILE_LIFETIME: i64 = 120_000;
 
-/// Longest chain of `source_profile`.
+/// Maximum number of profiles in a chain linked by `source_profile`.
 const ROLES_MAX: usize = 8;
 
 pub(super) fn fixed(id: &str, secret: &str, token: Option<&str>) -> anyhow::Result<AwsCredentialProvider> {
@@ -38,7 +38,7 @@ fn credential(id: &str, secret: &str, token: Option<&str>) -> anyhow::Result<Aws
     })
 }
 
-/// Selects a provider without sending a request.
+/// The inputs from which a credential provider is selected. Selecting sends no request.
 pub(super) struct Chain<'a> {
     /// Holds the environment's settings, for the providers that `object_store` implements.
     pub(super) builder: AmazonS3Builder,

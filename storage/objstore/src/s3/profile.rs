@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 #[derive(Clone)]
 pub(super) struct Profiles {
-    /// Later files override earlier ones.
+    /// The paths of the profile files. A key in a later file overrides the same key in an earlier one.
     files: Vec<PathBuf>,
     fs: Arc<dyn Fs>,
 }
@@ -39,7 +39,7 @@ impl Profiles {
         }
     }
 
-    /// `None` if no file has a section of this name.
+    /// Reads the profile `name` from all files. Returns `None` if no file has a section for it.
     pub(super) fn read(&self, name: &str) -> anyhow::Result<Option<Profile>> {
         let mut profile = None::<Profile>;
         for path in self.files.iter().filter(|path| self.fs.size(path).is_ok()) {

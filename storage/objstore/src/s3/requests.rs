@@ -26,9 +26,9 @@ pub(super) struct Requests {
     pub(super) address: Address,
     /// The region for which `object_store` addresses and signs requests.
     pub(super) assumed_region: String,
-    /// Configured, or confirmed by a successful request.
+    /// The bucket's region, once it is known from the configuration or confirmed by a successful request.
     pub(super) region: OnceLock<String>,
-    /// Sent with each request that creates an object.
+    /// Headers added to each request that creates an object.
     pub(super) object_headers: HeaderMap,
     pub(super) content_md5: bool,
     pub(super) list_v1: bool,
@@ -79,7 +79,8 @@ impl Requests {
         }
     }
 
-    /// Adds the missing headers and parameters to a request, and removes its signature if that invalidates it.
+    /// Adds the headers and parameters that `object_store` omits. If the request changes, its now invalid signature is
+    /// removed.
     async fn amend(&self, request: &mut HttpRequest) -> anyhow::Result<()> {
         let is_put = request.method() == Method::PUT;
         if is_put && self.content_md5 && !request.headers().contains_key("x-amz-copy-source") {

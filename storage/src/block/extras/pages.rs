@@ -24,12 +24,12 @@ pub(crate) const TRAILER_BYTES: usize = 12;
 /// A page's entry in the directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
-    /// Its position in the file.
+    /// The page's byte range in the file.
     pub(crate) bytes: Range<u64>,
-    /// The times of its exemplars.
+    /// The time range of the page's exemplars.
     pub(crate) range: TimeRange,
     pub(crate) checksum: u32,
-    /// A Bloom filter of the labels of its series.
+    /// A Bloom filter of the label pairs of the page's series.
     filter: [u8; FILTER_BYTES],
 }
 
@@ -52,7 +52,7 @@ impl Page {
         (filter_bits(name, value).iter()).all(|bit| self.filter[bit / 8] & (1 << (bit % 8)) != 0)
     }
 
-    /// Whether it may have exemplars that a query selects.
+    /// Whether the page may hold exemplars in `range` of a series that matches one of `selectors`.
     pub(crate) fn may_match(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> bool {
         let may_match = |matcher: &Matcher| {
             matcher.op != MatchOp::Equal || matcher.value.is_empty() || self.may_have(&matcher.name, &matcher.value)
@@ -60,7 +60,7 @@ impl Page {
         self.range.overlaps(range) && selectors.iter().any(|selector| selector.iter().all(may_match))
     }
 
-    /// Whether it may have metadata of `family`, or of any.
+    /// Whether the page may hold metadata of `family`. Always true for `None`, which selects all families.
     pub(crate) fn may_describe(&self, family: Option<&str>) -> bool {
         family.is_none_or(|family| self.may_have(METRIC_NAME, family))
     }
@@ -78,7 +78,7 @@ impl Page {
     }
 }
 
-/// Where the directory and the trailer are in a file of `size` bytes.
+/// Returns the byte range of the directory plus the trailer in a file of `size` bytes.
 pub(crate) fn directory_range(trailer: &[u8], size: u64) -> Result<Range<u64>, String> {
     let length = Cursor::new(trailer).be32().filter(|_| trailer.ends_with(&MAGIC));
     let start = length.and_then(|length| size.checked_sub(u64::from(length) + TRAILER_BYTES as u64));

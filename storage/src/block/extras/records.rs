@@ -11,7 +11,7 @@ use model::{
 };
 use std::{collections::BTreeMap, io};
 
-/// Bounds a record, and with it a page.
+/// Maximum number of exemplars in one record. This also bounds the page size, because a record is never split.
 const RECORD_EXEMPLARS_MAX: usize = 128;
 
 fn put_text(out: &mut Vec<u8>, text: &str) {

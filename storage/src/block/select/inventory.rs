@@ -27,7 +27,7 @@ pub(super) struct BlockInventory {
     range: TimeRange,
     describer: Describer,
     key: u64,
-    /// The listed series.
+    /// The IDs of the series listed so far, in listing order.
     ids: Vec<u32>,
     origin: Arc<str>,
 }
@@ -46,7 +46,7 @@ impl BlockInventory {
         }
     }
 
-    /// The samples of a series with tombstones.
+    /// Returns a reader of the samples that remain in a series after its tombstones are applied.
     fn remains(&self, id: u32, chunks: Vec<ChunkRef>) -> BlockSamples {
         BlockSamples {
             block: self.block.clone(),

@@ -19,18 +19,20 @@ use std::collections::BTreeMap;
 /// Meanwhile the compactor does not merge those blocks with the ones that hold the corrections.
 pub(crate) const CORRECTION_TIME_MS: i64 = 10 * 60_000;
 
-/// The size of a sample in JSON.
+/// Estimated bytes that one sample takes in JSON.
 const SAMPLE_BYTES: usize = 40;
 
-/// The timestamp and a digest of each sample, ascending, by the labels of its series as queries show them.
+/// Samples written into the range of a deletion before it was cancelled. Maps each series' labels, as queries show
+/// them, to the timestamps and value digests of its samples in time order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrections(BTreeMap<String, Vec<(Timestamp, u64)>>);
 
 impl Corrections {
-    /// The most that [`Self::read`] collects, in bytes of JSON.
+    /// Maximum size of the corrections that [`Self::read`] collects, in bytes of JSON.
     pub const BYTES_MAX: usize = 4 << 20;
 
-    /// Collects what `current` returns for the selectors. The warnings say why that may not be all.
+    /// Collects the samples in `range` that `current` returns for the selectors. Also returns warnings that say why the
+    /// result may be incomplete.
     pub async fn read(
         current: &dyn Select,
         selectors: &[Vec<Matcher>],
@@ -77,8 +79,8 @@ impl Corrections {
         !self.is_empty() && self.0.contains_key(&labels.to_string())
     }
 
-    /// Returns ascending intervals that contain exactly those `deleted` samples for which there is a different
-    /// correction.
+    /// Returns sorted intervals that contain exactly those `deleted` samples whose timestamp has a correction with a
+    /// different value.
     pub fn replaced(&self, labels: &Labels, deleted: &SampleBuffer) -> Vec<TimeRange> {
         let Some(corrections) = self.0.get(&labels.to_string()) else {
             return Vec::new();

@@ -43,12 +43,13 @@ pub enum DeletionState {
     Undecided,
     /// The samples may be removed.
     Final,
-    /// The samples stay.
+    /// The deletion was cancelled, so the samples are kept.
     Cancelled,
 }
 
 impl DeletionRequest {
-    /// Why the deletion cannot be cancelled at `now`, if so. Repeating a cancellation is allowed.
+    /// Returns the reason why the deletion cannot be cancelled at `now`, or `None` if it can. Repeating a cancellation
+    /// is allowed.
     pub fn refusal(&self, state: DeletionState, now: Timestamp) -> Option<String> {
         let reason = match (state, self.cancellable_until()) {
             (DeletionState::Cancelled, _) => return None,
@@ -90,7 +91,7 @@ pub struct Decision {
 }
 
 impl Decision {
-    /// Makes a deletion final.
+    /// Creates the decision that makes a deletion final.
     pub fn finalize(at: Timestamp) -> Self {
         Self {
             state: DeletionState::Final,
@@ -99,7 +100,7 @@ impl Decision {
         }
     }
 
-    /// Cancels a deletion.
+    /// Creates the decision that cancels a deletion.
     pub fn cancel(at: Timestamp, corrections: Corrections) -> Self {
         Self {
             state: DeletionState::Cancelled,
@@ -118,7 +119,7 @@ pub struct DeletionIndex {
 }
 
 impl DeletionIndex {
-    /// Lists the bucket.
+    /// Builds the index by listing the deletion objects in the bucket.
     pub async fn list(store: &dyn ObjectStore) -> Result<Self, BucketError> {
         let (mut index, mut objects) = (Self::default(), store.list(Some(&Path::from(DELETIONS_DIR))));
         let failed = |error| BucketError::store("list deletion requests")(error);
@@ -158,7 +159,7 @@ pub struct StoredDeletion {
     pub request: Arc<DeletionRequest>,
     /// The state of the deletion.
     pub state: DeletionState,
-    /// When it was cancelled or made final, if it ever was cancellable.
+    /// When the deletion was cancelled or made final; `None` if no decision is stored.
     pub decided_at: Option<Timestamp>,
     /// Whether `<id>.json` exists.
     is_listed: bool,
@@ -234,7 +235,7 @@ pub async fn list_deletion_states(store: &dyn ObjectStore) -> Result<Vec<StoredD
     read_states(store, |_| true).await?.into_iter().collect()
 }
 
-/// Like [`list_deletion_states`] for one tenant, skipping unreadable requests.
+/// Like [`list_deletion_states`] for one tenant. Invalid requests are skipped, but a failed read fails the call.
 pub(crate) async fn list_tenant_deletions(
     store: &dyn ObjectStore,
     tenant: &str,

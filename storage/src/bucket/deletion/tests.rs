@@ -35,7 +35,7 @@ fn request_applies_to_blocks_compacted_from_its_blocks_but_not_to_later_uploads(
 }
 
 #[test]
-fn selectors_see_visible_external_labels_only() {
+fn deletion_selectors_match_only_external_labels_visible_to_queries() {
     let meta = block(1, &[1]);
     let series = Labels::new([("job", "x"), ("replica", "own")]).unwrap();
     let deletes = |selector: &[(&str, &str)]| {
@@ -47,7 +47,7 @@ fn selectors_see_visible_external_labels_only() {
 }
 
 #[test]
-fn downsampled_blocks_lose_whole_windows() {
+fn deletion_in_a_downsampled_block_extends_to_whole_windows() {
     let mut meta = block(1, &[1]);
     meta.thanos.as_mut().unwrap().downsample.resolution = 300_000;
     let requests = [request(&[], TimeRange::new(300_001, 600_000), &meta)];
@@ -69,7 +69,7 @@ fn a_range_that_ends_before_it_starts_deletes_nothing() {
 }
 
 #[test]
-fn chunks_lose_exactly_the_deleted_samples() {
+fn deleting_intervals_from_a_chunk_keeps_all_other_samples() {
     let chunk = encode_floats(&[1, 2, 3, 4, 5], &[1.0; 5]);
     let (mut left, mut samples) = (Vec::new(), SampleBuffer::default());
     remove_intervals(chunk, &[TimeRange::new(2, 3), TimeRange::new(5, 9)], &mut left).unwrap();
@@ -108,7 +108,7 @@ impl Injector for WithoutConditions {
 }
 
 #[test]
-fn first_decision_wins_even_without_conditional_puts() {
+fn first_decision_to_cancel_or_finalize_wins_even_without_conditional_puts() {
     let store = FaultyBucket::new(&Arc::default(), WithoutConditions);
     for decision in [Decision::cancel(1, Corrections::default()), Decision::finalize(2)] {
         let stored = block_on(decide_deletion(&*store, Ulid(7), &decision)).unwrap();

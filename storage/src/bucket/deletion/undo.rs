@@ -1,4 +1,5 @@
-//! The objects by which undo blocks travel through a backup.
+//! Bucket objects used to back up and restore undo blocks, which hold the samples that a deletion removed before they
+//! were uploaded.
 //!
 //! ```text
 //! narthex-undo/<tenant>/<id>/<ULID>/  an undo block on its way from a receiver to a backup; no query reads it

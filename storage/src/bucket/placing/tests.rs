@@ -114,7 +114,7 @@ fn full_disk_leaves_no_temporary_files() {
 }
 
 #[test]
-fn last_write_wins_within_and_across_batches() {
+fn last_write_to_an_object_wins_within_and_across_batches() {
     let mut fs = MemoryFs::new();
     let mut objects = prepare(&fs, COUNTS[1]);
     let target = objects[0].target.clone();

@@ -12,7 +12,7 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) ulid: Ulid,
     pub(in crate::compact) resolution: i64,
     pub(in crate::compact) min_time: Timestamp,
-    /// Exclusive.
+    /// End of the block's time range, exclusive.
     pub(in crate::compact) max_time: Timestamp,
     pub(in crate::compact) level: u32,
     /// The IDs of the block's level-1 uploads and of its revisions (see `revision`): sorted, distinct and not empty.
@@ -20,19 +20,20 @@ pub(in crate::compact) struct Candidate {
     /// Revisions that the block lists only so that it supersedes the blocks that had them. Their changes are not
     /// applied to its samples.
     pub(in crate::compact) nominal: Vec<Ulid>,
-    /// The sections that a downsampled block was merged from; empty if unknown.
+    /// For a downsampled block, the time ranges and upload counts of the blocks that it was merged from; empty if
+    /// unknown.
     pub(in crate::compact) sections: Vec<Section>,
     pub(in crate::compact) bytes: u64,
     pub(in crate::compact) index_bytes: u64,
-    /// Younger than the consistency delay, so more copies may follow.
+    /// Whether the block is an upload younger than the consistency delay, so that more copies may still arrive.
     pub(in crate::compact) fresh: bool,
     pub(in crate::compact) no_compact: bool,
     pub(in crate::compact) no_downsample: bool,
     pub(in crate::compact) no_query: bool,
     pub(in crate::compact) quarantined: bool,
-    /// Its objects differ from its `meta.json`.
+    /// Whether the block's objects in the bucket differ from the file list in its `meta.json`.
     pub(in crate::compact) incomplete: bool,
-    /// A deletion request or a series retention rule has not been applied to it.
+    /// Whether a deletion request, a series retention rule or exemplar retention has yet to be applied to the block.
     pub(in crate::compact) needs_rewrite: bool,
     /// Whether a cancellable deletion is pending for part of the block's time range. A deletion of the whole range does
     /// not count: it removes whole series, which needs no raw data.
@@ -40,7 +41,8 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) coverage: Coverage,
 }
 
-/// The time range of some of a block's uploads. Each upload counts in one section.
+/// A time range of a block, with the number of level-1 source blocks (uploads) that it came from. Each upload is
+/// counted in exactly one section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::compact) struct Section {
     pub(super) min_time: Timestamp,
@@ -59,7 +61,7 @@ impl Candidate {
         !self.no_compact && !self.no_query && !self.quarantined
     }
 
-    /// Whether queries get all of its samples.
+    /// Whether queries can read all of the block's samples.
     pub(in crate::compact) fn is_usable(&self) -> bool {
         !(self.quarantined || self.incomplete || self.no_query)
     }
@@ -68,7 +70,7 @@ impl Candidate {
         self.min_time < max_time && min_time < self.max_time
     }
 
-    /// The level-1 blocks whose samples it holds.
+    /// Returns the IDs of the level-1 blocks whose samples this block holds: its sources without the revisions.
     pub(in crate::compact) fn uploads(&self) -> impl Iterator<Item = &Ulid> {
         self.sources.iter().filter(|id| !is_revision(id))
     }
@@ -86,7 +88,7 @@ impl Candidate {
         self.sources.iter().filter(|id| !self.nominal.contains(id))
     }
 
-    /// Whether all of its uploads and its time range are also those of `other`.
+    /// Whether `other` covers this block's time range and lists all of its uploads as sources.
     pub(in crate::compact) fn is_within(&self, other: &Self) -> bool {
         other.min_time <= self.min_time && self.max_time <= other.max_time && self.uploads().all(|id| other.lists(id))
     }
@@ -112,7 +114,8 @@ impl Candidate {
         !sections.is_sorted_by(|a, b| a.max_time <= b.min_time)
     }
 
-    /// The recorded sections, or else the whole block as one.
+    /// Returns the recorded sections if they account for all uploads, and otherwise one section that covers the whole
+    /// block.
     pub(super) fn known_sections(&self) -> Vec<Section> {
         let uploads = self.uploads().count();
         match self
@@ -127,8 +130,8 @@ impl Candidate {
         }
     }
 
-    /// Whether it holds everything that `other` does. The order is strict, so two blocks never supersede each other.
-    /// Of two equal blocks the older stays, as in Thanos.
+    /// Whether this block holds everything that `other` does, which makes `other` redundant. The order is strict, so
+    /// two blocks never supersede each other. Of two equal blocks the older stays, as in Thanos.
     pub(super) fn supersedes(&self, other: &Self) -> bool {
         let rank = |block: &Self| (block.sources.len(), block.level, Reverse(block.ulid));
         self.resolution == other.resolution

@@ -62,7 +62,7 @@ impl Job {
         }
     }
 
-    /// The blocks that its result replaces.
+    /// Returns the blocks that the job's result replaces.
     pub(in crate::compact) fn retired(&self) -> &[Ulid] {
         match self.kind {
             Kind::Downsample(_) => &self.replaces,

@@ -19,7 +19,7 @@ pub(super) enum Need {
     Pending(Vec<Ulid>),
 }
 
-/// The relations between the blocks of a stream.
+/// An index of which blocks of a compaction group share level-1 source blocks (uploads).
 pub(in crate::compact) struct Lineage<'a> {
     relatives: HashMap<Ulid, Vec<&'a Candidate>>,
 }
@@ -53,13 +53,13 @@ impl<'a> Lineage<'a> {
             .filter(move |other| other.resolution == resolution)
     }
 
-    /// The blocks that `block` is derived from.
+    /// Returns the finer-resolution blocks that share an upload with `block`, from which it was downsampled.
     pub(super) fn origins(&self, block: &Candidate) -> impl Iterator<Item = &'a Candidate> {
         let resolution = block.resolution;
         self.relatives(block).filter(move |other| other.resolution < resolution)
     }
 
-    /// Whether other usable blocks of this resolution have all of its uploads.
+    /// Whether other usable blocks at `resolution` together contain all uploads of `block`.
     pub(in crate::compact) fn is_held_at(&self, block: &Candidate, resolution: i64) -> bool {
         let others: Vec<_> = self.at(block, resolution).filter(|other| other.is_usable()).collect();
         !others.is_empty() && block.uploads().all(|id| others.iter().any(|other| other.lists(id)))
@@ -82,7 +82,8 @@ impl<'a> Lineage<'a> {
             .min_by_key(|whole| whole.needs_rewrite)
         {
             Some(whole) => coarse = vec![whole],
-            // Windows of overlapping blocks cannot be combined as exactly as their samples.
+            // The coarse blocks overlap. Downsample again, because combining their windows is less exact than
+            // downsampling the merged samples.
             None if !coarse.is_sorted_by(|a, b| a.max_time <= b.min_time) => return Some(Need::Missing),
             None if block.reflected().all(|id| coarse.iter().any(|part| part.reflects(id))) => {}
             None => return Some(Need::Missing),
@@ -106,7 +107,7 @@ impl<'a> Lineage<'a> {
         Self::other_revisions(coarse, block).any(|id| !self.is_in_twin(block, id)) && coarse.is_within(block)
     }
 
-    /// The job that downsamples `block`, and replaces what was made from it earlier.
+    /// Builds the job that downsamples `block` and replaces the blocks that were downsampled from it earlier.
     pub(super) fn downsampling(&self, block: &Candidate, resolution: i64, need: &Need) -> Job {
         let is_replaced = |coarse: &&Candidate| {
             coarse.is_within(block) && !Self::other_revisions(coarse, block).any(|id| self.is_in_twin(block, id))

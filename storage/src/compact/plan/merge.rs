@@ -150,7 +150,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether overlapping blocks may become one.
+    /// Whether the overlapping blocks in `group` may be merged: the result is not too long and hides no downsampled
+    /// data.
     pub(super) fn may_join(&self, group: &[&Candidate]) -> bool {
         self.has_mergeable_span(group) && self.hides_no_windows(group)
     }
@@ -198,7 +199,8 @@ impl<'a> Planner<'a> {
         allowed.next_back().unwrap_or(RANGES[0])
     }
 
-    /// Whether the merge of overlapping blocks is not much longer than the longest of them.
+    /// Whether the block merged from the overlapping blocks in `group` would be short enough. The limit depends on the
+    /// longest input, the retention period and `SPAN_MAX`.
     pub(super) fn has_mergeable_span(&self, group: &[&Candidate]) -> bool {
         let length = |block: &&Candidate| block.max_time.saturating_sub(block.min_time);
         let longest = group.iter().map(length).max().unwrap_or(0);

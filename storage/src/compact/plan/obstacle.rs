@@ -11,18 +11,18 @@ pub(in crate::compact) enum Why {
     IndexSize,
     /// The block must first be merged with this overlapping block.
     AwaitsMerge(Ulid),
-    /// It overlaps this block, and together they span too long a time.
+    /// The block overlaps the given block, and a merge of the two would span too long a time.
     OverlapTooLong(Ulid),
-    /// A block in its time range is younger than the consistency delay.
+    /// Another block in the same time range, or the block itself, is younger than the consistency delay.
     Fresh,
     NoDownsampleMark,
     NoQueryMark,
-    /// Its downsampled blocks are outdated, and downsampling is turned off.
+    /// The block's downsampled blocks are outdated, and downsampling is turned off.
     DownsamplingDisabled,
     NotDownsampled,
-    /// This overlapping block has not been downsampled yet.
+    /// The block is needed until the given overlapping block, which has late samples, has been downsampled.
     LateSamples(Ulid),
-    /// A deletion that can still be cancelled covers it.
+    /// A deletion that can still be cancelled covers the block.
     UndecidedDeletion,
     /// A cancellable deletion covers only some inputs of the merge that starts with this block.
     MergeAfterDeletion,
@@ -32,7 +32,7 @@ pub(in crate::compact) enum Why {
 pub(in crate::compact) struct Obstacle {
     pub(in crate::compact) block: Ulid,
     pub(in crate::compact) why: Why,
-    /// The block is past its retention, and kept because of this.
+    /// Whether the block is past its retention, so that this obstacle also delays its expiry.
     pub(in crate::compact) delays_expiry: bool,
 }
 
@@ -43,7 +43,7 @@ impl Obstacle {
     }
 }
 
-/// Completes "block ID …".
+/// Formats the obstacle as the rest of a sentence that starts with "block ID".
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |other: Ulid| match super::is_placeholder(other) {

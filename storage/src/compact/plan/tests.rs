@@ -41,7 +41,7 @@ fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
     }
 }
 
-/// Gives the results of a forecast real ids.
+/// Replaces the placeholder IDs of a forecast's results with real ULIDs that have the timestamp `time`.
 fn renamed(mut blocks: Vec<Candidate>, time: u64) -> Vec<Candidate> {
     for block in blocks.iter_mut().filter(|block| is_placeholder(block.ulid)) {
         block.ulid = Ulid::from_parts(time, block.ulid.random());
@@ -60,7 +60,7 @@ fn spans(blocks: &[Candidate], resolution: i64) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn blocks_grow_to_the_largest_complete_range() {
+fn blocks_are_merged_into_the_largest_aligned_range_that_is_complete() {
     let mut blocks = history(17, 3);
     blocks.truncate(blocks.len() - 6);
     let (_, blocks) = forecast(blocks, &policy(17 * DAY - 3 * HOUR, [0; 3]));
@@ -168,7 +168,7 @@ fn long_imported_block_is_merged_with_overlapping_blocks_up_to_span_limit() {
             (vec![(486, 486)], vec![])
         );
     }
-    // A chain of overlapping blocks does not become one.
+    // A chain of overlapping blocks is not merged into one block; no result exceeds the span limit of 62 days.
     let chain = (0..20).map(|number| long(number, number as i64 * 400)).collect();
     let (all, blocks) = forecast(chain, &policy(900 * DAY, [0; 3]));
     assert!(spans(&blocks, 0).iter().all(|(_, length)| *length <= 62 * 24));
@@ -183,7 +183,7 @@ fn downsampled_blocks_with_partly_shared_sources_merge_without_dropping_windows(
         sources: sources.iter().map(|number| Ulid::from_parts(1, *number)).collect(),
         ..block(number, 0)
     };
-    // Upload 1 is in both blocks. Upload 0 is of the same time, but its raw data is gone.
+    // Upload 1 is in both blocks. Upload 0 covers the same time, but its raw data is gone.
     let jobs = plan(&[coarse(8, &[0, 1]), coarse(9, &[1, 2])], &policy(90 * DAY, [0; 3])).jobs;
     assert_eq!(
         (jobs[0].kind, jobs[0].inputs.len(), jobs[0].cuts.len()),
@@ -192,7 +192,7 @@ fn downsampled_blocks_with_partly_shared_sources_merge_without_dropping_windows(
 }
 
 #[test]
-fn raw_blocks_do_not_grow_into_windows_whose_raw_data_has_expired() {
+fn raw_blocks_are_not_merged_across_times_that_have_only_downsampled_data() {
     let raw = |number, hours: std::ops::Range<i64>| Candidate {
         min_time: hours.start * HOUR,
         max_time: hours.end * HOUR,
@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_source_ends_in_one_block_of_each_wanted_resolution(
+    fn every_upload_ends_up_in_exactly_one_block_of_each_retained_resolution(
         uploads in proptest::collection::vec((-20i64..400, 0u8..20), 1..80),
         retention in proptest::array::uniform3(prop_oneof![Just(0u64), 1u64..60]),
     ) {
@@ -251,7 +251,7 @@ proptest! {
             needs_rewrite: mark == 1,
             ..block(number, window)
         }).collect();
-        // In two batches, so that the second arrives late.
+        // Upload the blocks in two batches, so that the second arrives after the first was compacted.
         let mut blocks = Vec::new();
         for (batch, late) in uploaded.chunks(uploaded.len().div_ceil(2)).enumerate() {
             blocks.extend_from_slice(late);

@@ -13,13 +13,13 @@ use std::{
 /// The fault injected at the chosen request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// It fails without effect.
+    /// The request fails and has no effect.
     Error,
-    /// It takes effect, but the response is an error.
+    /// The request takes effect, but the response is an error.
     LostResponse,
     /// An uploaded chunk segment or index is stored with a flipped bit.
     Corruption,
-    /// It never completes, and neither does any later one.
+    /// The request never completes, and neither does any later one.
     Hang,
     /// From then on, every `meta.json` is listed but cannot be found.
     MetaNotFound,

@@ -31,7 +31,8 @@ fn tenant() -> Tenant {
     Tenant::new("t").unwrap()
 }
 
-/// Two copies each of two windows, and a delete delay of two days.
+/// Creates a fixture with two ring copies of each of two two-hour blocks, a delete delay of two days and no
+/// downsampling.
 fn world() -> World {
     let mut world = World::new();
     (world.settings.delete_delay, world.settings.downsample) = (Duration::from_secs(2 * 86_400), false);
@@ -76,7 +77,7 @@ fn without(data: &Data, value: &str) -> Data {
 #[test]
 fn cancellable_deletion_allows_merges_and_cancelling_restores_all_samples() {
     let world = world();
-    // It has no matching series, and must not hold up the merge.
+    // This block has no series that the deletion matches, and must not hold up the merge.
     world.upload(2, "receive tenant_id=t replica=2", &["m=c"], 0..3, |_| 1.0);
     let all = world.query("t");
     let deletion = store(&world, request(&world, "a"));
@@ -172,7 +173,7 @@ fn interrupted_cancellation_ends_fully_cancelled_or_fully_applied() {
 }
 
 #[test]
-fn a_cancellation_is_refused_after_an_earlier_release_applied_the_request() {
+fn cancellation_is_refused_after_a_compactor_of_an_earlier_release_applied_the_deletion() {
     let world = world();
     let deletion = store(&world, request(&world, "a"));
     let mut meta = world.blocks().remove(0);

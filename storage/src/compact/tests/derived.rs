@@ -111,7 +111,7 @@ fn deletion_keeps_other_samples_of_the_window_even_if_raw_data_expires_in_same_p
     world.upload_minutes(0);
     world.compact();
     world.delete("a", TimeRange::new(2 * MINUTE, 2 * MINUTE));
-    // It touches a window, but no sample.
+    // This range overlaps a downsampling window but contains no raw sample.
     world.delete("b", TimeRange::new(12 * MINUTE, 13 * MINUTE));
     let raw = world.query("t");
     assert_eq!(raw.values().map(Vec::len).collect::<Vec<_>>(), [11, 12]);
@@ -121,7 +121,7 @@ fn deletion_keeps_other_samples_of_the_window_even_if_raw_data_expires_in_same_p
 }
 
 #[test]
-fn windows_are_rebuilt_although_the_raw_block_had_nothing_to_delete() {
+fn downsampled_blocks_are_rebuilt_even_if_the_deletion_matches_no_raw_sample() {
     let world = World::new();
     let raw = world.upload_minutes(0);
     world.compact();
@@ -191,7 +191,7 @@ fn rewrite_updates_existing_downsampled_blocks_even_if_downsampling_is_disabled(
 }
 
 #[test]
-fn rewrite_without_a_revision_source_propagates_to_every_resolution() {
+fn rewrite_that_adds_no_revision_to_the_sources_still_updates_every_resolution() {
     let world = World::new();
     let original = world.upload_minutes(0);
     world.compact();
@@ -206,7 +206,7 @@ fn rewrite_without_a_revision_source_propagates_to_every_resolution() {
 }
 
 #[test]
-fn copies_lists_overlapping_and_finer_blocks_that_a_rewrite_leaves_unchanged() {
+fn editor_lists_overlapping_and_finer_blocks_that_a_rewrite_leaves_unchanged() {
     let world = World::new();
     let blocks = [
         world.upload_copy(0, 0),
@@ -238,7 +238,7 @@ fn rewrite_that_empties_a_block_also_deletes_its_downsampled_blocks() {
 }
 
 #[test]
-fn a_restored_raw_block_replaces_its_part_of_a_longer_downsampled_block() {
+fn rewrite_of_a_restored_raw_block_updates_its_part_of_a_longer_downsampled_block() {
     let mut world = World::new();
     world.settings.retention.default.raw = days(25);
     let blocks = [0, 48, 96].map(|hour| world.upload_minutes(hour));
@@ -284,7 +284,7 @@ fn damaged_downsampled_block_is_rebuilt_instead_of_salvaged() {
 }
 
 #[test]
-fn windows_with_backfill_are_rebuilt_when_their_raw_data_returns() {
+fn windows_with_backfill_are_rebuilt_when_their_expired_raw_blocks_are_restored() {
     let mut world = World::new();
     (world.settings.delete_delay, world.settings.retention.default.raw) = (days(2), days(1));
     world.upload_minutes(0);
@@ -317,7 +317,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn after_any_changes_every_resolution_equals_the_raw_data(
+    fn downsampled_data_matches_raw_data_after_random_uploads_deletions_and_rewrites(
         steps in proptest::collection::vec((0u8..6, 0i64..4, 0i64..12, any::<bool>()), 1..10),
         raw_days in prop_oneof![Just(0u64), Just(25)],
         delay in 0u64..2,

@@ -14,10 +14,10 @@ use model::{
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 use ulid::Ulid;
 
-/// The blocks of the scenario when all work is done.
+/// The resolution in minutes and the sample count of each block once the scenario is fully compacted.
 const FINAL_SIZES: [(i64, u64); 4] = [(0, 11), (0, 19), (5, 19), (60, 4)];
 
-/// A bucket that needs every kind of work.
+/// A bucket that needs every kind of compactor work: merging, downsampling, a deletion and expiry.
 struct Scenario {
     world: World,
     uploads: BTreeSet<Ulid>,
@@ -81,17 +81,17 @@ impl Scenario {
 }
 
 #[test]
-fn a_kill_at_any_request_loses_nothing() {
+fn compactor_killed_at_any_bucket_request_loses_no_data() {
     Scenario::new().at_every_request(Fault::Hang);
 }
 
 #[test]
-fn a_failure_of_any_request_loses_nothing() {
+fn failure_of_any_bucket_request_during_compaction_loses_no_data() {
     Scenario::new().at_every_request(Fault::Error);
 }
 
 #[test]
-fn a_lost_response_to_any_request_loses_nothing() {
+fn lost_response_to_any_bucket_request_during_compaction_loses_no_data() {
     Scenario::new().at_every_request(Fault::LostResponse);
 }
 
@@ -101,7 +101,7 @@ fn a_corrupted_upload_never_becomes_visible() {
 }
 
 #[test]
-fn a_disk_that_fails_at_any_step_loses_nothing() {
+fn disk_failure_at_any_step_of_compaction_loses_no_data() {
     let scenario = Scenario::new();
     for step in 0..scenario.steps().1 {
         let (world, fs) = (scenario.world.fork(), MemoryFs::new());
@@ -125,7 +125,8 @@ fn retention_continues_on_a_full_disk() {
     }
 }
 
-/// The first compactor stalls after some requests, its lease expires, and it resumes after or beside the second.
+/// The first compactor stalls after some requests, and its lease expires. It then resumes, either after a second
+/// compactor has finished or concurrently with it.
 #[test]
 fn compactor_that_resumes_after_its_lease_expired_loses_no_data() {
     let scenario = Scenario::new();

@@ -16,7 +16,8 @@ use model::{env::memory::MemoryFs, label::Labels, matcher::Matcher, time::TimeRa
 use std::{sync::Arc, time::Duration};
 use ulid::Ulid;
 
-/// Two copies that were merged into one block, and are still in the bucket.
+/// Returns a fixture in which two ring copies were merged but not yet deleted, with the IDs of both inputs and of the
+/// result.
 fn merged() -> (World, [Ulid; 2], Ulid) {
     let mut world = World::new();
     (world.settings.delete_delay, world.settings.downsample) = (days(2), false);
@@ -214,7 +215,7 @@ fn a_longer_retention_brings_expired_blocks_back() {
 }
 
 #[test]
-fn a_compactor_without_retention_respects_the_marks_of_the_retention_tool() {
+fn compactor_without_a_retention_setting_does_not_restore_blocks_expired_by_the_retention_tool() {
     let (mut world, ..) = merged();
     (world.settings.retention.default.raw, world.settings.scope) = (days(1), Scope::Retention);
     assert_eq!(world.compact().expired, 1);
@@ -257,9 +258,9 @@ fn lifting_a_series_rule_brings_the_series_back() {
 }
 
 #[test]
-fn a_clock_that_is_ahead_of_the_bucket_expires_and_deletes_nothing() {
+fn local_clock_ahead_of_the_bucket_expires_and_deletes_nothing_early() {
     let (mut world, ..) = merged();
-    // The bucket in memory has the real time.
+    // The in-memory bucket stamps objects with the real time, not with the test clock.
     let listed = block_on(list_blocks(&*world.bucket)).unwrap();
     let now = listed.values().map(|block| block.modified).max().unwrap();
     world.clock.set(now + 1000 * DAY);
@@ -296,7 +297,7 @@ fn damaged_block_is_reported_as_blocked_with_the_reason() {
 }
 
 #[test]
-fn thanos_semantics_spare_series_without_the_label_and_relabel_first() {
+fn rewrite_with_thanos_semantics_relabels_first_and_keeps_series_without_the_matched_label() {
     let left = |selector: Matcher, relabels: bool, semantics| {
         let world = World::new();
         let block = world.upload(0, "receive tenant_id=t", &["env=prod", "env=test", "m=a"], 0..1, |_| {

@@ -159,7 +159,7 @@ impl World {
             .collect()
     }
 
-    /// Resolution in minutes, and samples or windows, of each block.
+    /// Returns the resolution in minutes and the number of samples or windows of each unmarked block, sorted.
     pub(super) fn sizes(&self) -> Vec<(i64, u64)> {
         let blocks = self.blocks().into_iter();
         let mut sizes: Vec<_> = blocks

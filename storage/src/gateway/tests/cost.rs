@@ -1,4 +1,4 @@
-//! How many requests a cold query makes, and that it reads ahead within its memory.
+//! Tests how many bucket requests a query makes with a cold cache, and that read-ahead stays within the memory limit.
 
 use super::{
     absent::{SlowBucket, SlowReads},
@@ -15,7 +15,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 const SERIES: usize = 30_000;
 
-/// One block in which the series of a job, a shard and a host are scattered, each with four chunks.
+/// Creates one large block in which the series that share a `job`, `shard` or `host` value are far apart. Each series
+/// has four chunks.
 fn large_block() -> World {
     let world = World::new();
     let chunk = |number: i64| {
@@ -91,7 +92,7 @@ async fn few_requests(world: &World) {
         ("a", all, 1, 2),
         ("job", instant, SERIES / 3, 8),
         ("shard", all, SERIES / 100, 4),
-        // These are megabytes apart, so reading the gaps would cost more.
+        // The series of one host are megabytes apart, so separate requests are cheaper than reading the gaps.
         ("host", all, 6, 7),
     ] {
         for memory in [16 << 20, 256 << 20] {
@@ -123,7 +124,7 @@ async fn reading_ahead(world: &World) {
     assert_eq!(first + count(set, all).await, SERIES);
     assert_eq!(bucket.injector.requests.load(Relaxed), requests, "all was read ahead");
 
-    // A canceled query leaves nothing behind, although its reads never end.
+    // Dropping a query cancels its background reads, even if they would never complete.
     let mut set = select(&gateway, everything(), all).await;
     bucket.injector.hangs.store(true, Relaxed);
     bucket.injector.requests.store(0, Relaxed);
@@ -137,7 +138,7 @@ async fn reading_ahead(world: &World) {
     assert_eq!(Arc::strong_count(&gateway.shared), 1);
     bucket.injector.hangs.store(false, Relaxed);
 
-    // Reading ahead is given up before the query is refused.
+    // With a small memory budget, the query reads less ahead instead of being refused.
     let budget = Budget::new(100 << 20);
     let lease = Quota::new(&budget, Consumer::Reads, 0).lease(&Tenant::default());
     let query = async { count(select(&gateway, everything(), all).await, all).await };

@@ -1,4 +1,4 @@
-//! Reads that local data covers need no bucket.
+//! Tests that a read does not depend on the bucket when the local receiver holds the data for its time range.
 
 use super::*;
 use crate::bucket::list_blocks;
@@ -6,7 +6,8 @@ use object_store::local::LocalFileSystem;
 
 const OWN: [(&str, &str); 1] = [("tenant_id", "t")];
 
-/// The gateway of a receiver that holds all its samples from `since` on, and the blocks `held`.
+/// Starts a gateway next to a simulated receiver that holds all its samples from `since` on and has the local blocks
+/// `held`.
 fn start(
     world: &World,
     bucket: Arc<dyn ObjectStore>,
@@ -50,7 +51,7 @@ fn broken(world: &World) -> Arc<dyn ObjectStore> {
     Arc::new(bucket)
 }
 
-/// The number of series from `hour` on, and whether the response warns.
+/// Queries from `hour` on, and returns the number of series and whether the response has warnings.
 fn read_from(world: &World, hour: f64) -> (usize, bool) {
     let range = TimeRange::new((hour * HOUR as f64) as i64, i64::MAX);
     let (series, warnings) = world.read("t", vec![], range).unwrap();
@@ -119,14 +120,15 @@ fn other_writers_blocks_are_read_and_overdue_listing_warns_beyond_the_last_hour(
 }
 
 #[test]
-fn a_restart_without_the_bucket_recalls_the_last_listing() {
+fn restart_with_an_unreachable_bucket_uses_the_saved_listing_to_decide_on_warnings() {
     let (world, clock) = (World::new(), TestClock::with(10 * HOUR, Sleep::Skip));
     let restart = || {
         let node = start(&world, broken(&world), &clock, i64::MIN, &[]);
         assert!(block_on(node.gateway.sync()).is_err());
         node
     };
-    // Without any listing, times before the first start warn, because an earlier disk may have uploaded data for them.
+    // Without a saved listing, queries for times before the first start get a warning, because an earlier disk may have
+    // uploaded data for them.
     let fresh = restart();
     assert_eq!(
         (read_from(&fresh, 9.9), read_from(&fresh, 10.0)),
@@ -138,7 +140,7 @@ fn a_restart_without_the_bucket_recalls_the_last_listing() {
         (read_from(&listed, 8.9), read_from(&listed, 9.0)),
         ((0, true), (0, false))
     );
-    // A block known only from the saved listing is not served, so its time range warns.
+    // A block known only from the saved listing is not served, so queries for its time range get a warning.
     world.upload(1, 8, &OWN, &[up("x", &[9 * HOUR])]);
     let node = start(&world, world.bucket.clone(), &clock, i64::MIN, &[]);
     while node.sync().from_manifest {}

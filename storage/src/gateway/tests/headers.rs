@@ -1,4 +1,4 @@
-//! Index headers are loaded on demand and kept within a bound.
+//! Tests that index headers are loaded on demand and stay within their disk limit.
 
 use super::{
     absent::{SlowBucket, SlowReads},
@@ -108,7 +108,7 @@ fn only_headers_of_newest_and_queried_blocks_are_loaded() {
     block_on(futures::future::join(world.select(0), world.select(0)));
     assert_eq!(world.metrics().index_downloads.get(), 4);
 
-    // The next sync finishes what a canceled query began.
+    // The next sync downloads the header that a canceled query started to load.
     assert!(world.select(3).now_or_never().is_none());
     assert_eq!(world.on_disk(), [0, 1, 2, 5]);
     world.world.sync();
@@ -121,11 +121,11 @@ fn least_recently_used_headers_are_evicted_unless_in_use() {
     let mut running = block_on(world.select(0));
     [1, 2, 1, 3].into_iter().for_each(|week| world.read(week..=week));
     assert_eq!(world.on_disk(), [0, 1, 3]);
-    // A query that needs more than the bound succeeds, and the bound holds.
+    // A query that needs more headers than fit on disk succeeds, and the disk limit still holds.
     world.read(0..=5);
     assert_eq!(world.on_disk().len(), 3);
     assert_eq!(block_on(running.next()).unwrap().unwrap().len(), 50);
-    // A smaller bound applies at the next start.
+    // A lower disk limit takes effect at the next start.
     world.restart(1, usize::MAX);
     assert_eq!(world.on_disk().len(), 1);
     world.restart(0, usize::MAX);

@@ -29,7 +29,7 @@ fn identified(select: &dyn Select, names: Option<&[&str]>) -> Vec<(Identity, Str
 }
 
 #[test]
-fn series_join_across_blocks_under_any_label_projection() {
+fn identified_select_merges_series_across_blocks_whichever_labels_are_requested() {
     let world = World::new();
     let (plain, zoned) = (
         [("tenant_id", "t"), ("replica", "a")],

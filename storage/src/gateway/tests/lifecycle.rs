@@ -111,7 +111,7 @@ impl World {
 }
 
 #[test]
-fn each_source_is_read_once_at_the_best_resolution() {
+fn queries_read_each_source_block_once_at_the_best_allowed_resolution() {
     let world = World::new();
     // Block 1 has expired, block 2 is still raw, and block 3 arrived after the downsampling.
     world.upload(2, 4, &TENANT, &[up("x", &[4 * HOUR])]);
@@ -127,7 +127,7 @@ fn each_source_is_read_once_at_the_best_resolution() {
     let default = Resolution::RAW.with_fallback(i64::MAX);
     assert_eq!(world.chosen(0..6, Resolution::RAW), [2, 3]);
     assert_eq!(world.chosen(0..6, default), [2, 3, 5]);
-    // A raw block covers its time in the blocks that were made from it.
+    // For the time range of a raw block, the downsampled blocks made from it are not read.
     assert_eq!(world.chosen(4..6, default), [2, 3]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR - 1)), [3, 5]);
     assert_eq!(world.chosen(0..6, Resolution::at_most(HOUR)), [3, 60]);
@@ -195,12 +195,12 @@ fn a_deletion_hides_samples_and_labels_on_every_reader_and_spares_later_blocks()
 }
 
 #[test]
-fn a_request_is_pending_until_the_last_old_block_is_gone() {
+fn deletion_request_stays_pending_until_the_replaced_block_leaves_the_bucket() {
     let world = World::new();
     let old = world.upload(1, 0, &TENANT, &[up("x", &[1, 2])]);
     world.delete("x", TimeRange::new(2, 2));
     let requests = block_on(list_deletions(&*world.bucket)).unwrap();
-    // The rewritten block has taken in a corrected sample.
+    // The rewritten block contains a sample that was written again at the deleted timestamp.
     world.derive(2, (&[1], 0..2, 0), &[up("x", &[1, 2])], |meta| {
         let (min_time, max_time) = (meta.min_time, meta.max_time);
         meta.compaction.parents = vec![BlockParent {
@@ -224,7 +224,7 @@ fn a_request_is_pending_until_the_last_old_block_is_gone() {
 }
 
 #[test]
-fn an_unreadable_request_causes_a_warning() {
+fn unreadable_deletion_request_causes_a_query_warning() {
     let world = World::new();
     world.upload(1, 0, &TENANT, &[up("x", &[1])]);
     let path = format!("{DELETIONS_DIR}/{}.json", id(9)).into();

@@ -249,7 +249,7 @@ fn replay(select: &dyn Select, query: &RecordedQuery) -> Option<&'static str> {
     let label = query.endpoint.strip_prefix("/api/v1/label/")?.strip_suffix("/values")?;
     let found = block_on(select.label_values(label.to_owned(), matchers, query.range(), 0)).unwrap();
     let mut recorded = texts(&query.response);
-    // Thanos lists a value that the external label hides from every query.
+    // Thanos also lists `inner`, a series label value that an external label overrides, so that no query can return it.
     recorded.retain(|value| value != "inner");
     assert_eq!(found.items, recorded, "{name}");
     Some("values")
