@@ -41,9 +41,9 @@ const PAYLOAD_BYTES: usize = 256 << 10;
 pub(crate) struct CheckpointSummary {
     /// Blocks whose samples are in neither the checkpoint nor the segments that follow it.
     pub(crate) absorbed: Vec<Ulid>,
-    /// The time up to which each tenant has been cut.
+    /// For each tenant, the time up to which its samples have been cut into blocks.
     pub(crate) cut_until: Vec<(Tenant, Timestamp)>,
-    /// The number for the next new series.
+    /// The series number to assign to the next new series.
     pub(crate) next_number: u64,
 }
 
@@ -191,8 +191,8 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeri
     Ok(())
 }
 
-/// Series that are prefetched and encoded under one shard lock, which blocks commits. Applies only if none of the
-/// shard's chunks are in files.
+/// How many series are prefetched and encoded each time a shard is locked. The lock blocks commits, so a shard that has
+/// chunks in files is locked for one series at a time instead.
 const SERIES_PER_LOCK: usize = 16;
 
 /// Writes checkpoint records to a file and computes their parity.
@@ -231,7 +231,8 @@ impl<'a> CheckpointWriter<'a> {
 pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock>]) -> io::Result<u64> {
     let fs = &*core.env.fs;
     let named = |kind: FileKind| dir.join(kind.file_name(number));
-    // If nothing was logged since the last checkpoint, it has the same number. Its parity would corrupt the new one.
+    // If nothing was logged since the previous checkpoint, the new one reuses its number. Remove the old parity file
+    // first, because a repair with it would corrupt the new checkpoint.
     match fs.remove_file(&named(FileKind::Parity)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Err(_) => {}
@@ -412,7 +413,8 @@ fn write_series(
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let histogram = hot.flags & FLAG_HISTOGRAM != 0;
-    // In that case `last_bits` is unused, and may be the value of a purged sample.
+    // For a histogram series without an open chunk, `last_bits` is unused and may be the value of a purged sample, so
+    // it is not written.
     let is_outdated = histogram && shard.open_chunk(row).is_none();
     CheckpointSeries {
         number,

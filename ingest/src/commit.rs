@@ -29,9 +29,9 @@ use model::{
 use out_of_order::{Judged, OooStep};
 use std::{ops::Range, sync::Arc};
 
-/// Slot sentinel: the series was given by labels and not created.
+/// Placeholder for the slot of a series that was given by labels and was not created.
 const NOT_CREATED: u32 = u32::MAX;
-/// Slot sentinel: a series limit refused the series.
+/// Placeholder for the slot of a new series that a series limit refused.
 const TOO_MANY: u32 = u32::MAX - 1;
 
 /// The result of a commit, which is not yet durable.
@@ -40,7 +40,8 @@ pub(crate) struct Committed {
     pub(crate) outcome: WriteOutcome,
     /// The WAL sequence number that must be durable before the outcome is returned to the client.
     pub(crate) sequence: u64,
-    /// Exceptions whose "out of order" or "too old" verdict is provisional, because a local block may have the sample.
+    /// Rejected samples whose "out of order" or "too old" verdict is provisional, because a local block may already
+    /// contain the sample.
     pub(crate) undecided: Vec<UndecidedSample>,
     /// Number of floats and histograms stored.
     pub(crate) written: u64,
@@ -79,7 +80,8 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let state = &mut committer.tenants[tenant as usize];
     let newest_before = state.newest;
     if !state.has_lag_estimate() && newest_before > i64::MIN {
-        // First write since the restart: continue the tenant's time from its replayed samples.
+        // This is the tenant's first write since the restart. Estimate how far its timestamps lag behind the clock from
+        // its replayed samples.
         state.update_lag(now);
     }
     let acceptable = state.advance(now, &core.settings);
@@ -139,8 +141,8 @@ fn refuse_all(batch: &WriteBatch) -> WriteOutcome {
     outcome
 }
 
-/// The second pass: stores the batch's undecided samples, which the local blocks up to `read_until` do not have. Their
-/// exceptions get final verdicts, except where a block was cut in the meantime; those stay undecided.
+/// Runs the second pass of a commit: stores the undecided samples that the caller did not find in the local blocks with
+/// sequence numbers up to `read_until`. Each gets a final verdict, unless a block cut in the meantime may contain it.
 pub(crate) fn commit_undecided(
     core: &Core,
     batch: &WriteBatch,
@@ -234,8 +236,9 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Lifts the age limit if the first batch of a tenant is a backfill: the batch begins with an old sample, or one of
-    /// its series has several. A stray old sample among current ones is still too old, and so are timestamps in seconds.
+    /// Lifts the age limit for a tenant's first batch if that batch is a backfill, meaning that it begins with an old
+    /// sample or that one of its series has several old samples. A stray old sample among current ones is still
+    /// rejected as too old, and so are timestamps mistakenly given in seconds.
     #[cold]
     fn admit_history(&mut self) {
         let times = |position| {

@@ -31,7 +31,8 @@ use model::{
 use std::{collections::BTreeMap, mem::discriminant};
 use storage::chunk::{Chunks, is_histogram, sample_count};
 
-/// A page ends at this many series, or when their labels and digests take this many bytes.
+/// A page (a group of series compared in one request) ends at `PAGE_SERIES` series, or when their labels and digests
+/// take `PAGE_BYTES` bytes.
 const PAGE_SERIES: usize = 1024;
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -58,14 +59,14 @@ pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
     series: Vec<Compared>,
-    /// The number of the given slots that the page covers.
+    /// How many of the slots passed to `Page::new` this page covers.
     slots: usize,
     pub(crate) requests: BTreeMap<usize, Vec<u8>>,
     _charge: Charge,
 }
 
 struct Compared {
-    /// The series' position among the given slots.
+    /// The series' index among the slots passed to `Page::new`.
     position: usize,
     slot: u32,
     number: u64,
@@ -73,17 +74,17 @@ struct Compared {
     peers: Vec<usize>,
 }
 
-/// The result of filling a page.
+/// The result of inserting the missed samples of one page of series.
 pub(crate) struct Filled {
     /// Number of the page's slots that were processed. The rest did not fit into a response.
     pub(crate) slots: usize,
     pub(crate) samples: u64,
 }
 
-/// The oldest time at which a sample of the tenant may be inserted.
+/// Returns the oldest timestamp at which a missed sample of the tenant may be inserted.
 ///
-/// It is after all local blocks, because replay assumes that a block has every in-order sample in its span. It is not
-/// before this node's first sample, because the node knows nothing of earlier deletions.
+/// That time is after all local blocks, because replay assumes that a block has every in-order sample in its span. It
+/// is not before this node's first sample, because the node knows nothing of earlier deletions.
 fn oldest_fillable(core: &Core, tenant: &Tenant) -> Option<Timestamp> {
     let committer = core.committer.lock_fair();
     let first = committer.tenants.iter().map(|state| state.oldest).min()?;
@@ -161,7 +162,8 @@ impl Page {
         })
     }
 
-    /// Returns an outcome with no samples if no series got chunks from a quorum of peers. Otherwise returns `None`.
+    /// Returns the page's result if there is nothing to insert, because no series got chunks from a quorum of peers.
+    /// Otherwise returns `None`, and the caller must call `fill`.
     pub(crate) fn unchanged(&self, responses: &BTreeMap<usize, Bytes>) -> Option<Filled> {
         let mut is_unchanged = true;
         let slots = self.walk(responses, |_, _| {
@@ -232,7 +234,7 @@ fn identify(core: &Core, tenant: &Tenant, slot: u32) -> Option<(u64, Labels)> {
     Some((index.number(slot), labels))
 }
 
-/// The chunks of a series, and the time of its newest sample.
+/// Returns this node's chunks of a series that end at `from` or later, and the timestamp of the series' newest sample.
 fn own_chunks(core: &Core, (slot, number): (u32, u64), from: Timestamp) -> Option<(Chunks, Timestamp)> {
     let shard = core.head.shard(slot)?;
     let shard = shard.lock_fair();

@@ -241,7 +241,8 @@ impl Ingester {
         *self.core.retention.lock() = Some(Arc::new(of_tenant));
     }
 
-    /// Hides exemplars that are older than their tenant's period, if it has one. Only the first call has an effect.
+    /// Sets a function that gives each tenant's exemplar retention period, if any. Older exemplars are hidden from
+    /// queries. Only the first call has an effect.
     pub fn set_exemplar_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
         self.core.exemplar_retention.get_or_init(|| Box::new(of_tenant));
     }
@@ -343,7 +344,8 @@ impl Ingester {
             .collect()
     }
 
-    /// How many series each tenant has created since the start, those of the WAL included.
+    /// Returns how many series each tenant has created since the process started, including those replayed from the
+    /// WAL.
     pub fn series_created(&self) -> Vec<(Tenant, u64)> {
         let committer = self.core.committer.lock();
         let tenants = committer.tenants.iter();
@@ -410,7 +412,7 @@ impl Ingester {
             let reason = "the new series of these old samples fit into --memory.limit only after the next block cut";
             return Err(self.unavailable(reason));
         }
-        // A batch of only duplicates waits too, because the originals may not be durable yet.
+        // Wait for the WAL even if the batch has only duplicates, because the original samples may not be durable yet.
         let durable = wal.wait(committed.sequence).await;
         durable.map_err(|reason| self.unavailable(&reason))?;
         self.resolve_undecided(batch, &mut committed, received, wal).await?;
@@ -486,8 +488,8 @@ impl Ingester {
         Ok(wal)
     }
 
-    /// Looks up undecided samples in local blocks and gives a final verdict to those found. The others stay undecided
-    /// if any of them can be stored.
+    /// Looks up undecided samples in local blocks and gives a final verdict to those found. The others stay undecided,
+    /// for a second commit pass, only if at least one of them can be stored.
     async fn check_blocks(&self, batch: &WriteBatch, committed: &mut Committed) {
         let mut undecided = std::mem::take(&mut committed.undecided);
         let known = self.known_in_blocks(batch, committed, &undecided).await;
@@ -496,7 +498,8 @@ impl Ingester {
         }
         let known: HashSet<usize> = known.into_iter().map(|(position, _)| position).collect();
         undecided.retain(|pending| !known.contains(&(pending.exception as usize)));
-        // Samples that cannot be stored need a second pass only if another sample can.
+        // If no remaining sample can be stored, their provisional verdicts are final and no second commit pass is
+        // needed.
         if undecided.iter().any(|pending| pending.storable) {
             committed.undecided = undecided;
         }

@@ -51,18 +51,20 @@ use std::{
 use storage::{block::sync_folders, bucket::ObjectStore};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// How long after a block's upload readers that predate the block can keep its samples in the head. No query runs
-/// longer.
+/// The longest that queries which began before a block existed can delay dropping its samples from the head, counted
+/// from the block's upload. No query runs longer.
 const READERS_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How long a round waits for work on the bucket before it continues without it.
+/// How long a maintenance round waits for the bucket check or the uploads before it leaves them running in the
+/// background.
 const BUCKET_WAIT: Duration = Duration::from_secs(1);
 
-/// The minimum pause between rounds under memory pressure, and when the pressure persisted after a round.
+/// The minimum pause before a round that memory pressure triggers. The longer pause applies if memory was still short
+/// after the previous round.
 const PRESSURE_PAUSE: Duration = Duration::from_millis(250);
 const PERSISTENT_PRESSURE_PAUSE: Duration = Duration::from_secs(2);
 
-/// The pause after a failed checkpoint, since every attempt starts a new segment.
+/// The pause before retrying a failed checkpoint. It is long because every attempt starts a new WAL segment.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(60);
 
 /// Maximum windows cut as one group. Bounds the chunks that are marked but unwritten, and the length of the disk burst.
@@ -71,7 +73,7 @@ const CUT_GROUP_MAX: usize = 256;
 /// Fewer windows than this are cut one by one, because a shared file system sync also flushes unrelated dirty pages.
 const CUT_GROUP_MIN: usize = 8;
 
-/// The pause after a failed check of the bucket.
+/// The pause before the bucket is listed again after a failed listing.
 const BUCKET_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// How often the bucket is listed while a compactor may change blocks that have local copies.
@@ -100,8 +102,8 @@ pub(crate) struct Maintenance {
     wal_dir: PathBuf,
     /// Held during a round or an admin operation, so that only one runs at a time.
     round_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Held while local blocks are compared with the bucket, and while they are uploaded. Only the holder of
-    /// `round_lock` starts either.
+    /// `checking` is held while local blocks are compared with the bucket, and `uploading` while they are uploaded.
+    /// Only the holder of `round_lock` starts either task.
     checking: Arc<tokio::sync::Mutex<()>>,
     uploading: Arc<tokio::sync::Mutex<()>>,
     /// Signalled to cancel the bucket check and the uploads.
@@ -110,9 +112,10 @@ pub(crate) struct Maintenance {
     frozen: watch::Sender<Option<Tenant>>,
     /// Notifies the running upload task that there may be new blocks.
     more_blocks: Notify,
-    /// Blocks whose local copies the next round deletes.
+    /// Blocks that the bucket check found safe to delete locally. The next round deletes their local copies.
     confirmed: Mutex<Vec<Arc<LocalBlock>>>,
-    /// Whether a round has searched for ended series. Replay restores those dropped since the last checkpoint.
+    /// Whether a round has looked for ended series to drop since startup. The first round must, because replay restores
+    /// the series that were dropped after the last checkpoint.
     has_collected_series: AtomicBool,
     /// After a failure, the monotonic time before which no checkpoint is attempted.
     checkpoint_not_before: Mutex<Duration>,
@@ -150,7 +153,7 @@ impl Maintenance {
         self.core.closing.send_replace(true);
     }
 
-    /// Completes when the loop, admin operations and work on the bucket have all ended.
+    /// Completes when the maintenance loop, admin operations, the bucket check and the uploads have all ended.
     pub(crate) async fn closed(&self) {
         // An error also means that the loop has ended.
         let _ = self.running.subscribe().wait_for(|running| !running).await;
@@ -160,8 +163,8 @@ impl Maintenance {
         drop(self.uploading.lock().await);
     }
 
-    /// Starts `work` on the bucket unless `slot` is still held by its previous run, and waits briefly for it. The
-    /// caller must hold `round_lock`.
+    /// Spawns `work` (the bucket check or the uploads) and waits briefly for it to finish. Does nothing if its previous
+    /// run still holds the lock `slot`. The caller must hold `round_lock`.
     async fn spawn_bucket_work(
         &self,
         slot: &Arc<tokio::sync::Mutex<()>>,
@@ -179,15 +182,16 @@ impl Maintenance {
         future::select(receiver, self.core.env.clock.sleep(BUCKET_WAIT)).await;
     }
 
-    /// Cancels the work on the bucket; the next round resumes it. The caller must hold `round_lock`.
+    /// Cancels the bucket check and the uploads, and waits for them to stop. The next round restarts them. The caller
+    /// must hold `round_lock`.
     async fn cancel_bucket_work(&self) {
         self.cancel.send_replace(());
         drop(self.checking.lock().await);
         drop(self.uploading.lock().await);
     }
 
-    /// Moves sealed chunks to files whenever the WAL has grown by a step, even during a cut. A sender that is catching
-    /// up could otherwise fill a small memory budget between two rounds.
+    /// Moves sealed chunks to files whenever the WAL has grown by 1/64 of the memory budget, even during a cut. A
+    /// sender that is catching up could otherwise fill a small budget between two rounds.
     async fn keep_spilling(self: Arc<Self>, wal: Arc<Wal>) {
         let step = (self.core.env.memory().limit() / 64) as u64;
         while self.unless_closed(wal.grown_by(step)).await.is_some() {
@@ -359,7 +363,8 @@ impl Maintenance {
         }
     }
 
-    /// Starts or continues the work on the bucket. The caller must hold `round_lock`.
+    /// Starts the bucket check and the uploads in the background, unless they are already running. The caller must hold
+    /// `round_lock`.
     async fn drive_bucket_work(self: &Arc<Self>) {
         let this = Arc::clone(self);
         self.spawn_bucket_work(&self.checking, async move { drop(this.check_bucket(false).await) })
@@ -383,7 +388,7 @@ impl Maintenance {
         ship::quarantine_unusable(&self.core);
     }
 
-    /// Compares the local blocks with the bucket, and notes those that may be deleted.
+    /// Compares the local blocks with the bucket, and adds those whose local copies may be deleted to `confirmed`.
     async fn check_bucket(&self, everything: bool) -> Result<(), String> {
         self.follow_bucket(everything).await;
         if everything || !self.unshipped().is_empty() || !local_retention::expired(&self.core).is_empty() {
@@ -553,7 +558,7 @@ impl Maintenance {
         let is_first = !self.has_collected_series.swap(true, Ordering::Relaxed);
         self.background("forget", move || {
             let now = core.env.clock.now();
-            // A reader that never finishes must not pin the samples in the head forever.
+            // Limit how long queries can delay dropping a block's samples from the head, in case one never finishes.
             let waited_enough = |local: &LocalBlock| {
                 let shipped = local.state().shipped;
                 shipped.is_some_and(|at| now.saturating_sub(at) > millis(READERS_TIME_MAX))

@@ -40,7 +40,7 @@ const BATCH_BYTES: usize = 2 << 20;
 /// that was read resident until the end.
 const BATCHES_PER_MAPPING: u32 = 16;
 
-/// The approximate maximum of head bytes produced by one WAL byte.
+/// Approximate upper bound on the bytes of head memory that replaying one byte of the WAL can allocate.
 const EXPANSION_MAX: usize = 64;
 
 /// The reason why a replay stopped early.
@@ -114,8 +114,8 @@ struct Replay<'a> {
     found: Replayed,
     /// The highest sequence number that a later record proves to have been synced.
     proven: u64,
-    /// Bytes of records that can be replayed before the head's memory must be measured again. This many fit whatever
-    /// they contain.
+    /// How many more bytes of records can be replayed before the head's memory must be measured again. That many bytes
+    /// cannot exceed the memory limit, whatever they contain.
     unmeasured: usize,
 }
 

@@ -92,7 +92,8 @@ impl SeriesAdmission {
         false
     }
 
-    /// Whether a tenant's exemplars and metadata, which hold `own` of `all` bytes, may grow by `bytes`.
+    /// Returns whether a tenant's exemplars and metadata may grow by `bytes`. They now use `own` bytes, and those of
+    /// all tenants use `all` bytes.
     pub(crate) fn admit_extras(&self, (own, all): (usize, usize), bytes: usize) -> bool {
         let share = self.budget().share(Consumer::Series);
         own + bytes <= share / 32 && all + bytes <= share / 8

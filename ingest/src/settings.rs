@@ -62,7 +62,7 @@ impl OutOfOrderWindows {
         Self { backfill: true, ..self }
     }
 
-    /// The window of a tenant, and whether it may write older samples too.
+    /// Returns a tenant's out-of-order window, and whether the tenant may also write older samples as backfill.
     pub(crate) fn policy(&self, tenant: &Tenant) -> (Duration, bool) {
         let own = self.of_tenant.as_ref().and_then(|of_tenant| of_tenant(tenant));
         own.map_or((self.default, self.backfill), |window| (window, false))
@@ -162,7 +162,7 @@ impl SelectorLimit {
         }
     }
 
-    /// The number of series that may match.
+    /// Returns the maximum number of series that may match the selector.
     pub fn max(&self) -> u64 {
         self.max
     }
@@ -279,7 +279,7 @@ impl IngestSettings {
         bound(own.unwrap_or(self.tenant_series_max))
     }
 
-    /// Exemplars that a tenant may have in the head.
+    /// Returns the maximum number of exemplars that a tenant may have in the head.
     pub(crate) fn exemplars_max(&self, tenant: &Tenant) -> usize {
         let own = self
             .series_limits
@@ -291,7 +291,7 @@ impl IngestSettings {
         })
     }
 
-    /// Series that all tenants together may have, if that is set.
+    /// Returns the limit on the series of all tenants together, if one is set.
     pub(crate) fn series_max(&self) -> Option<u64> {
         self.series_limits.of_process.as_ref()?().map(bound)
     }

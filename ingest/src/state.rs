@@ -92,16 +92,16 @@ pub(crate) struct Core {
     pub(crate) closing: watch::Sender<bool>,
     /// A random value per start, mixed into series references so that those of an earlier run are not accepted.
     pub(crate) salt: u32,
-    /// Whether other nodes hold copies of its series.
+    /// Whether other nodes hold replicas of this ingester's series.
     pub(crate) is_replica: bool,
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
-    /// Set if it replaces a Thanos component.
+    /// The Thanos component that this ingester replaces, if any.
     pub(crate) thanos: Option<crate::settings::ThanosRole>,
     pub(crate) deletions: deletions::DeletionLog,
 }
 
-/// Fails with a reason if no block may be uploaded now.
+/// A check that runs before blocks are uploaded. It fails with a reason if no block may be uploaded now.
 pub(crate) type UploadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 /// The progress and status of replay.
@@ -158,7 +158,7 @@ pub(crate) struct TenantState {
     pub(crate) since: Timestamp,
     /// Windows that were partly cut before they ended.
     pub(crate) partly_cut: BTreeSet<Timestamp>,
-    /// The newest and oldest timestamp accepted since the start.
+    /// The newest and oldest timestamp accepted since the process started.
     pub(crate) newest: Timestamp,
     pub(crate) oldest: Timestamp,
     /// The last samples of the tenant's ended series.
@@ -359,7 +359,7 @@ impl BlockRanges {
         }
     }
 
-    /// The start of the range that `at` is in.
+    /// Returns the start of the block range that contains `at`. For recent times, that range is the two-hour window.
     pub(crate) fn start(&self, at: Timestamp) -> Timestamp {
         match at < self.history_before {
             true => at.saturating_sub(at.rem_euclid(self.length)),
@@ -385,7 +385,8 @@ pub(crate) fn new_ulid(core: &Core) -> Ulid {
 }
 
 impl Core {
-    /// The WAL, once reads and writes are accepted.
+    /// Returns the WAL, or `None` while reads and writes are refused during replay or while missed deletions are
+    /// applied.
     pub(crate) fn serving_wal(&self) -> Option<&Arc<Wal>> {
         self.wal()
             .filter(|_| !self.replay.is_catching_up.load(Ordering::Acquire))

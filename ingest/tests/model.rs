@@ -246,7 +246,7 @@ impl Scenario {
                 let ahead = if self.rng.below(30) == 0 { 700_000 } else { 0 };
                 let back = match self.rng.below(8) {
                     0 | 1 => self.rng.below(40) as i64 * 5000,
-                    // No older than a series' first sample may be.
+                    // Go back less than three hours, so that the sample is not too old to be the first of a new series.
                     2 => self.rng.below(2000) as i64 * 5000,
                     _ => 0,
                 };

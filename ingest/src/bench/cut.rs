@@ -58,7 +58,7 @@ async fn memory_through_a_cut(dir: &Path, count: usize, steps: u64) {
         }
     }
     drop((refs, order));
-    // Maintenance does this every 15 seconds.
+    // Move sealed chunks to files, as the maintenance task does every 15 seconds.
     crate::state::spill::spill(ingester.core());
     eprintln!(
         "{shape}: filled, resident {}, peak {}",
@@ -112,7 +112,7 @@ fn a_whole_window() {
 /// (`50x21x2000`).
 #[test]
 #[ignore = "measures time; make speed"]
-fn replay_and_cut_of_saved_data() {
+fn replay_and_cut_cost_of_a_saved_data_set() {
     let Ok(kept) = std::env::var("NARTHEX_BENCH_DATA") else {
         return eprintln!("NARTHEX_BENCH_DATA names no folder: nothing is measured");
     };

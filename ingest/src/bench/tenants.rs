@@ -20,7 +20,7 @@ struct Shape {
     push: usize,
 }
 
-/// The measured costs of one shape.
+/// The costs measured for one `Shape` of tenants and series.
 #[derive(Clone, Copy)]
 struct Costs {
     new_series_us: f64,
@@ -34,7 +34,7 @@ impl Shape {
         self.tenants * self.each
     }
 
-    /// Returns the batches of one scrape. `refs` is empty for the first.
+    /// Returns the batches of one scrape. `refs` is empty for the first scrape, which creates the series.
     fn batches(self, step: u64, refs: &[SeriesRef]) -> Vec<WriteBatch> {
         let numbers: Vec<usize> = (0..self.series()).collect();
         let fill = |part: &[usize]| {

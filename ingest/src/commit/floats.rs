@@ -208,7 +208,7 @@ impl Step<'_> {
         count
     }
 
-    /// Returns the index range of a series' floats in the batch.
+    /// Returns the index range in `batch.floats` of the samples of the series at `position`.
     #[inline(always)]
     fn floats_of(&self, position: usize) -> Range<usize> {
         let series = &self.batch.series;

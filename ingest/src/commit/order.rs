@@ -56,7 +56,8 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// Returns the batch position of the `nth` series to commit. Prefetches the next group at each group boundary.
+    /// Returns the batch position of the `nth` series to commit. Every `PREFETCH_SERIES` series, it also prefetches the
+    /// state of the upcoming ones.
     #[inline]
     pub(super) fn position(&self, nth: usize, step: &Step<'_>, walk: &mut ShardWalk<'_>, resolved: &[u32]) -> usize {
         if nth.is_multiple_of(PREFETCH_SERIES) {

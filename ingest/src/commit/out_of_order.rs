@@ -52,11 +52,11 @@ pub(crate) struct OooStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
-    /// Set in the second pass: blocks added up to this sequence number were read and lack the remaining samples, which
-    /// have already passed the age check.
+    /// Set only in the second pass of a commit. The local blocks with sequence numbers up to this one were read and do
+    /// not contain the remaining samples. Those samples have already passed the age check.
     read_until: Option<u32>,
-    /// Time ranges of the tenant's unread blocks, sorted by start. Each end is the maximum of all ends so far, which
-    /// allows a binary search. Loaded on first use.
+    /// Time ranges of the tenant's local blocks that were not yet searched for the samples, sorted by start. Each end
+    /// is the maximum of all ends so far, which allows a binary search. Loaded on first use.
     unread: Option<Vec<TimeRange>>,
     /// Number of the tenant's uncut windows before this commit.
     open_windows: usize,
@@ -73,7 +73,7 @@ pub(crate) struct OooStep<'a> {
 
 /// The tenant's use of its out-of-order limits during a commit.
 struct Room {
-    /// The bytes of its out-of-order samples.
+    /// Bytes of memory that the tenant's out-of-order samples use.
     bytes: usize,
     /// Number of the tenant's local blocks and uncut windows before the commit.
     blocks: usize,
@@ -140,8 +140,9 @@ impl<'a> OooStep<'a> {
             ..
         } = self.acceptable;
         let newest = shard.hot[row].last_at;
-        // The bound depends only on this series, so a fast clock elsewhere rejects nothing. The second pass skips the
-        // check: newer samples of the same batch are already stored and must not exclude those that preceded them.
+        // The out-of-order window is measured from this series' newest sample, so a fast clock in another series
+        // rejects nothing. The second pass skips the check: newer samples of the same batch are stored by then, and
+        // must not push earlier ones out of the window.
         let is_outside_window = at > newest || at < self.acceptable.oldest_out_of_order(newest);
         if self.read_until.is_none() && is_outside_window && at < self.oldest_backfill() {
             let reason = match ooo_window_ms {
@@ -276,8 +277,8 @@ pub(crate) fn restore(shard: &mut Shard, row: usize, at: Timestamp, value: OooVa
     true
 }
 
-/// After replay, drops out-of-order samples that are already in local blocks. The WAL does not record which were cut,
-/// so the blocks are read. Only blocks added up to sequence number `added` can contain them.
+/// After replay, drops out-of-order samples that are already in local blocks. The WAL does not record which samples
+/// were cut, so the blocks are read. Only blocks with sequence numbers up to `added` can contain such samples.
 pub(crate) fn forget_cut(core: &Core, added: u32) {
     let mut open = BTreeMap::<Tenant, Vec<_>>::new();
     for local in core.blocks.all() {

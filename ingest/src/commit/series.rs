@@ -25,8 +25,8 @@ use model::{
 /// often.
 const GROUP_SERIES: usize = 256;
 
-/// Maximum number of labels not yet added to posting lists. It is bounded because their memory is only counted once
-/// they are added.
+/// Maximum number of labels of new series that may wait to be added to the posting lists. The memory limit does not see
+/// these labels until they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
 /// A series given by labels: its position in the batch, its hash and its labels.
@@ -111,9 +111,9 @@ impl Step<'_> {
         missing
     }
 
-    /// Returns the tenant's ended series, or `None` in the common case that the batch has only floats newer than all of
-    /// them. Histograms and exemplars always need the lookup: an invalid histogram or a lone exemplar leaves its series
-    /// without a sample.
+    /// Returns the record of the tenant's ended series if the batch needs to be checked against it. Returns `None` in
+    /// the common case that the batch has only floats, all newer than every ended series. Histograms and exemplars
+    /// always need the check: an invalid histogram or a lone exemplar leaves its series without a sample.
     fn relevant_ends(&self, committer: &Committer) -> Option<Ends> {
         let ends = &committer.tenants[self.tenant as usize].ends;
         let newest = ends.newest()?;

@@ -16,7 +16,8 @@ pub(crate) use blocks::Blocks;
 /// Sentinel timestamp of a series that has no sample yet.
 pub(crate) const NEVER: Timestamp = i64::MIN;
 
-/// Value of `leading` while no XOR window of meaningful bits has been written.
+/// Value of `Hot::leading` until the chunk has written its first XOR window (the range of meaningful bits in Gorilla
+/// encoding).
 const NO_WINDOW: u8 = 0xff;
 
 /// Sample count at which the end of the chunk is predicted from the sample rate so far.
@@ -34,7 +35,8 @@ const SAMPLES_MAX: u16 = (CHUNK_SAMPLES * 2) as u16;
 /// A chunk ends once it exceeds this size. Prometheus uses the same bound to keep chunks within 1 KiB.
 const BYTES_MAX: usize = 1024 - 19;
 
-/// Below this many words, the next sample cannot exceed `BYTES_MAX`, so the exact size is not computed.
+/// While an open chunk has fewer 64-bit words than this, the next sample cannot take it past `BYTES_MAX`, so its exact
+/// size is not computed.
 const WORDS_UNCHECKED: usize = BYTES_MAX / 8 - 1;
 
 /// The slot holds no series.
@@ -62,7 +64,7 @@ pub(crate) struct Hot {
     pub(crate) epoch: u32,
     /// The tenant's id in the index.
     pub(crate) tenant: u32,
-    /// The last block of the open chunk, which receives the next word unless it is full.
+    /// The last 64-byte memory block of the open chunk. It receives the next word unless it is full.
     block: u32,
     /// Milliseconds between the chunk's last two samples. Fits because a chunk spans at most two hours.
     delta: u32,
@@ -72,7 +74,8 @@ pub(crate) struct Hot {
     end: u32,
     /// Number of samples in the open chunk; 0 if there is none.
     count: u16,
-    /// Number of full words in blocks. The size limit keeps it below 130.
+    /// Number of complete 64-bit words of the open chunk that are stored in `Blocks`. The chunk size limit keeps it
+    /// below 130.
     words: u8,
     /// Number of bits in `register`.
     register_bits: u8,
@@ -106,7 +109,7 @@ pub(crate) struct Paused {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Hashed {
     sum: u64,
-    /// The block of the last hashed word.
+    /// The memory block that holds the last word included in `sum`.
     block: u32,
     words: u8,
 }
@@ -657,7 +660,8 @@ mod tests {
         }
     }
 
-    /// Returns the end (in scrapes) and sample count of each chunk in one window, for the series with this number.
+    /// Encodes one two-hour window of the series with this number. Returns, for each chunk, the scrape at which it ends
+    /// and its sample count.
     fn ends(number: u64) -> Vec<(i64, u16)> {
         ends_of(Hot::new(number, 0))
     }

@@ -28,7 +28,8 @@ impl Head {
         let all = (!is_known).then(|| self.find(tenant, &[]).exact(self).0);
         let mut emptied = self.emptied.lock();
         let candidates = emptied.entry(tenant.clone()).or_insert_with(|| all.unwrap_or_default());
-        // A candidate may have left the head, and its shard may have shrunk since.
+        // A candidate series may have left the head, and its shard may have shrunk since, so `row` can be out of
+        // bounds.
         let is_empty = |slot: &u32| {
             let check = |shard: &mut Shard, row| row < shard.hot.len() && !shard.has_samples(row, TimeRange::ALL);
             self.with(*slot, check) == Some(true)

@@ -37,7 +37,7 @@ struct TenantExtras {
     keys: HashMap<ExemplarKey, bool>,
     /// How many of `exemplars` each series has.
     counts: HashMap<u64, usize>,
-    /// An estimate of the memory of all the above.
+    /// Estimated bytes of memory used by the tenant's metadata and exemplars.
     bytes: usize,
 }
 
@@ -45,7 +45,7 @@ struct TenantExtras {
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
     tenants: HashMap<u32, TenantExtras>,
-    /// Number of exemplars evicted before being written to a block, not yet added to the metric.
+    /// Number of exemplars evicted before being written to a block, since the last call to `take_lost`.
     lost: u64,
     bytes: usize,
 }
@@ -61,7 +61,7 @@ pub(crate) fn exemplar_bytes(exemplar: &Exemplar) -> usize {
 }
 
 impl Extras {
-    /// An estimate of the memory of all extras.
+    /// Returns the estimated bytes of memory used by the metadata and exemplars of all tenants.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -75,7 +75,7 @@ impl Extras {
         self.tenants.get(&tenant).map_or(0, |extras| extras.exemplars.len())
     }
 
-    /// Whether this is the newest metadata of its family.
+    /// Returns whether `metadata` equals the newest stored entry of its metric family.
     pub(crate) fn has_metadata(&self, tenant: u32, metadata: &Metadata) -> bool {
         let entries = self
             .tenants
@@ -220,7 +220,7 @@ impl Extras {
     }
 }
 
-/// Series number, timestamp, value bits and labels.
+/// Identifies an exemplar for duplicate detection: series number, timestamp, value bits and labels.
 type ExemplarKey = (u64, Timestamp, u64, Labels);
 
 fn key(number: u64, exemplar: &Exemplar) -> ExemplarKey {

@@ -20,10 +20,11 @@ use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefMutIterator as _,
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Number of stripes of the identity table, so that growth rehashes only a small part at a time.
+/// Number of separate tables ("stripes") that the hash-to-slot table is split into, so that growth rehashes only a
+/// small part at a time.
 const STRIPES: usize = 64;
 
-/// How many series ahead labels are prefetched while all posting lists are built.
+/// While all posting lists are built, labels are prefetched this many series ahead of the current one.
 const PREFETCH_DISTANCE: usize = 8;
 
 /// A series' labels, number and tenant.
@@ -56,7 +57,7 @@ pub(crate) struct Index {
     symbols: Symbols,
     tenants: Vec<TenantIndex>,
     by_name: HashMap<Tenant, u32>,
-    /// Slots by series hash, in stripes.
+    /// Maps the hash of a series to its slot. Split into `STRIPES` tables.
     identities: Vec<SlotTable>,
     records: Pages<Record>,
     free: Vec<u32>,
@@ -75,7 +76,7 @@ pub(crate) struct Index {
     pairs: Vec<(u32, u32)>,
     /// Whether building posting lists is deferred until [`Self::build_postings`].
     postings_deferred: bool,
-    /// The totals of all tenants.
+    /// The number of posting lists, summed over all tenants.
     posting_counts: PostingCounts,
 }
 
@@ -132,7 +133,7 @@ impl Index {
         }
     }
 
-    /// Returns the most posting lists that [`Self::build_postings`] could create now.
+    /// Returns an upper bound on the number of posting lists that [`Self::build_postings`] would create if called now.
     pub(crate) fn deferred_postings_max(&self) -> PostingCounts {
         let (symbols, uses, _) = self.symbols.counts();
         let values = if self.postings_deferred { uses / 2 } else { 0 };
@@ -345,7 +346,7 @@ impl Index {
     /// adjacent. Takes about 10 ms per million slots.
     pub(crate) fn shrink(&mut self) {
         self.shrunk_at = self.dropped;
-        // The list consists of sorted runs, which the stable sort only has to merge.
+        // The free list consists of sorted runs, which the stable sort only has to merge.
         self.free.sort_by(|a, b| b.cmp(a));
         self.records.release(|record| record.number == 0);
         self.identities.iter_mut().for_each(SlotTable::shrink);

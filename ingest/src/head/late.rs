@@ -28,7 +28,8 @@ use storage::{
     chunk::{self, ChunkError},
 };
 
-/// Samples in a buffer before it is encoded. As in Prometheus: few enough for sorted insertion, enough to compress.
+/// Number of out-of-order samples that a series buffers before they are encoded into a chunk. As in Prometheus, it is
+/// small enough for sorted insertion and large enough to compress well.
 pub(crate) const OPEN_SAMPLES_MAX: usize = 32;
 
 /// Overhead of a series with out-of-order samples: its hash table entry and the minimum buffer capacity.
@@ -89,7 +90,7 @@ impl OooValue {
         }
     }
 
-    /// The samples of a buffer: its floats, then its histograms.
+    /// Returns the timestamp and value of every sample in `samples`: first the floats, then the histograms.
     pub(crate) fn all_of(samples: &SampleBuffer) -> impl Iterator<Item = (Timestamp, Self)> {
         let starts = samples.starts.iter().copied().chain(std::iter::repeat(0));
         let floats = samples.values.iter().zip(starts);
@@ -124,8 +125,8 @@ struct OooSeries {
     open: Vec<OooSample>,
     /// Encoded chunks in order of creation, each within one two-hour window.
     sealed: Vec<Sealed>,
-    /// A cached open interval that no sealed chunk overlaps. It saves a long backfill from scanning all chunks per
-    /// sample.
+    /// A cached time interval (bounds excluded) that no sealed chunk overlaps. With it, a long backfill need not scan
+    /// all chunks for every sample.
     gap: Cell<(Timestamp, Timestamp)>,
 }
 
@@ -288,8 +289,8 @@ impl OooSamples {
         out.extend(windows(&series.open[begin..end.max(begin)]).flat_map(encode));
     }
 
-    /// Assigns the series' unassigned samples in `[begin, end)` to `block`, encoding buffered ones first. Returns their
-    /// time range.
+    /// Marks the series' out-of-order samples in `[begin, end)` as belonging to `block`, unless they already belong to
+    /// one. Buffered samples are encoded first. Returns the time range of the marked samples.
     pub(crate) fn mark_window(
         &mut self,
         row: usize,
@@ -498,7 +499,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn samples_survive_lookup_and_cut_and_are_then_freed(times in proptest::collection::hash_set(-20i64..400, 1..200)) {
+        fn ooo_samples_are_readable_until_cut_and_their_memory_is_then_freed(times in proptest::collection::hash_set(-20i64..400, 1..200)) {
             let total = Arc::new(AtomicUsize::new(0));
             let (mut ooo, mut chunks) = (OooSamples::counted(total.clone()), SealedChunks::default());
             let mut expected = BTreeMap::new();

@@ -5,7 +5,7 @@ use hashbrown::HashMap;
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use roaring::RoaringBitmap;
 
-/// Below this many series, a single thread is used.
+/// Posting lists for fewer series than this are built on a single thread.
 const PARALLEL_MIN: usize = 10_000;
 
 impl Postings {
@@ -41,7 +41,8 @@ struct NameIndexBuilder {
     values: HashMap<u32, Vec<u32>, foldhash::fast::FixedState>,
     /// Inclusive ranges of the ids that have this label.
     all: Vec<(u32, u32)>,
-    /// The most recent value and its pending ids. Adjacent series usually share a value.
+    /// The label value of the latest series, and the ids with that value that are not yet in `values`. Adjacent series
+    /// usually share a value.
     value: u32,
     ids: Vec<u32>,
 }

@@ -133,8 +133,8 @@ impl Selection {
         Ok(())
     }
 
-    /// Picks the cheaper way to enumerate a label's values. Returns `true` with the `slots`, or `false` with the
-    /// symbols of all its values.
+    /// Picks the cheaper way to enumerate a label's values. Returns `(true, slots)` to read the value from each
+    /// selected series, or `(false, symbols)` to go through all values of the label.
     fn keys(&self, head: &Head, name: &str, slots: &RoaringBitmap) -> (bool, Vec<u32>) {
         let index = head.index.read();
         let postings = &index.tenants()[self.tenant as usize].postings;
@@ -230,7 +230,7 @@ impl Head {
         pace.check().map(|()| selection)
     }
 
-    /// Like [`Self::find`], but it yields, and so stops when its future is dropped.
+    /// Like [`Self::find`], but yields to the executor now and then, so that dropping the future cancels the search.
     async fn search(&self, tenant: &Tenant, matchers: &[Matcher], pace: &mut Pace) -> Selection {
         let (mut selection, rest) = {
             let index = self.index.read();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expensive_search_yields_without_the_lock() {
+    fn expensive_search_yields_and_does_not_hold_the_index_lock_meanwhile() {
         use futures::FutureExt as _;
         let (head, tenant) = (Head::new(1), Tenant::default());
         let id = head.index.write().ensure_tenant(&tenant);
@@ -386,7 +386,7 @@ mod tests {
                 Some(selection) => break selection,
                 None => yields += 1,
             }
-            // This would hang under a read lock.
+            // Taking the write lock would hang if the suspended search still held a read lock.
             drop(head.index.write());
         };
         assert_eq!((selection.len(), yields >= 10), (20, true));

@@ -52,7 +52,8 @@ pub(crate) struct Head {
     shards: RwLock<Vec<Arc<Mutex<Shard>>>>,
     /// Bytes of out-of-order samples.
     ooo_bytes: Arc<AtomicUsize>,
-    /// For each tenant whose labels were looked up, the series that may have no samples.
+    /// The slots of series that a deletion may have left without samples. A tenant has an entry only after its first
+    /// label lookup.
     emptied: Mutex<HashMap<Tenant, RoaringBitmap>>,
 }
 

@@ -20,7 +20,8 @@ pub(crate) struct Projection {
     /// Computes identities, if they are requested.
     identifier: Option<Identifier>,
     scratch: Vec<(u32, u32)>,
-    /// The index's count of dropped series for which the cached symbols are valid.
+    /// The index's count of dropped series when the symbols were cached. If the count changes, symbols may have been
+    /// reused and the cache is cleared.
     dropped: u64,
 }
 
@@ -44,7 +45,8 @@ impl Projection {
         Self::new(self.names.clone())
     }
 
-    /// Must be called after each acquisition of the index lock, because names may have been added and symbols reused.
+    /// Refreshes the cached symbols. Must be called after each acquisition of the index lock, because names may have
+    /// been added and symbols reused.
     pub(crate) fn begin(&mut self, index: &Index) {
         if index.dropped() != self.dropped {
             self.dropped = index.dropped();

@@ -107,7 +107,7 @@ pub(crate) struct ChunkInfo {
 
 #[derive(Debug)]
 struct Piece {
-    /// The shared bytes, once the piece is full.
+    /// The piece's bytes once it is full, which readers can share without copying.
     full: Option<Bytes>,
     filling: Vec<u8>,
     /// Number of chunks in the piece that have not been removed.
@@ -150,7 +150,8 @@ impl Piece {
 #[derive(Debug, Default)]
 pub(crate) struct SealedChunks {
     pieces: VecDeque<Piece>,
-    /// The number of the first piece in `pieces`.
+    /// The piece number of `pieces[0]`. Chunks refer to pieces by number, which stays valid when earlier pieces are
+    /// freed.
     first: u32,
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn row_of(slot: u32) -> usize {
 /// Number of series that readers prefetch at once.
 pub(crate) const PREFETCH_SERIES: usize = 32;
 
-/// How many rows ahead of the current series appends prefetch.
+/// While samples are appended in row order, the state of the series this many rows ahead is prefetched.
 const PREFETCH_DISTANCE: usize = 8;
 
 /// Returns the index of the shard that contains `slot`.
@@ -59,7 +59,7 @@ pub(crate) fn shard_of(slot: u32) -> usize {
 /// The per-series state that is not needed for every sample.
 #[derive(Debug, Default)]
 struct Cold {
-    /// First block of the open chunk, if there is one.
+    /// The first 64-byte memory block of the series' open chunk, if it has one.
     first_block: u32,
     /// Sealed chunks, ascending by time.
     sealed: Vec<Sealed>,
@@ -111,7 +111,7 @@ impl Shard {
     /// Puts a new series into a free row.
     pub(crate) fn insert(&mut self, row: usize, hot: Hot) {
         if row == RESERVE_FULL_AT && self.hot.capacity() < SHARD_SLOTS {
-            // Such a shard usually fills up, and untouched capacity takes no physical memory.
+            // A shard that has grown this far usually fills up, and untouched capacity takes no physical memory.
             self.hot.reserve_exact(SHARD_SLOTS - self.hot.len());
             self.cold.reserve_exact(SHARD_SLOTS - self.cold.len());
         }
@@ -447,7 +447,8 @@ impl Shard {
         self.cold.get(row).map_or(&[], |cold| &cold.sealed)
     }
 
-    /// Returns the storage of sealed chunks, for spilling it to files.
+    /// Returns the storage of the shard's sealed chunks, so that the caller can move its full buffers ("pieces") to
+    /// files.
     pub(crate) fn pieces(&mut self) -> &mut SealedChunks {
         &mut self.sealed
     }
@@ -530,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_survive_lookup_and_cut_and_are_then_dropped() {
+    fn samples_are_readable_until_their_window_is_cut_and_dropped() {
         let mut shard = Shard::counting(Arc::default());
         shard.insert(5, Hot::new(1, 0));
         let expected: Vec<_> = (1..1000).map(|index| (index * 15_000, index as f64 / 3.0)).collect();

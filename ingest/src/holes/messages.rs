@@ -1,4 +1,4 @@
-//! What replicas exchange.
+//! The encoding of the requests and responses with which a replica fetches missed samples from its peers.
 //!
 //! ```text
 //! request    tenant, oldest time, then for each series: labels, number of chunks, a digest of each
@@ -26,7 +26,7 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 512 << 10;
 /// The encoding and the data of a chunk.
 pub(super) type ChunkData<'a> = (u8, &'a [u8]);
 
-/// The chunks of a series that reach `from` or later.
+/// Returns the chunks of a series that end at `from` or later.
 pub(super) fn chunks_since(shard: &Shard, row: usize, from: Timestamp) -> Chunks {
     let (range, mut open, mut chunks) = (TimeRange::new(from, Timestamp::MAX), Vec::new(), Chunks::new());
     shard.copy_open_in(row, range, &mut open);

@@ -1,4 +1,5 @@
-//! Deletions with an id, which can be cancelled and which a ring member applies late if it missed them.
+//! The ingester's operations for deletions that have an id. Such a deletion can be cancelled, and a ring member that
+//! missed it applies it later.
 
 use super::Ingester;
 use crate::state::deletions::DeletionRecord;
@@ -56,7 +57,7 @@ impl Ingester {
         self.maintenance.stage_undo_blocks().await
     }
 
-    /// Drops the undo copy of a deletion that has become final.
+    /// Marks an undecided deletion as final and drops the copy of the deleted samples that was kept for cancelling it.
     pub async fn finalize_deletion(&self, id: Ulid) -> Result<(), AdminError> {
         let finalize = |record: &mut DeletionRecord| {
             if record.state == DeletionState::Undecided {
@@ -81,8 +82,8 @@ impl Ingester {
         self.core.deletions.all()
     }
 
-    /// Returns the time from which a deletion without a record counts as missed. The first call on a data directory
-    /// sets it.
+    /// Returns the time since which this node tracks deletions. A deletion requested since then counts as missed if the
+    /// node has no record of it. The first call on a data directory sets the time to now.
     pub fn deletions_since(&self) -> Timestamp {
         let (log, now) = (&self.core.deletions, self.core.env.clock.now());
         if log.since().is_none()
@@ -100,7 +101,8 @@ impl Ingester {
         state.map(|state| state.newest)
     }
 
-    /// While set, the ingester is not ready and refuses reads and writes, but applies deletions.
+    /// Sets whether the ingester is catching up on missed deletions. While it is, it reports not ready and refuses
+    /// reads and writes, but applies deletions.
     pub fn set_catching_up(&self, is_catching_up: bool) {
         self.core.replay.is_catching_up.store(is_catching_up, Ordering::Release);
     }
@@ -111,7 +113,7 @@ impl Ingester {
         *self.core.deletions.unapplied.lock() = requests.iter().map(scope).collect();
     }
 
-    /// Whether the WAL is replayed.
+    /// Returns whether WAL replay has finished.
     pub fn is_replayed(&self) -> bool {
         self.core.wal().is_some()
     }

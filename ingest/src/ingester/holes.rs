@@ -1,4 +1,5 @@
-//! Both sides of the exchange by which a replica gets the samples that it missed.
+//! The requesting and the responding side of the exchange in which a replica fetches the samples that it missed from
+//! its peers.
 
 use super::Ingester;
 use crate::holes::{

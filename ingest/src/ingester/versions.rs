@@ -1,4 +1,4 @@
-//! Data versions: what the query result cache validates its entries with.
+//! Computes data versions: numbers that the query result cache compares to tell whether an entry is still valid.
 
 use super::Ingester;
 use model::{select::SelectTenants as _, tenant::Tenant, time::TimeRange};

@@ -37,10 +37,10 @@ const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
 /// A tenant with this many uncut windows is backfilling; they are cut without waiting for more samples.
 const WINDOWS_MAX: usize = 1024;
 
-/// Adjacent windows share a block only if the tenant has more than this many uncut ones.
+/// Adjacent windows are cut into one block only if the tenant has more than this many uncut windows.
 const SEPARATE_WINDOWS_MAX: usize = 12;
 
-/// Windows share a block up to this many chunks and out-of-order samples.
+/// Maximum number of chunks and out-of-order samples in a block that combines several windows.
 const SHARED_CHUNKS_MAX: u64 = 1 << 22;
 
 /// A block that was cut.
@@ -139,7 +139,7 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let is_over = |window: Timestamp| {
             let end = window.saturating_add(BLOCK_RANGE_MS);
             let overdue = time.saturating_sub(end.saturating_add(delay));
-            // With no data after the window, the sender may be lagging, so wait for a second delay.
+            // If the tenant has no sample after the window, its sender may be lagging, so wait twice the cut delay.
             overdue >= 0 && (newest >= end || overdue >= delay)
         };
         let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
@@ -204,12 +204,12 @@ pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
     windows: Vec<(Timestamp, Window)>,
-    /// Whether the windows were split into several blocks and this is not the last.
+    /// Whether the cut was split into several blocks to save memory, and more of them follow this one.
     has_more: bool,
     /// The series with marked chunks, and the time range of those chunks.
     slots: Vec<u32>,
     range: TimeRange,
-    /// The exemplars that were written to its block.
+    /// The exemplars that were written to the block of this cut.
     exemplars: Vec<StoredExemplar>,
     /// The WAL sequence number that covers all marked samples.
     pub(crate) logged: u64,
@@ -385,7 +385,8 @@ fn requeue_windows(core: &Core, job: &Job, windows: &[(Timestamp, Window)]) {
     for (start, taken) in windows {
         let window = tenant.windows.entry(*start).or_default();
         window.chunks += taken.chunks.max(1);
-        // Keep the earliest time, so that snapshots do not restart the wait.
+        // Keep the earliest time at which the window was noticed. Snapshots requeue windows too, and must not restart
+        // the delay before a cut.
         window.noticed = [window.noticed, taken.noticed].into_iter().flatten().min();
     }
 }
@@ -451,7 +452,8 @@ fn fill_ranked(
     let Marking { mark, range, .. } = *marking;
     let mut chosen = ranks.choose(&core.head, slots);
     if chosen.len() < slots.len() {
-        // Series created during this round are left for the next one.
+        // Some series were created after this round sorted the symbols. Unmark their chunks and leave them for the next
+        // round.
         let kept: HashSet<u32> = chosen.slots().collect();
         for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
             core.head.with(*slot, |shard, row| shard.remark_series(row, mark, 0));

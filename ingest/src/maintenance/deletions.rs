@@ -57,7 +57,7 @@ impl Drop for Frozen<'_> {
 }
 
 impl Maintenance {
-    /// Runs a commit when no deletion is copying the tenant's head.
+    /// Runs `commit`, first waiting while a deletion is copying the tenant's head samples to an undo block.
     pub(crate) async fn unless_frozen<T>(&self, tenant: &Tenant, commit: impl FnOnce() -> T) -> T {
         loop {
             let mut changes = {
@@ -170,7 +170,7 @@ impl Maintenance {
         Ok(deleted)
     }
 
-    /// Deletes without an undo copy.
+    /// Deletes from the head, the local blocks and the undo blocks of earlier deletions, without keeping an undo copy.
     pub(super) async fn delete_everywhere(&self, deletion: Deletion) -> Result<Deleted, AdminError> {
         if self.core.deletions.all().iter().any(|record| record.has_undo()) {
             let deletion = deletion.clone();
@@ -207,8 +207,8 @@ impl Maintenance {
         })
     }
 
-    /// Invalidates cached query results. Call it after the last block, also after a failure: results cached meanwhile
-    /// may show half of the deletion.
+    /// Invalidates the cached query results that a deletion affects. Call it after the deletion has processed its last
+    /// block, even if it failed: results cached in the meantime may reflect only part of the deletion.
     pub(super) fn note_change(&self, deletion: &Deletion) {
         let mut committer = self.core.committer.lock();
         let mut tenants = committer.tenants.iter_mut();
@@ -364,7 +364,8 @@ impl Maintenance {
         amended.await.map_err(AdminError::Unavailable)?
     }
 
-    /// Removes the records that neither a restore nor another member needs.
+    /// Removes the deletion records that are needed neither to restore deleted samples nor by a ring member that missed
+    /// the deletion.
     pub(crate) async fn prune_records(self: &Arc<Self>) -> Result<(), AdminError> {
         if spent_records(&self.core).is_empty() {
             return Ok(());
@@ -387,7 +388,8 @@ impl Maintenance {
         pruned.await.map_err(AdminError::Unavailable)?
     }
 
-    /// Drops all undo blocks, for a node that later purges would not reach. The caller must hold `round_lock`.
+    /// Drops all undo blocks, which makes their deletions final. Used when a node leaves its ring, because later purges
+    /// would not reach those blocks. The caller must hold `round_lock`.
     pub(super) async fn drop_undo_blocks(&self) -> Result<(), AdminError> {
         for record in self.core.deletions.all().iter().filter(|record| record.has_undo()) {
             let mut record = DeletionRecord::clone(record);

@@ -12,20 +12,21 @@ use ulid::Ulid;
 /// The time within which readers of the bucket discover a newly uploaded block.
 pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 
-/// A disk with less free space counts as full.
+/// A disk with fewer free bytes than this counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// This long before a local block expires, queriers are told to read its copy in the bucket.
 const NOTICE_MS: i64 = 60_000;
 
-/// A round deletes at most this many blocks, so that cuts do not wait for long.
+/// Maximum number of expired local blocks that one maintenance round deletes, so that cuts are not delayed for long.
 const EXPIRED_MAX: usize = 4096;
 
 /// Returns the local blocks that are believed to have been in the bucket long enough for its readers to have found
 /// them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
-    // Announce the drop in advance: a running query that skips the bucket's copy must still find the local one.
+    // Announce in advance which blocks will be deleted locally: a running query that skips the bucket's copy must still
+    // find the local one.
     let soon = expired_at(core, now.saturating_add(NOTICE_MS));
     core.blocks.announce_drop(newest_sample(&soon));
     expired_at(core, now)

@@ -32,7 +32,8 @@ const REST_PERCENT: usize = 45;
 const PASS_PERCENT: usize = 35;
 const UTMOST_PERCENT: usize = 78;
 
-/// The maximum number of passes for a tenant. Whatever still does not fit then belongs to a few large series.
+/// Maximum number of replay passes that a tenant's series are divided into. A pass that still exceeds its memory limit
+/// at that point consists of a few large series, and runs without a limit.
 const PASSES_MAX: u64 = 4096;
 
 /// The pause before another attempt when blocks cannot be written.
@@ -41,7 +42,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(15);
 /// A replayed WAL.
 pub(crate) struct Recovered {
     pub(crate) replayed: Replayed,
-    /// Whether some of its series are in blocks instead of the head.
+    /// Whether some series of the WAL did not fit in memory and were written to blocks instead of staying in the head.
     pub(crate) is_partial: bool,
 }
 
@@ -143,7 +144,7 @@ fn attempt(core: &Core, log: &StoredLog, selection: &Selection<'_>, room: usize)
     }
 }
 
-/// The largest tenants of an incomplete head, which together have at least half of it.
+/// Returns the largest tenants of a partly replayed head, as many as needed to make up at least half of its size.
 fn largest_tenants(core: &Core, left_out: &BTreeSet<Tenant>) -> Vec<Tenant> {
     core.ooo_memory.recount(&core.head);
     let committer = core.committer.lock();
@@ -189,7 +190,8 @@ fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) ->
             written.map_err(Failure::Blocks)?;
             if fits {
                 from += width;
-                // If one large series made the passes narrow, widen them again for the rest.
+                // If one large series forced the passes down to a narrow range of series hashes, widen the range again
+                // for the remaining series.
                 if room == usize::MAX {
                     width = 1 << from.trailing_zeros();
                 }

@@ -24,7 +24,8 @@ const ENDED_AFTER_MS: i64 = 5 * 60 * 1000;
 /// Thresholds for a tenant's idle series, compared with their newest timestamp.
 #[derive(Clone, Copy)]
 struct Bounds {
-    /// For series older than this, not even the last sample is remembered.
+    /// An idle series whose newest sample is older than this is forgotten entirely: not even its last sample is
+    /// remembered.
     oldest: Timestamp,
     /// Series older than this are dropped from the head.
     ended: Timestamp,
@@ -58,7 +59,7 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
         all_bounds.push(Bounds { oldest, ended });
     }
     let (slots, ends) = find(core, &all_bounds);
-    // Record the ends before dropping any series, because one may return at once.
+    // Record the last samples before dropping any series, because a dropped series may be written to again immediately.
     for (tenant, more) in ends {
         let known = core.committer.lock().tenants[tenant].ends.clone();
         let all = known.with(more, all_bounds[tenant].oldest);
@@ -73,14 +74,15 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
     }
 }
 
-/// Returns the time before which a series has ended. It follows a lagging tenant's samples, by at most the cut delay.
+/// Returns the time before which a series' newest sample must lie for the series to count as ended. If the tenant's
+/// samples lag behind the clock, the time lags with them, by at most the cut delay.
 fn ended_before(core: &Core, tenant: &TenantState, now: Timestamp) -> Timestamp {
     let time = tenant.time(now);
     let newest = tenant.newest.clamp(time - millis(core.settings.cut_delay), time);
     newest - ENDED_AFTER_MS
 }
 
-/// Returns the slots of the series to drop, ascending, and their ends to remember, by tenant.
+/// Returns the ascending slots of the series to drop and, by tenant, the last samples to remember for them.
 fn find(core: &Core, all_bounds: &[Bounds]) -> (Vec<u32>, BTreeMap<usize, Vec<End>>) {
     let (mut slots, mut ends) = (Vec::new(), BTreeMap::<usize, Vec<End>>::new());
     let before = |tenant: u32| all_bounds.get(tenant as usize).map_or(i64::MIN, |bounds| bounds.ended);

@@ -32,7 +32,7 @@ use storage::{
 use tokio::sync::Notify;
 use ulid::Ulid;
 
-/// Delays between the attempts to upload a block.
+/// The backoff between attempts to upload a block.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
 
 /// Concurrent uploads of small blocks, so that thousands of small tenants do not wait for one object at a time. Large
@@ -41,8 +41,9 @@ const SMALL_UPLOADS_MAX: usize = 64;
 const LARGE_UPLOADS_MAX: usize = 4;
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
-/// The S3, GCS and Azure clients give up when a transfer stalls. This timeout is for any other hang. It grows with the
-/// size of the block and doubles with each failure, so a slow upload finishes in the end.
+/// The base timeout of a block upload. The S3, GCS and Azure clients give up on their own when a transfer stalls, so
+/// this catches any other hang. The timeout grows with the size of the block and doubles with each failure, up to 16
+/// times, so that a slow upload can finish.
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
@@ -165,7 +166,7 @@ fn save(core: &Core, failures: &mut Vec<String>) {
 
 /// Why an upload failed.
 enum Failure {
-    /// It may succeed later.
+    /// The upload may succeed on a later attempt.
     Transient(String),
     /// The block can never be uploaded.
     Unusable(String),
@@ -293,7 +294,8 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
                 local.change(|state| state.verified = true);
             }
             Some(Err(_)) if local.state().is_in_log_only() => {
-                // Until the next start, readers get the intact part.
+                // Only the WAL has an intact copy of the samples. Until a restart replays it, queries get the block's
+                // undamaged part.
                 keep_log(core, &local);
                 local.change(|state| state.awaits_restart = true);
             }
@@ -302,7 +304,7 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
                 if local.state().shipped.is_none() {
                     failures.push(message);
                 } else if !is_in_bucket(bucket, &local).await {
-                    // The next round re-examines it.
+                    // The bucket may not have the damaged block, so keep it. The next round checks it again.
                     failures.push(message);
                     continue;
                 }

@@ -27,7 +27,8 @@ pub(crate) struct Ranks {
     order: Vec<u32>,
     /// The rank of each symbol.
     ranks: Vec<u32>,
-    /// By symbol: its 1-based number within the current block, or 0. All 0 between blocks.
+    /// For each symbol, its 1-based number within the block being written, or 0 if that block does not use it. All
+    /// entries are 0 between blocks.
     numbers: Vec<u32>,
     /// The index's count of dropped series at the snapshot. If it has changed, symbols may have been reused.
     dropped: u64,
@@ -192,7 +193,8 @@ impl Ranks {
         self.visit_part(head, &mut chosen.keyed, 0, &mut Gathered::default(), &mut visit)
     }
 
-    /// Like [`Self::visit`], for series whose first `depth` labels are equal and that are keyed by the next one.
+    /// Like [`Self::visit`], for series whose first `depth` labels are equal. Their sort keys in `keyed` must be those
+    /// of the next label.
     fn visit_part<E>(
         &self,
         head: &Head,
@@ -247,7 +249,7 @@ impl Ranks {
         })
     }
 
-    /// Rekeys the series by their label at `depth`.
+    /// Sets the sort key of each series in `keyed` to that of its label at index `depth`.
     fn key_at(&self, head: &Head, keyed: &mut [(u64, u32)], depth: usize) {
         for step in keyed.chunks_mut(STEP) {
             let index = head.index.read();

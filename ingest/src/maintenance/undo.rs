@@ -1,7 +1,7 @@
-//! Undo blocks: copies of what a deletion removes from the head and the local blocks.
+//! Undo blocks: copies of the samples that a deletion removes from the head and the local blocks.
 //!
-//! A cancellation turns them into local blocks, which are uploaded like any other. What a later deletion covers goes to
-//! the undo blocks of that deletion instead, or is dropped if that one is final.
+//! Cancelling the deletion turns its undo blocks into local blocks, which are uploaded like any other. Samples that a
+//! later deletion also covers move to the undo blocks of that later deletion instead, or are dropped if it is final.
 
 use crate::{
     head::late::merged,
@@ -41,7 +41,8 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// The memory of a listed series and of its entry in a new index, besides its labels and chunk references.
+/// Estimated bytes per series being copied, for its list entry and its entry in the new block's index, excluding labels
+/// and chunk references.
 const SERIES_BYTES: usize = 256;
 
 const BATCH_SERIES: usize = 1024;
@@ -179,7 +180,7 @@ impl<'a> Copier<'a> {
                 let read =
                     chunk.and_then(|chunk| decode(chunk.encoding, &chunk.data, span, &mut samples).map_err(text));
                 if let Err(error) = read {
-                    // Queries cannot read it either.
+                    // Skip the damaged chunk. Queries cannot read it either, so the copy loses nothing.
                     block.mark_damaged(&error);
                 }
             }
@@ -231,7 +232,8 @@ pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Ve
         }
         Ok::<_, String>(inside)
     };
-    // One block for each range that a cut would use, so that a compactor can merge them once they are restored.
+    // Write one undo block per time range that a cut would use, so that a compactor can merge the blocks once they are
+    // restored.
     let ranges = BlockRanges::new(now, core.expired_before(tenant, now));
     let (mut series, mut spans) = (Vec::new(), BTreeMap::<Timestamp, TimeRange>::new());
     for slot in &slots {
@@ -324,7 +326,8 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
     Ok(())
 }
 
-/// Puts the undo blocks of a cancelled deletion back. Returns warnings. Repeating it after a failure only adds copies.
+/// Turns the undo blocks of a cancelled deletion into local blocks and returns warnings. Repeating the call after a
+/// failure is safe: it can only create duplicate samples.
 pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) -> Result<Vec<String>, String> {
     let (copier, id, mut warnings) = (Copier::new(core, tenant), cancelled.request.id(), Vec::new());
     let (mut others, visible) = (Vec::new(), cancelled.visible());
@@ -346,7 +349,8 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
         };
         let mut later = Vec::from_iter(&others);
         later.retain(|(record, _)| record.sequence > sequence && record.range().overlaps(content_span(block.meta())));
-        // The ranges covered by the first `count` later deletions, and those replaced by corrections.
+        // Returns the time ranges of a series that must not be restored: those covered by the first `count` later
+        // deletions, and those replaced by corrections.
         let omitted = |count: usize, labels: &Labels, samples: &SampleBuffer| {
             let mut intervals = Vec::new();
             if !cancelled.corrections.is_empty() {

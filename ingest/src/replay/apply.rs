@@ -53,8 +53,9 @@ use ulid::Ulid;
 /// be one per two samples, at 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
 
-/// Approximate head bytes per series, excluding label texts. Then the part that [`crate::HeadMemory`] does not count
-/// (posting lists and allocator overhead), per series and per distinct label text.
+/// `SERIES_BYTES` approximates the head's bytes per series, excluding label texts. The other two approximate the memory
+/// that [`crate::HeadMemory`] does not count (posting lists and allocator overhead), per series and per distinct label
+/// text.
 const SERIES_BYTES: usize = 256;
 const UNCOUNTED_SERIES_BYTES: usize = 48;
 const UNCOUNTED_SYMBOL_BYTES: usize = 32;
@@ -88,25 +89,27 @@ impl Rebuilt {
 /// Rebuilds a head from decoded steps.
 pub(crate) struct Rebuild<'a> {
     core: &'a Core,
-    /// Moved out of its mutex. Nothing is committed or cut until replay puts it back.
+    /// The committer, taken out of its mutex for the duration of replay. Nothing is committed or cut until replay puts
+    /// it back.
     committer: Committer,
     slots: Slots,
     /// The samples of each slot that are already in blocks.
     slot_cuts: Cuts,
-    /// The most recently found slot.
+    /// The slot found by the previous lookup of a series number, used as a hint for the next.
     last: u32,
     /// Checkpoint payloads that are not yet applied.
     checkpoint_payloads: Vec<Vec<u8>>,
     /// Floats that are not yet applied.
     floats: Floats,
-    /// Cuts by series identity, from blocks whose samples may still be in the checkpoint or the segments.
+    /// For each series identity, the timestamps that are already in a local block and may also be in the checkpoint or
+    /// the segments.
     cuts: HashMap<u128, Vec<Cut>>,
     /// Local blocks that may hold samples of the WAL, by tenant. They are read when the tenant's first series is
     /// replayed.
     unread_blocks: BTreeMap<Tenant, Vec<Arc<LocalBlock>>>,
     /// Whether a quarantined block may have held samples that are in the WAL.
     is_one_missing: bool,
-    /// The number of exact cuts that may still be recorded.
+    /// How many more `Cut` entries may be spent on recording a block's exact timestamps rather than whole ranges.
     exact_left: usize,
     selection: &'a Selection<'a>,
     /// Sequence number of the newest local block when the WAL was opened. Later blocks come from other replay passes
@@ -202,7 +205,7 @@ impl<'a> Rebuild<'a> {
             if (!local.state().verified || local.block.is_damaged())
                 && let Err(reason) = local.verify()?
             {
-                // Its samples are still in the WAL, so they are replayed and cut again.
+                // The damaged block's samples are still in the WAL, so they are replayed and cut again.
                 self.core.blocks.quarantine_block(local.ulid, &reason);
                 tracing::warn!("a block was quarantined; replaying its samples to cut it again");
                 is_one_missing = true;
@@ -289,7 +292,8 @@ impl<'a> Rebuild<'a> {
             true => (ledger.footprint.bytes(&index) + encoders) / 10 * 9,
             false => 0,
         };
-        // The decoder reduces the limit to a third at most, because replaying fewer series would not make it smaller.
+        // Subtract the decoder's memory, but keep at least a third of the limit: replaying fewer series would not make
+        // the decoder smaller.
         let room = self.room.saturating_sub(decoder_bytes).max(self.room / 3);
         let left = room.checked_sub(used + self.slots.memory() + self.side_bytes)?;
         Some(left.min(self.room.checked_sub(charged)?))
@@ -410,7 +414,8 @@ impl<'a> Rebuild<'a> {
         for run in &record.runs {
             let mut skip = 0;
             while skip < run.count {
-                // All samples of a column belong to one series.
+                // A run with its own timestamps (a column) belongs to one series. Any other run has one sample for each
+                // of several consecutive series.
                 let (number, wanted) = match run.times {
                     Some(_) => (run.first, 1),
                     None => (run.first.wrapping_add(u64::from(skip)), run.count - skip),
@@ -466,7 +471,8 @@ impl<'a> Rebuild<'a> {
         self.append(*number, *at, bits, |shard, row| shard.append(row, *at, value));
     }
 
-    /// Calls `append` for an in-order sample, unless the head or a block has it. `bits` are those of a float.
+    /// Calls `append` for an in-order sample, unless the head or a block already has the sample. `bits` is the value of
+    /// a float, or `None` for a histogram.
     fn append(
         &mut self,
         number: u64,
@@ -528,7 +534,8 @@ impl<'a> Rebuild<'a> {
             return;
         }
         let mut extras = self.core.extras.lock();
-        // Store it under the series' current number.
+        // Store the exemplar under the series' current number, which differs from the logged one if the series was
+        // dropped and recreated.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
             // If the memory budget has no room, the new exemplar replaces the tenant's oldest.
@@ -555,7 +562,8 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Advances returning series to their remembered end if they got no newer sample, since the WAL does not record it.
+    /// For each series that ended and was then recreated, restores its remembered last sample as its newest, unless it
+    /// has a newer one. The WAL does not record this step.
     fn catch_up_with_ends(&mut self) {
         let Committer { shards, tenants, .. } = &self.committer;
         let index = self.core.head.index.read();
@@ -603,7 +611,8 @@ impl<'a> Rebuild<'a> {
     }
 }
 
-/// Returns one cut that covers the chunks' whole time range, since a cut takes all of a series' samples in it.
+/// Returns one `Cut` that covers the whole time range of `chunks`. A block normally has all of a series' in-order
+/// samples in that range.
 fn spans(chunks: &[ChunkRef]) -> Vec<Cut> {
     let from = chunks.iter().map(|chunk| chunk.min_time).min();
     let until = chunks.iter().map(|chunk| chunk.max_time).max();

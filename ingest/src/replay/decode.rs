@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn previous_values_are_returned_in_runs_within_a_page() {
+    fn decoder_returns_previous_values_of_consecutive_series_up_to_the_page_end() {
         let mut decoder = Decoder::default();
         let values = &mut decoder.values;
         for number in (10..20).chain([1 << 40]).chain(20..70) {

@@ -107,7 +107,8 @@ pub(crate) struct Sources {
     pub(crate) summary: CheckpointSummary,
     /// The segments, oldest first.
     pub(crate) segments: Vec<Source>,
-    /// The segment number from which none should be missing.
+    /// The number of the first segment that should exist. Any segment missing from this number on is reported as
+    /// damage.
     pub(crate) first: u64,
     /// The highest file number whose name is occupied by a directory. New files must have higher numbers.
     pub(crate) taken: u64,

@@ -95,7 +95,8 @@ struct ShardQueue {
     runs: Vec<ResolvedRun>,
     /// Samples added to the head.
     put: u64,
-    /// The tenant and the oldest and newest timestamp of each run of one tenant's series.
+    /// The tenant and the oldest and newest timestamp of the added samples. Consecutive samples of one tenant share an
+    /// entry.
     spans: Vec<(u32, Timestamp, Timestamp)>,
     /// The tenant and first timestamp of each new chunk.
     begun: Vec<(u32, Timestamp)>,
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn series_get_their_samples_in_order_in_every_shard() {
+    fn replay_appends_floats_in_order_and_skips_duplicates_and_samples_in_blocks() {
         let shards: Vec<_> = (0..3)
             .map(|_| Arc::new(Mutex::new(Shard::counting(Arc::default()))))
             .collect();
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_cross_shards_and_columns_stay_in_one_series() {
+    fn run_of_many_series_spans_shards_while_run_of_many_timestamps_fills_one_series() {
         let shards: Vec<_> = (0..3)
             .map(|_| Arc::new(Mutex::new(Shard::counting(Arc::default()))))
             .collect();

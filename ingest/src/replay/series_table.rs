@@ -40,7 +40,7 @@ pub(crate) struct Slots {
     numbers: Vec<u64>,
     /// The series that this replay leaves out.
     pub(crate) skipped: RoaringTreemap,
-    /// Whether every unknown number counts as left out.
+    /// If set, an unknown series number always counts as skipped by this replay, never as a lost record.
     pub(crate) skips_unknown: bool,
 }
 

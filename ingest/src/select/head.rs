@@ -34,7 +34,8 @@ use tokio::task::yield_now;
 /// The name of this source in error messages.
 const ORIGIN: &str = "head";
 
-/// Memory of a series that waits to be sorted, besides the text of its labels. The queue may be half empty.
+/// Estimated bytes per series that waits to be sorted, excluding the text of its labels. Its entry counts twice because
+/// the queue may be half empty.
 const FOUND_BYTES: usize = 2 * size_of::<Found>() + 32;
 
 fn bytes_of<'f>(found: impl IntoIterator<Item = &'f Found>) -> usize {
@@ -73,7 +74,7 @@ impl HeadScan {
     }
 }
 
-/// What the request needs of each series.
+/// The time range and the kind of data that the request needs from each series.
 #[derive(Clone)]
 struct Wanted {
     range: TimeRange,

@@ -32,9 +32,9 @@ pub(super) struct IdentityJoin {
     /// The ids of the blocks being read.
     ulids: Vec<Ulid>,
     warnings: Vec<String>,
-    /// The number of series that the limit still allows.
+    /// How many more series may be returned before the request's limit is reached.
     left: usize,
-    /// Whether the request is for all series, as inventories require.
+    /// Whether the request has no series limit. An inventory can be made only in that case.
     is_whole: bool,
 }
 

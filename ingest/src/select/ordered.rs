@@ -53,7 +53,7 @@ impl OnFailure for SkipDamaged {
 
 struct HeadSet {
     head: HeadSeries,
-    /// Series that the limit still allows.
+    /// How many more series may be returned before the request's limit is reached.
     left: usize,
 }
 

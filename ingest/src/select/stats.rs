@@ -10,7 +10,7 @@ use crate::{
 use model::{label::METRIC_NAME, tenant::Tenant, time::Timestamp};
 use std::{cmp::Reverse, collections::BinaryHeap};
 
-/// Values that are counted under one lock of the index.
+/// Number of label values counted per acquisition of the index lock.
 const STEP: usize = 4096;
 
 /// An entry of a top-N list in [`HeadStats`].

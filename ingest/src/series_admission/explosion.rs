@@ -17,7 +17,8 @@ const NAME: &str = "__name__";
 const SAMPLE_MAX: u64 = 4096;
 const LABELS_MAX: usize = 64;
 
-/// A label explodes if it has at least this many values, with at most this many series each. A pod has more series.
+/// A label counts as exploding if it has at least `VALUES_MIN` values and averages at most `SERIES_PER_VALUE_MAX`
+/// series per value, which is fewer than a pod has. `SERIES_PER_NAME_MAX` is the same bound for exploding metric names.
 const VALUES_MIN: usize = 16;
 const SERIES_PER_VALUE_MAX: f64 = 64.0;
 const SERIES_PER_NAME_MAX: f64 = 8.0;
@@ -57,7 +58,8 @@ impl Pattern {
 
     /// Whether a new series belongs to the explosion.
     pub(super) fn covers(&self, labels: &Labels, index: &Index) -> bool {
-        // Without a prefix, an exploding name is recognisable only by being new.
+        // If the exploding metric names share no prefix, only names that the index has not seen count as part of the
+        // explosion.
         let is_spared =
             matches!(self, Self::Names { prefix } if prefix.is_empty()) && index.symbol(labels.metric_name()).is_some();
         !is_spared && self.matches(|name| labels.get(name))
@@ -84,7 +86,7 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// The parameters of a search.
+/// The parameters of a search for a cardinality explosion.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Search {
     /// Total number of series that the tenant has room for.
@@ -94,8 +96,8 @@ pub(super) struct Search {
     /// Set when series are about to be refused anyway. Whatever dominates the newest series is then treated as an
     /// explosion.
     pub(super) is_urgent: bool,
-    /// Set when the reserve protects only this tenant. An explosion is then reported only if the tenant also has other
-    /// series.
+    /// Set when the reserve (the last fifth of a limit) is kept only for this tenant's own series. An explosion is then
+    /// reported only if the tenant also has series outside it.
     pub(super) needs_others: bool,
 }
 
@@ -120,8 +122,8 @@ struct Sample<'a> {
     rows: Vec<Row>,
     /// The number of series that each sampled row represents.
     weight: f64,
-    /// The number of rows that represent a twentieth of the capacity, and how many of that many newest rows are recent
-    /// and in `rows`.
+    /// `window` is the number of sampled rows that represent a twentieth of the capacity. `newest` is how many of the
+    /// newest `window` rows are recent and not part of a known explosion.
     window: usize,
     newest: usize,
     /// Number of sampled series that are recent, including those of known explosions.
@@ -287,8 +289,8 @@ impl<'a> Sample<'a> {
         })
     }
 
-    /// Whether the newest series bring new values of a label to targets that were there before, however many series
-    /// each value has. A rollout does the opposite.
+    /// Returns whether the newest series add new values of `label` to scrape targets that already existed, however many
+    /// series each value has. A rollout, in contrast, adds new targets.
     fn grows_in_old_targets(&self, label: u32) -> bool {
         let older = self.rows.get(2 * self.newest..).unwrap_or_default();
         let old_pairs: BTreeSet<(u32, u32)> = older.iter().flat_map(|row| &row.pairs).copied().collect();
@@ -368,7 +370,7 @@ impl<'a> Sample<'a> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_stem_ends_before_the_varying_word() {
+    fn stem_of_a_metric_name_ends_before_its_first_word_with_a_digit_or_its_last_word() {
         let names = ["job_a7f3_seconds", "queue.depth.orders", "m17", "up", "7é"];
         assert_eq!(names.map(super::stem), ["job_", "queue.depth.", "m", "", ""]);
     }

@@ -53,7 +53,7 @@ pub(crate) fn histogram_bytes(histogram: &Histogram) -> usize {
 /// The charge for a histogram series.
 #[derive(Debug, Clone, Copy)]
 struct HistogramCharge {
-    /// The number of the series; slots are reused.
+    /// The series number, which detects that the slot was reused for another series.
     number: u64,
     /// The bytes charged. `None` for a replayed series until its next sample shows its size.
     bytes: Option<usize>,
@@ -71,7 +71,8 @@ pub(crate) struct Footprint {
     /// The charges for histogram series, by slot.
     histograms: HashMap<u32, HistogramCharge>,
     histogram_bytes: usize,
-    /// The result of the last [`Self::measure`].
+    /// The values at the last [`Self::measure`]: the bytes held outside the head, and the index's count of dropped
+    /// series.
     measured_bytes: usize,
     dropped: u64,
 }
@@ -114,7 +115,8 @@ impl Footprint {
         }
     }
 
-    /// Removes the charges of dropped series. `other_bytes` are held outside the head.
+    /// Removes the histogram charges of dropped series, and records `other_bytes`, the memory for series that is held
+    /// outside the head.
     pub(crate) fn measure(&mut self, index: &Index, other_bytes: usize) {
         self.measured_bytes = other_bytes;
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {

@@ -18,7 +18,8 @@ use model::{
 };
 use std::{mem, time::Duration};
 
-/// Fraction of a limit at which its reserve begins.
+/// Fraction of a limit at which its reserve begins. Within the reserve, series that belong to a cardinality explosion
+/// are refused.
 const RESERVE_FROM: f64 = 0.8;
 
 /// Limits below this have no reserve, because so few series are not enough to detect an explosion.
@@ -37,7 +38,7 @@ const BORROWED_MAX: f64 = 0.02;
 
 const OFFENDERS_MAX: usize = 8;
 
-/// The least time between two counts of a selector's series.
+/// Minimum time between recounts of the series that match a selector limit.
 const RECOUNT_AFTER: Duration = Duration::from_secs(5);
 
 /// A batch with new series.
@@ -88,12 +89,14 @@ pub(crate) struct Gate<'a> {
     /// The tenant's number of series, and its limit.
     series: u64,
     limit: u64,
-    /// An explicit limit of the process, which replaces the share of the budget.
+    /// The configured limit on the series of all tenants. If set, it applies instead of the memory budget's share for
+    /// series.
     process_limit: Option<u64>,
     selectors: Vec<SelectorLimit>,
     /// The positions of the selectors that the last candidate matched.
     matched: Vec<usize>,
-    /// A tenant's first batch may fill a limit if it fits, and is not counted as growth of its metrics.
+    /// Whether this is the tenant's first batch. Such a batch may use a limit in full if it fits, and does not count as
+    /// recent growth of the tenant's metrics.
     is_first: bool,
     has_reserve: (bool, bool),
     has_neighbours: bool,
@@ -257,7 +260,8 @@ impl<'a> Gate<'a> {
         Decision::Admit
     }
 
-    /// Notes the selectors that match, and returns one of them that is at its limit.
+    /// Records in `matched` the selector limits that `labels` match. Returns the position of one that is already
+    /// reached, if any.
     fn match_selectors(&mut self, labels: &Labels) -> Option<usize> {
         self.matched.clear();
         for (position, limit) in self.selectors.iter().enumerate() {
@@ -328,7 +332,8 @@ impl<'a> Gate<'a> {
         true
     }
 
-    /// Admits a series although memory is short, unless the tenant would have borrowed more than is left for others.
+    /// Returns whether to admit a series although memory is short, by borrowing from a small allowance. A tenant may
+    /// not borrow more than it leaves for the others.
     fn borrow(&mut self, index: &Index, bytes_max: usize) -> bool {
         let budget = self.budget();
         let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));
@@ -410,7 +415,8 @@ impl<'a> Gate<'a> {
         self.ledger.footprint.set_histogram(slot, number, Some(bytes));
     }
 
-    /// Records the creation of series, and replaces the estimate of their memory.
+    /// Records that `series` series were created, and replaces their provisional memory charge with an estimate
+    /// computed from the index.
     pub(crate) fn record(&mut self, index: &Index, series: u64) {
         let head_bytes = self.ledger.footprint.bytes(index);
         let bytes = head_bytes.saturating_sub(mem::replace(&mut self.head_bytes, head_bytes));

@@ -42,9 +42,9 @@ pub(crate) struct Ledger {
     pub(crate) footprint: Footprint,
     /// Per-tenant state, keyed by the tenant's id in the index.
     pub(super) tenants: HashMap<u32, TenantLedger>,
-    /// The largest [`TenantLedger::growth`].
+    /// The largest [`TenantLedger::growth`] of any tenant.
     pub(super) top_growth: Recent<f64>,
-    /// The sum of [`TenantLedger::borrowed`].
+    /// The sum of [`TenantLedger::borrowed`] over all tenants.
     pub(super) borrowed: Recent<f64>,
 }
 
@@ -55,14 +55,15 @@ pub(super) struct TenantLedger {
     pub(super) first_numbers: Recent<u64>,
     /// The tenant's new series, as a fraction of the process's capacity.
     pub(super) growth: Recent<f64>,
-    /// The part of that growth that went into the process's reserve.
+    /// The part of `growth` that was taken from the reserve (the last fifth) of the process's capacity.
     pub(super) reserve_used: Recent<f64>,
     /// The bytes granted to the tenant although memory was short.
     pub(super) borrowed: Recent<f64>,
     pub(super) offenders: Vec<Offender>,
     /// The tenant and process limits that applied when the `offenders` were found.
     pub(super) limits: (u64, Option<u64>),
-    /// A bit for each kind of search that has run, and the series created since the first of them.
+    /// `searches` has a bit for each kind of explosion search that has run. `created_since_search` counts the series
+    /// created since the first of those searches.
     pub(super) searches: u8,
     pub(super) created_since_search: u64,
     pub(super) selectors: Vec<SelectorCount>,
@@ -81,6 +82,6 @@ pub(super) struct SelectorCount {
     pub(super) text: Arc<str>,
     pub(super) series: u64,
     pub(super) counted_at: Duration,
-    /// The index's count of dropped series at that time.
+    /// The index's count of dropped series at `counted_at`.
     pub(super) dropped: u64,
 }

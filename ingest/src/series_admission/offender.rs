@@ -6,7 +6,8 @@
 use super::explosion::Pattern;
 use std::{collections::BTreeSet, mem, time::Duration};
 
-/// The length of a period, which exceeds common scrape intervals.
+/// The length of the periods whose refused series are compared. It exceeds common scrape intervals, so each period sees
+/// every series that a sender repeats.
 const PERIOD: Duration = Duration::from_secs(120);
 
 /// An offender without refusals for this long is forgotten.
@@ -36,7 +37,8 @@ impl Sketch {
         }
     }
 
-    /// Whether nearly all of this set is in `other`, within the hash range that its sketch covers.
+    /// Returns whether at least 90% of this set is also in `other`, comparing only the hashes in the range that `other`
+    /// has kept.
     fn is_within(&self, other: &Self) -> bool {
         let reach = other.0.last().filter(|_| other.0.len() == SKETCH_HASHES);
         let comparable = self.0.range(..=reach.copied().unwrap_or(u64::MAX)).count();
@@ -74,7 +76,8 @@ impl Offender {
         if elapsed >= PERIOD {
             let [previous, current] = mem::take(&mut self.refused);
             let is_silent = current.0.is_empty() || now.saturating_sub(self.last_refusal) >= 2 * PERIOD;
-            // The margin covers the error of the estimate. The limit itself still applies.
+            // The margins below allow for the error in the sketch's size estimate. The series limit itself still
+            // applies.
             let size = current.size();
             self.credit = match is_silent {
                 true => room / 8,
@@ -99,7 +102,8 @@ impl Offender {
         now.saturating_sub(self.last_refusal) >= FORGOTTEN_AFTER
     }
 
-    /// The refusals of the last few minutes.
+    /// Returns the number of refusals in the current and the previous period, or 0 if the last refusal is older than
+    /// that.
     pub(super) fn recent_refusals(&self, now: Duration) -> u64 {
         match now.saturating_sub(self.last_refusal) < 2 * PERIOD {
             true => self.refusals.iter().sum(),

@@ -2,19 +2,19 @@
 
 use model::time::Timestamp;
 
-/// Changes that begin less than this after the previous one share its entry.
+/// A change whose oldest timestamp is less than this after that of the previous entry is merged into that entry.
 const GRANULARITY_MS: i64 = 60_000;
 
 /// At this many entries, neighbouring ones are merged. Merging is safe: it only invalidates more cached results than
 /// necessary.
 const ENTRIES_MAX: usize = 1024;
 
-/// The changes to time ranges for which a version was issued.
+/// Records the writes and deletions that affect time ranges for which the query cache was already given a data version.
 #[derive(Debug, Clone)]
 pub(crate) struct Changes {
     /// The latest time for which a version was issued. Writes after it, which are nearly all, need no entry.
     observed_until: Timestamp,
-    /// The oldest timestamp that a change touched, and its number. Ascending in both.
+    /// For each change, the oldest timestamp that it touched and its sequence number. Both ascend along the list.
     entries: Vec<(Timestamp, u64)>,
 }
 
@@ -71,7 +71,8 @@ mod tests {
         let mut before = versions(&mut changes);
         for round in 1..4000 {
             seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1);
-            // First a lagging sender that overflows the list, then writes anywhere.
+            // The first 3,000 rounds imitate a lagging sender, whose ascending writes exceed `ENTRIES_MAX`. Later
+            // rounds write at random times.
             let from = if round < 3000 { round } else { (seed >> 52) as i64 } * GRANULARITY_MS;
             changes.record(from);
             let after = versions(&mut changes);

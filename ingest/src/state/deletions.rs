@@ -1,9 +1,9 @@
 //! The deletions that this node has applied, with the undo blocks of those that can be cancelled.
 //!
 //! ```text
-//! deletions/since            deletions before this time are none of this directory's concern
-//! deletions/<id>.json        a record, replaced as a whole
-//! deletions/<id>/<ULID>/     an undo block; it counts once a record names it
+//! deletions/since            the time before which a deletion without a record does not count as missed
+//! deletions/<id>.json        the record of one deletion, always replaced as a whole
+//! deletions/<id>/<ULID>/     an undo block; it is valid only once the record lists it
 //! ```
 
 use crate::lock::Mutex;
@@ -27,7 +27,7 @@ use ulid::Ulid;
 
 const SINCE_FILE: &str = "since";
 
-/// What a node knows about a deletion.
+/// A node's stored record of one deletion: the request, its state and its undo blocks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeletionRecord {
@@ -43,12 +43,12 @@ pub struct DeletionRecord {
     /// While a cancellation is in progress, the samples written since the deletion, which take precedence over restored
     /// ones.
     pub corrections: Corrections,
-    /// The sequence number of its last application, counted across all deletions.
+    /// The sequence number assigned when this deletion was last applied. All deletions share one counter.
     pub(crate) sequence: u64,
     /// The time range and the visible external labels with which the deletion was last applied.
     pub(crate) range: (Timestamp, Timestamp),
     pub(crate) visible: Vec<(String, String)>,
-    /// Each undo block with the sequence number of the application that removed its samples.
+    /// The id of each undo block, with the value that `sequence` had when the block's samples were deleted.
     pub(crate) undo: Vec<(Ulid, u64)>,
 }
 
@@ -93,7 +93,8 @@ pub(crate) struct DeletionLog {
 }
 
 impl DeletionLog {
-    /// Reads the records, and removes the undo blocks that a crash left without one.
+    /// Reads the deletion records in `folder`, and removes undo blocks that no record names, which a crash can leave
+    /// behind.
     pub(crate) fn open(fs: Arc<dyn Fs>, folder: PathBuf) -> io::Result<Self> {
         let entries = match fs.list(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

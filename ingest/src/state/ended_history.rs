@@ -22,8 +22,8 @@ impl EndedHistory {
         self.0.lock().clone()
     }
 
-    /// For a batch with refused series, returns whether it is history and a cut will free memory. If so, requests that
-    /// cut.
+    /// Returns whether the sender of a batch with refused series should retry later, because the batch is historical
+    /// data and a cut will free memory for its series. If so, requests that cut.
     #[cold]
     pub(crate) fn must_wait(&self, core: &Core, batch: &WriteBatch) -> bool {
         let (budget, now) = (core.env.memory(), core.env.clock.now());

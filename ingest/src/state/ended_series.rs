@@ -16,10 +16,11 @@ use model::{
 use std::{cmp::Reverse, sync::Arc};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Sentinel for a value that is only stored in a block. A float with exactly these bits is also looked up there.
+/// Placeholder for a last value that is not known here and must be looked up in a block. A float that has exactly these
+/// bits is also looked up there.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Ends per checkpoint record, which is then about 240 KiB.
+/// Number of ended series per checkpoint record, which makes a record about 240 KiB.
 const RECORD_ENDS: usize = 8192;
 
 /// Returns a hash that identifies a series across all tenants. It is stored in checkpoints and must not change.

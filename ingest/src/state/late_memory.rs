@@ -11,8 +11,8 @@ use model::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::Notify;
 
-/// The multiples for backfill and for live senders' out-of-order samples: three quarters and seven eighths of the
-/// limit.
+/// A tenant may hold up to this multiple of the free out-of-order memory, for backfill and for live senders
+/// respectively. A lone tenant can thus use three quarters or seven eighths of the limit.
 const BACKFILL_MULTIPLE: usize = 3;
 const OUT_OF_ORDER_MULTIPLE: usize = 7;
 
@@ -59,7 +59,7 @@ impl OooMemory {
         }
     }
 
-    /// The bytes that a tenant holds.
+    /// Returns the bytes of out-of-order samples that a tenant has in the head.
     pub(crate) fn held(&self, tenant: &Tenant) -> usize {
         self.tenants.lock().get(tenant).map_or(0, |held| held.bytes)
     }
@@ -111,17 +111,20 @@ impl OooMemory {
         }
     }
 
-    /// The limit that refused a tenant last, if one did in this or the previous round of maintenance.
+    /// Returns a description of the limit that last refused the tenant's samples, if that happened in this or the
+    /// previous maintenance round.
     pub(crate) fn refusal(&self, tenant: &Tenant) -> Option<String> {
         self.tenants.lock().get(tenant)?.refusal.clone()
     }
 
-    /// Whether memory has to be freed soon.
+    /// Returns whether out-of-order memory must be freed soon: half of the limit is used, or a tenant was refused for
+    /// lack of memory.
     pub(crate) fn is_short(&self, head: &Head) -> bool {
         head.ooo_bytes() >= self.limit / 2 || self.tenants.lock().values().any(|held| held.is_starved)
     }
 
-    /// The tenants to cut early. Those that hold little keep waiting, or they would get many tiny blocks.
+    /// Returns the tenants whose windows should be cut early to free out-of-order memory. Tenants that use little of it
+    /// are left out, or they would get many tiny blocks.
     pub(crate) fn urgent(&self, head: &Head) -> BTreeMap<Tenant, Urgency> {
         if !self.is_short(head) {
             return BTreeMap::new();
@@ -136,7 +139,8 @@ impl OooMemory {
         large.map(|(tenant, held)| (tenant.clone(), urgency(held))).collect()
     }
 
-    /// Measures the head again, after samples were added or removed other than by a commit.
+    /// Recounts each tenant's out-of-order bytes in the head. Call it after samples were added or removed other than by
+    /// a commit.
     pub(crate) fn recount(&self, head: &Head) {
         let mut by_id = BTreeMap::<u32, usize>::new();
         for shard in head.shards() {

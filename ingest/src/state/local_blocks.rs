@@ -97,17 +97,17 @@ pub(crate) struct BlockState {
     /// Whether this block is a local rewrite of an uploaded block. If so, `shipped` and `superseded` describe the
     /// uploaded one.
     pub(crate) stands_in: bool,
-    /// Whether an earlier process may have uploaded it, and the bucket has not been checked yet.
+    /// Whether an earlier process may have uploaded the block, and the bucket has not been checked for it yet.
     pub(crate) inherited: bool,
     /// Whether this process has written the block or verified all of its checksums.
     pub(crate) verified: bool,
     /// Whether the block is damaged and must not be uploaded, because the next start recovers its samples from the WAL.
     pub(crate) awaits_restart: bool,
-    /// Whether this process has begun to upload it.
+    /// Whether this process has started an upload of the block.
     pub(crate) attempted: bool,
     /// Whether the block can never be uploaded. `reason` says why.
     pub(crate) unusable: bool,
-    /// Whether it is among the [`LocalBlocks`].
+    /// Whether the block is currently listed in [`LocalBlocks`].
     listed: bool,
 }
 
@@ -137,7 +137,8 @@ impl LocalBlock {
         }
     }
 
-    /// The ULID under which the bucket has its samples, or will have them.
+    /// Returns the ULID under which the bucket has, or will have, this block's samples. For a local rewrite of an
+    /// uploaded block, that is the original's ULID.
     pub(crate) fn bucket_id(&self) -> Ulid {
         let uploaded = self.block.meta().uploaded_as.as_deref();
         *uploaded.filter(|_| self.state.lock().stands_in).unwrap_or(&self.ulid)
@@ -157,8 +158,8 @@ impl LocalBlock {
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
 
-    /// Hides a block uploaded by the time `before` from local queries, if the local copy is damaged, is superseded, or
-    /// has outdated labels that would make its samples count twice.
+    /// Hides the block from local queries if it was uploaded no later than `before` and its local copy is damaged, is
+    /// superseded, or has external labels other than `labels`, which would make its samples count twice.
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
         let was = state.bucket_only;
@@ -323,7 +324,8 @@ impl LocalBlocks {
                 continue;
             };
             match blocks.load(ulid) {
-                // The block is not at fault, and quarantining it would be followed by all the others.
+                // The error lies with the process, not the block. Fail instead of quarantining, which would hit every
+                // other block too.
                 Err(OpenError::Block(BlockError::Io(error))) if is_process_error(&error) => return Err(error),
                 Ok((block, tenant)) => {
                     let opened = blocks.add(blocks.next_mark(), block, tenant);
@@ -371,8 +373,8 @@ impl LocalBlocks {
         Ok((block, tenant))
     }
 
-    /// Loads a block's metadata. The block is opened only if it can stay open; otherwise its verification finds any
-    /// damage.
+    /// Loads a block's metadata. The whole block is opened only if there is room to keep it open. Otherwise, damage is
+    /// found later, when the block is verified.
     fn load(&self, ulid: Ulid) -> Result<(LazyBlock, Tenant), OpenError> {
         if !self.open.is_full() {
             let (block, tenant) = self.open_block(ulid)?;
@@ -437,7 +439,8 @@ impl LocalBlocks {
         block
     }
 
-    /// For each range, a number that grows when a block is added in or before it. Read it before the blocks.
+    /// Returns for each range a number that grows whenever a block is added that starts in or before the range. Call it
+    /// before listing the blocks.
     pub(crate) fn addition_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let mut additions = self.additions.lock();
         let changes = additions.get_mut(tenant)?;
@@ -509,7 +512,8 @@ impl LocalBlocks {
         file::replace(&*self.fs, &self.folder.join(SHIPPED_FILE), &bytes)
     }
 
-    /// The newest sample time that may be in the bucket only, or will be soon.
+    /// Returns the newest timestamp whose samples may be only in the bucket, because their local block was deleted or
+    /// is about to be.
     pub(crate) fn dropped_until(&self) -> Option<Timestamp> {
         *self.dropped_until.lock()
     }

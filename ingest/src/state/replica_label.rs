@@ -11,7 +11,7 @@ use storage::file;
 /// The file in the data directory that stores the label value.
 const NAME_FILE: &str = "replica";
 
-/// A longer value was not written by this code and is replaced.
+/// Maximum length of the stored label value. A longer one was not written by this code and is replaced.
 const NAME_BYTES_MAX: usize = 64;
 
 /// Returns the value stored in `dir`, generating one if there is none. If it cannot be saved, the next start generates

@@ -18,7 +18,7 @@ use storage::disk::incremental_sync::Paced;
 /// The maximum size of a spill file. More pieces are split across several files.
 const FILE_BYTES: usize = 128 << 20;
 
-/// A piece that is being spilled.
+/// A full buffer of sealed chunks (a "piece") that is being moved to a file.
 struct Moving {
     shard: Arc<Mutex<Shard>>,
     number: u32,
@@ -81,7 +81,7 @@ fn move_group(core: &Core, group: Vec<Moving>) -> io::Result<()> {
     fs.create_dir(&folder)?;
     let path = folder.join(format!("{}.chunks", new_ulid(core)));
     let mapped = write(fs, &path, &group).and_then(|()| fs.map(&path));
-    // The mapping outlives the directory entry.
+    // The file can be unlinked now, because its memory mapping stays valid.
     let removed = fs.remove_file(&path);
     let whole = Bytes::from_owner(mapped?);
     removed?;

@@ -34,7 +34,7 @@ impl StartUse {
         self.stores || self.adds_zeros
     }
 
-    /// Returns the start timestamp to store for `start`.
+    /// Returns the start timestamp to store: `start`, or 0 if start timestamps are not stored.
     pub(crate) fn stored(self, start: Timestamp) -> Timestamp {
         if self.stores { start } else { 0 }
     }
@@ -61,7 +61,8 @@ impl Starts {
         Ok(())
     }
 
-    /// Logs once that starts are dropped. It looks at the first and last samples only, to cost nothing per sample.
+    /// Logs once that start timestamps are being dropped. Only a few samples at the ends of the batch are checked, so
+    /// there is no cost per sample.
     fn notice_dropped(&self, batch: &WriteBatch) {
         let floats = [batch.floats.first(), batch.floats.last()];
         let has_start = floats.into_iter().flatten().any(|sample| sample.start != 0)

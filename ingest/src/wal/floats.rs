@@ -51,7 +51,7 @@ fn fold(check: u64) -> u32 {
 struct Run {
     /// The number of the first series.
     first: u64,
-    /// The number after that of the last series.
+    /// The series number that follows the run's last series.
     next: u64,
     /// Whether the run can be extended with the next series.
     is_open: bool,
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_of_one_series_share_a_run() {
+    fn samples_of_one_series_are_encoded_compactly_as_one_run() {
         let samples: Vec<_> = (0..10)
             .map(|index| FloatEntry {
                 number: 9,

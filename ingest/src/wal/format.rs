@@ -21,7 +21,7 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 24;
 /// A larger payload length is treated as corruption. Request size limits keep real batches far below it.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
-/// The largest lag that a record header can hold.
+/// The largest value of `RecordHeader::lag` that fits its 24 bits.
 const LAG_MAX: u64 = 0xff_ffff;
 
 /// The kind of a file in the WAL directory.
@@ -116,7 +116,8 @@ impl SegmentHeader {
             let was = header[index];
             for byte in 0..=u8::MAX {
                 header[index] = byte;
-                // One of the 10,000 candidates may match the checksum by chance, but hardly the number as well.
+                // One of the roughly 10,000 candidates (40 bytes times 256 values) may match the checksum by chance, so
+                // the file number must match too.
                 if let Ok(found) = Self::decode(kind, &header)
                     && found.number == number
                 {

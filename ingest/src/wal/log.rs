@@ -34,12 +34,12 @@ pub(crate) struct Log {
     parts: Vec<Part>,
     /// Bytes in `parts`.
     pending_bytes: usize,
-    /// A buffer returned by the writer, for reuse.
+    /// An empty buffer that the WAL writer has finished with, kept for reuse.
     free_buffer: Vec<u8>,
     scratch: FloatsScratch,
 }
 
-/// Larger buffers are not kept for reuse.
+/// Maximum capacity of a buffer that is kept for reuse.
 const FREE_BUFFER_BYTES_MAX: usize = 8 << 20;
 
 impl Log {

@@ -107,7 +107,8 @@ pub(crate) struct Wal {
 }
 
 impl Wal {
-    /// Returns a WAL that continues after the replayed records. Those up to `durable` are on disk.
+    /// Returns a WAL that continues after the replayed records. The records up to sequence number `durable` are known
+    /// to be on disk.
     pub(crate) fn new(
         mut log: Log,
         writer: Writer,
@@ -159,7 +160,7 @@ impl Wal {
         self.replayed
     }
 
-    /// When the running write began, on the monotonic clock.
+    /// Returns the monotonic time at which the disk write in progress began, or `None` if there is none.
     pub(crate) fn writing_since(&self) -> Option<Duration> {
         let since = self.writing_since.load(Ordering::Relaxed);
         (since != IDLE).then(|| Duration::from_millis(since))

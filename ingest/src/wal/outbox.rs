@@ -10,7 +10,7 @@ use super::log::{Log, Part, keep_larger};
 pub(super) struct Outbox {
     /// One part per segment, so that many commits become one write.
     parts: Vec<Part>,
-    /// A buffer being returned from the writer to the log.
+    /// An empty buffer that the WAL writer has finished with. It is handed back to the log for reuse.
     free_buffer: Vec<u8>,
 }
 
@@ -32,7 +32,7 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes waiting.
+    /// Returns the size in bytes of the records that wait for the writer.
     pub(super) fn bytes(&self) -> usize {
         self.parts.iter().map(|part| part.bytes.len()).sum()
     }

@@ -167,8 +167,8 @@ impl<'a> Records<'a> {
             return self.end(begin);
         };
         let next = self.find_next(begin + 1);
-        // With no record after it, repair only a record that extends to the trailing zeros. Anything else is a torn
-        // write.
+        // If no intact record follows, attempt a repair only if the damaged record's stated length reaches the trailing
+        // zeros. Anything else is a torn write.
         let fills = |end: &usize| *end > begin + last_nonzero;
         if let Some(end) = next.or_else(|| self.claimed_end(begin).filter(fills))
             && let Some(repaired) = repair::repair(&self.bytes[begin..end])
@@ -370,7 +370,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn reading_random_bytes_as_records_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             walk(&bytes);
         }
     }

@@ -14,7 +14,7 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// The CRC of each single byte, without the initial and final inversion.
 const TABLE: [u32; 256] = table();
 
-/// The inverse of `TABLE` by top byte, each of which occurs exactly once.
+/// For each top byte of an entry in `TABLE`, the index of that entry. Every top byte occurs exactly once.
 const BYTE_OF_TOP: [u8; 256] = byte_of_top();
 
 const fn table() -> [u32; 256] {

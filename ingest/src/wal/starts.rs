@@ -1,4 +1,5 @@
-//! The start timestamps of a float record. They are part of it, so that no crash keeps a sample and loses its start.
+//! The start timestamps of a float record. They are stored in the same record as the samples, so that no crash can keep
+//! a sample and lose its start timestamp.
 
 use super::{floats::FloatRuns, late::OooEntry};
 use crate::{

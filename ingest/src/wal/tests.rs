@@ -65,7 +65,7 @@ impl ArcWake for Woken {
 }
 
 #[test]
-fn waiter_is_woken_only_by_its_own_outcome() {
+fn waiter_is_not_woken_until_its_record_is_acknowledged_or_the_wal_fails() {
     let (wal, woken) = (wal(), Arc::<Woken>::default());
     let waker = futures::task::waker(Arc::clone(&woken));
     let mut context = Context::from_waker(&waker);
@@ -118,7 +118,7 @@ fn finished_segment_is_listed_with_its_full_size() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "two real threads must meet")]
-fn roll_notices_a_segment_added_while_it_reads_the_status() {
+fn starting_a_segment_does_not_hang_if_the_file_appears_while_the_status_is_read() {
     let wal = wal();
     let (sender, receiver) = mpsc::channel();
     wal.status.send_modify(|_| {

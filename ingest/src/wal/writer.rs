@@ -47,7 +47,7 @@ struct OpenSegment {
 /// The size of a segment's first preallocation. Each further one doubles.
 const AHEAD_BYTES_MIN: u64 = 64 << 10;
 
-/// A part that is not yet settled.
+/// A buffer of encoded records that is not yet settled, meaning synced or, under `SyncPolicy::Never`, written.
 struct Unsettled {
     part: Part,
     /// Whether the part was written to the file.
@@ -72,7 +72,7 @@ pub(crate) struct Writer {
     changed: Vec<SegmentInfo>,
 }
 
-/// The result of one step.
+/// What one call to `Writer::step` wrote and settled.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     /// The last record written to the kernel.
@@ -116,7 +116,7 @@ impl Writer {
         self.failed = true;
     }
 
-    /// Takes ownership of parts. From now on only a crash can lose them.
+    /// Queues `parts` for writing. They are kept across write failures, so only a crash can lose them.
     pub(crate) fn add(&mut self, parts: Vec<Part>) {
         self.unsettled
             .extend(parts.into_iter().map(|part| Unsettled { part, written: false }));
@@ -202,7 +202,7 @@ impl Writer {
         open.ahead = ahead.saturating_mul(2);
         open.ahead_until = open.info.bytes + ahead;
         match open.file.fill_ahead(ahead) {
-            // There may still be room for records.
+            // The zeros did not fit on the disk, but there may still be room for records.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
             filled => filled,
         }
@@ -335,7 +335,7 @@ pub(crate) fn write_atomically<T>(
         Ok(written)
     });
     if written.is_err() {
-        // The WAL may need the space. If this fails, the next start removes the file.
+        // Remove the temporary file, because the WAL may need its space. If removal fails, the next start removes it.
         let _ = fs.remove_file(temporary);
     }
     let written = written?;

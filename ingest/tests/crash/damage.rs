@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Returns a world without WAL preallocation, so that segments end with their last record.
+/// Returns a test environment without WAL preallocation, so that segments end with their last record.
 fn exact_world(fs: &MemoryFs) -> World {
     let mut world = World::in_memory(fs);
     world.settings.log_ahead_bytes_max = 0;

@@ -389,7 +389,7 @@ async fn full_disk_rejects_writes_but_serves_reads_and_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_fsync_is_not_retried_on_the_same_file() {
+async fn writes_acknowledged_after_a_failed_fsync_survive_a_power_loss() {
     for kill in [false, true] {
         let fs = MemoryFs::new();
         let mut world = small_world(&fs);

@@ -50,7 +50,7 @@ async fn backlog_is_accepted_and_deduplicated_after_its_series_left_the_head() {
     }
     assert_eq!(ingester.series_by_tenant(), [(Tenant::default(), 1)]);
 
-    // The site repeats its last request, whose response it never got.
+    // The sender of series 1 reconnects and repeats its last request, whose response it never got.
     let repeated = verdicts(&ingester, &batch(&[(series(1), &hour(begin))]), NOW).await;
     assert_eq!(repeated, [Verdict::Duplicate; 60]);
     for at in (begin + HOUR..NOW).step_by(HOUR as usize) {
@@ -73,7 +73,7 @@ async fn backlog_is_accepted_and_deduplicated_after_its_series_left_the_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retention_and_an_explicit_window_limit_the_age() {
+async fn backfill_is_rejected_beyond_retention_or_a_tenants_own_out_of_order_window() {
     let mut world = World::in_memory(&MemoryFs::new());
     let own = |tenant: &Tenant| (tenant.as_str() == "strict").then_some(Duration::from_secs(7200));
     let windows = OutOfOrderWindows::all(Duration::from_secs(7200));
@@ -152,7 +152,7 @@ async fn backfill_waits_while_the_tenant_has_too_many_windows() {
     assert_eq!(verdicts(&ingester, &live, NOW).await, []);
 }
 
-/// Samples as series and time. Even series have floats, odd ones histograms.
+/// A write request, as the series number and timestamp of each sample. Even series have floats, odd ones histograms.
 type Request = Vec<(usize, Timestamp)>;
 
 fn batch_from(request: &Request) -> WriteBatch {

@@ -153,7 +153,7 @@ async fn fast_sender_clock_does_not_affect_other_series_or_tenants() {
 }
 
 #[tokio::test]
-async fn refs_of_an_earlier_run_and_of_other_tenants_are_unknown() {
+async fn series_refs_from_before_a_restart_or_of_another_tenant_are_reported_unknown() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -463,7 +463,7 @@ async fn tenant_series_limit_rejects_only_new_series_of_that_tenant() {
 }
 
 #[tokio::test]
-async fn large_batch_of_new_series_respects_the_limit_and_detects_repeats() {
+async fn large_batch_respects_the_series_limit_and_detects_a_repeated_new_series() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::on_disk(dir.path());
     world.settings.tenant_series_max = 550;

@@ -303,7 +303,7 @@ async fn cut_now_uploads_every_sample_exactly_once() {
 }
 
 #[tokio::test]
-async fn block_id_matchers_select_which_blocks_are_read() {
+async fn block_id_matchers_restrict_a_query_to_the_matching_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;

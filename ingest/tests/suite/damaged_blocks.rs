@@ -117,7 +117,7 @@ async fn corrupt_chunk_is_skipped_until_reads_move_to_the_bucket() {
 }
 
 #[tokio::test]
-async fn chunk_corrupted_before_startup_is_skipped_and_block_quarantined() {
+async fn chunk_corrupted_before_startup_is_skipped_and_its_block_is_quarantined() {
     let dir = tempfile::tempdir().unwrap();
     let (world, ingester, block) = with_uploaded_block(dir.path()).await;
     ingester.shutdown().await;
@@ -143,7 +143,7 @@ async fn damaged_block_is_kept_and_uploaded_if_the_bucket_was_replaced() {
         let _ = ingester.cut_now().await;
     }
     assert!(!is_quarantined(dir.path(), &block));
-    // The block is uploaded as it is, and readers skip the chunk.
+    // The damaged block is uploaded unchanged, and readers of the bucket skip the corrupt chunk.
     let listed = storage::bucket::list_blocks(&*world.bucket).await.unwrap();
     assert!(listed.keys().any(|ulid| ulid.to_string() == name(&block)));
 }
@@ -209,7 +209,7 @@ async fn damaged_unshipped_block_is_recovered_from_the_wal_on_restart() {
 }
 
 #[tokio::test]
-async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
+async fn reads_warn_about_a_quarantined_block_with_no_other_copy_until_it_is_removed() {
     for (is_only_copy, file) in [(true, "index"), (true, "meta.json"), (false, "index")] {
         let dir = tempfile::tempdir().unwrap();
         let (world, mut ingester, block) = with_unshipped_block(dir.path(), is_only_copy).await;
@@ -236,7 +236,7 @@ async fn reads_warn_of_a_quarantined_only_copy_until_it_is_removed() {
             assert!(!warns(Tenant::default(), TimeRange::new(NOW + 180 * MINUTE, i64::MAX)).await);
             let of_other = warns(Tenant::new("other").unwrap(), TimeRange::ALL).await;
             assert_eq!(of_other, file == "meta.json");
-            // The next start finds a checkpoint that names the block.
+            // Trigger a checkpoint, so that the next start finds one that lists the quarantined block.
             let _ = ingester.cut_now().await;
         }
         let (from, to) = (dir.path().join("blocks/quarantine"), dir.path().join("removed"));
@@ -269,7 +269,7 @@ async fn corrupt_byte_in_a_rewritten_block_loses_only_one_chunk() {
 }
 
 #[tokio::test]
-async fn damaged_only_copy_is_uploaded_without_lost_or_deleted_samples() {
+async fn damaged_block_with_no_other_copy_is_uploaded_without_its_corrupt_or_deleted_samples() {
     for restart in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (world, mut ingester, block) = with_unshipped_block(dir.path(), true).await;

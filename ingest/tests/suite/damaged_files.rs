@@ -172,7 +172,7 @@ impl Spilled {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bit_flip_fails_only_its_own_series_and_never_changes_a_value() {
+async fn bit_flip_in_a_spill_file_fails_only_one_series_and_never_changes_a_value() {
     let spilled = spilled().await;
     let bits = Disk.size(&spilled.file).unwrap() * 8;
     let mut state = 7u64;

@@ -91,7 +91,7 @@ async fn damaged_checkpoint_is_repaired_from_parity() {
         assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "from byte {begin}");
         assert!(fs.read(&checkpoint).unwrap() == whole, "it is mended on the disk");
     }
-    // So are ranges that the disk cannot read.
+    // Ranges that the disk cannot read are repaired too.
     fs.lose(&checkpoint, 300..900).unwrap();
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
     assert!(fs.read(&checkpoint).unwrap() == whole);
@@ -123,10 +123,11 @@ async fn empty_checkpoint_does_not_replace_older_files() {
     let (mut world, mut fs) = log_of_ten_scrapes(false).await;
     drop(fs.create(&path("00000090.image")).unwrap());
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));
-    // Foreign directories are harmless too.
+    // Unexpected directories in the WAL directory lose no samples either.
     fs.create_dir(&path("00000091.wal")).unwrap();
     fs.create_dir(&path("x.tmp")).unwrap();
-    // New segments get higher numbers, which is reported as a gap.
+    // New segments are numbered after the directory `00000091.wal`. The skipped numbers are reported as a gap, so only
+    // the sample count is checked.
     for _ in 0..3 {
         assert_eq!(start(&mut world, &mut fs).await.0, 10 * SERIES);
     }
@@ -135,7 +136,7 @@ async fn empty_checkpoint_does_not_replace_older_files() {
 #[tokio::test(start_paused = true)]
 async fn missing_segments_are_reported_as_gaps() {
     for with_checkpoint in [false, true] {
-        // The loss of the last segment cannot be detected.
+        // Remove each segment in turn, except the last, whose loss cannot be detected.
         let mut index = 0;
         loop {
             let (mut world, mut fs) = log_of_ten_scrapes(with_checkpoint).await;

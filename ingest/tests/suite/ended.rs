@@ -26,7 +26,7 @@ const END: i64 = NOW - 20 * MINUTE;
 
 const CONFLICT: Verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
 
-/// An ingester that has cut both series.
+/// An ingester with two series that were cut into a block. Series 1 has ended and left the head.
 struct Node {
     fs: MemoryFs,
     world: World,
@@ -137,7 +137,7 @@ async fn deleted_last_sample_of_an_ended_series_can_be_rewritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn conflicts_are_detected_after_power_loss_at_any_step_of_the_cut() {
+async fn conflict_with_an_ended_series_is_detected_after_power_loss_at_any_step_of_the_cut() {
     for stop in 0.. {
         let fs = MemoryFs::new();
         let world = World::in_memory(&fs);
@@ -192,7 +192,7 @@ async fn series_revived_by_an_invalid_histogram_remembers_its_last_sample() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replay_handles_a_series_that_ended_after_the_last_checkpoint() {
+async fn replay_keeps_the_samples_of_a_series_dropped_after_the_last_checkpoint() {
     for comes_back in [false, true] {
         let fs = MemoryFs::new();
         let mut world = World::in_memory(&fs);
@@ -246,7 +246,7 @@ async fn deletion_completes_after_its_caller_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lone_exemplar_is_accepted_for_an_ended_series() {
+async fn exemplar_without_a_sample_is_accepted_for_an_ended_series() {
     let node = Node::new().await;
     let (mut batch, at, value) = (WriteBatch::default(), END, 2.0);
     let labels = Labels::new([("trace_id", "abc")]).unwrap();
@@ -256,7 +256,7 @@ async fn lone_exemplar_is_accepted_for_an_ended_series() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ended_series_frees_its_limit_share_and_still_detects_duplicates() {
+async fn ended_series_does_not_count_towards_the_series_limit_but_its_duplicates_are_detected() {
     let mut node = Node::new().await;
     node.world.settings.tenant_series_max = 2;
     node.restart().await;
@@ -270,7 +270,7 @@ async fn ended_series_frees_its_limit_share_and_still_detects_duplicates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn conflicts_are_detected_after_the_disk_fills_during_the_cut() {
+async fn conflict_with_an_ended_series_is_detected_after_the_disk_fills_during_the_cut() {
     let mut dropped_without_checkpoint = false;
     for room in (0..10_000).step_by(50) {
         let fs = MemoryFs::new();

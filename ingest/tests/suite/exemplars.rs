@@ -42,7 +42,7 @@ async fn times(ingester: &Ingester, tenant: &str, range: TimeRange) -> Vec<Times
 }
 
 #[tokio::test(start_paused = true)]
-async fn exemplars_older_than_their_sample_window_reach_a_block_despite_power_losses() {
+async fn exemplars_from_the_window_before_their_sample_reach_a_block_despite_power_losses() {
     let (mut fs, window) = (MemoryFs::new(), block_start(NOW));
     let mut world = World::in_memory(&fs);
     // The head keeps only one exemplar, so earlier ones must come from blocks.

@@ -46,7 +46,8 @@ async fn year_old_history_is_accepted_and_cut_as_it_arrives() {
             ingester = world.open().await;
         }
     }
-    // Of the eight hours, three windows ended more than an hour before the newest sample.
+    // Expect three blocks: of the four two-hour windows written, three ended more than the one-hour cut delay before
+    // the newest sample.
     for _ in 0..4000 {
         if list_blocks(&*world.bucket).await.unwrap().len() == 3 {
             break;
@@ -79,7 +80,7 @@ async fn year_old_history_is_accepted_and_cut_as_it_arrives() {
 }
 
 #[tokio::test]
-async fn history_may_start_at_time_zero_but_not_use_seconds() {
+async fn history_from_time_zero_is_accepted_but_timestamps_in_seconds_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let ingester = World::on_disk(dir.path()).open().await;
     let seconds = batch(&[(series(1), &[(NOW / 1000, 1.0)])]);

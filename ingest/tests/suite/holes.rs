@@ -24,7 +24,7 @@ use storage::bucket::DeletionRequest;
 
 const TENANT: &str = "default-tenant";
 
-/// Peers that own every series but number 99. One that is `None` does not respond.
+/// Two peers that own every series except number 99. A peer that is `None` does not respond.
 struct Peers([Option<Arc<Ingester>>; 2]);
 
 impl Replicas for Peers {
@@ -92,7 +92,7 @@ async fn counts(ingester: &Ingester, tenant: &str) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn replicas_that_each_missed_writes_end_with_equal_chunks() {
+async fn replicas_that_each_missed_writes_have_equal_chunks_after_copying_from_their_peers() {
     let (a, b, c, whole) = (replica().await, replica().await, replica().await, replica().await);
     let steps: [(&[_], _); 6] = [
         (&[&a, &b, &c, &whole], 0..20),
@@ -125,7 +125,7 @@ async fn replicas_that_each_missed_writes_end_with_equal_chunks() {
 }
 
 #[tokio::test]
-async fn fill_covers_all_series_across_pages_and_truncated_responses() {
+async fn missed_samples_of_all_series_are_copied_across_several_requests_and_truncated_responses() {
     let (a, b, c) = (replica().await, replica().await, replica().await);
     write(&[&a, &b, &c], TENANT, 100..1300, 0..1).await;
     write(&[&b, &c], TENANT, 100..1300, 1..100).await;
@@ -135,7 +135,7 @@ async fn fill_covers_all_series_across_pages_and_truncated_responses() {
 }
 
 #[tokio::test]
-async fn only_what_a_quorum_agrees_on_is_copied_into_series_that_are_owned() {
+async fn missed_samples_are_copied_only_if_a_quorum_agrees_and_this_node_owns_the_series() {
     let (a, b, c) = (replica().await, replica().await, replica().await);
     let of = |number, samples: &[(i64, f64)]| {
         let samples = Vec::from_iter(samples.iter().map(|(scrape, value)| (at(*scrape), *value)));
@@ -160,7 +160,7 @@ async fn only_what_a_quorum_agrees_on_is_copied_into_series_that_are_owned() {
 }
 
 #[tokio::test]
-async fn samples_that_the_others_have_yet_to_delete_do_not_return() {
+async fn deleted_samples_are_not_copied_back_from_peers_that_have_yet_to_delete_them() {
     let (fs, b, c) = (MemoryFs::new(), replica().await, replica().await);
     let mut world = World::in_memory(&fs);
     let a = open(&world).await;
@@ -188,7 +188,7 @@ async fn samples_that_the_others_have_yet_to_delete_do_not_return() {
 }
 
 #[tokio::test]
-async fn a_restart_or_a_cut_after_a_fill_loses_no_write() {
+async fn restart_or_cut_after_copying_missed_samples_loses_no_write() {
     let (fs, b, c) = (MemoryFs::new(), replica().await, replica().await);
     let mut world = World::in_memory(&fs);
     let mut a = open(&world).await;
@@ -217,7 +217,7 @@ async fn a_restart_or_a_cut_after_a_fill_loses_no_write() {
 }
 
 #[tokio::test]
-async fn fill_is_refused_when_memory_is_full_or_the_request_is_truncated() {
+async fn copying_missed_samples_is_refused_when_memory_is_full_or_the_request_is_truncated() {
     let (mut world, budget) = (World::in_memory(&MemoryFs::new()), Budget::new(256 << 20));
     world.env = world.env.with_memory(budget.clone());
     let (a, b, c) = (open(&world).await, replica().await, replica().await);

@@ -54,7 +54,7 @@ async fn list(ingester: &Ingester, range: TimeRange, newest_only: bool) -> Liste
     inventories.into_iter().map(list).collect()
 }
 
-/// The contents of `series(0..count)`.
+/// Returns the digest of the samples in `range` for each of the first `count` test series.
 async fn contents(ingester: &Ingester, count: usize, range: TimeRange, newest_only: bool) -> Vec<Contents> {
     let mut all: HashMap<Identity, Contents> = HashMap::new();
     for summary in list(ingester, range, newest_only).await.iter().flat_map(|of| &of.1) {
@@ -63,7 +63,8 @@ async fn contents(ingester: &Ingester, count: usize, range: TimeRange, newest_on
     Vec::from_iter((0..count).map(|number| all[&Identity::of(&series(number), KEY)]))
 }
 
-/// Loads everything, every second series at a time, and checks the summaries of the labels.
+/// Loads all listed series, first the odd and then the even positions, and returns their samples. Asserts that each
+/// summary matches the loaded labels.
 fn load(listed: Listed, range: TimeRange) -> Content {
     let mut content = Content::new();
     for (mut inventory, summaries) in listed {
@@ -141,13 +142,15 @@ async fn loading_from_an_inventory_returns_the_same_samples_as_a_select() {
 #[tokio::test]
 async fn digests_are_equal_only_for_equal_samples() {
     let (ingester, all) = (open().await, samples());
-    // Two equal series, and for each sample one that lacks it and one with another value.
+    // Build two unchanged copies of the samples and, for each sample, one variant that lacks it and one that changes
+    // its value.
     let mut variants = vec![all.clone(); 2 + 2 * all.len()];
     for (index, [holed, changed]) in variants[2..].as_chunks_mut().0.iter_mut().enumerate() {
         holed.remove(index);
         changed[index].1 = f64::from_bits(changed[index].1.to_bits() ^ 1 << 40);
     }
-    // Series numbers stagger the ends of chunks, so every variant is compared with the same series elsewhere.
+    // Chunk boundaries depend on the series number, so each variant is compared with the same-numbered series in a
+    // second ingester that has the unchanged samples.
     let reference = open().await;
     let numbered = |of: &dyn Fn(usize) -> usize| {
         let all = (0..variants.len()).map(|number| (series(number), &variants[of(number)][..]));
@@ -165,7 +168,7 @@ async fn digests_are_equal_only_for_equal_samples() {
             one.cut_now().await.unwrap();
         }
     }
-    // A store gateway computes the same from the chunks themselves.
+    // A store gateway computes the digest from the loaded chunks, and must get the same value.
     let (mut block, summaries) = list(&ingester, TimeRange::ALL, false).await.remove(0);
     let mut loaded = Vec::new();
     block.load(&[0], &mut loaded).unwrap();
@@ -173,7 +176,7 @@ async fn digests_are_equal_only_for_equal_samples() {
 }
 
 #[tokio::test]
-async fn digests_cover_ooo_samples_histograms_and_the_newest_sample() {
+async fn digests_reflect_out_of_order_samples_histograms_and_newest_only_queries() {
     let (ingester, all) = (open().await, samples());
     push(&ingester, &batch(&[0, 1, 2].map(|number| (series(number), &all[1..])))).await;
     push(&ingester, &batch(&[(series(1), &all[..1])])).await;

@@ -83,11 +83,12 @@ async fn crash_during_a_group_cut_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_during_a_group_cut_loses_nothing_without_file_system_sync() {
+async fn crash_during_a_group_cut_loses_nothing_when_whole_file_system_sync_is_unavailable() {
     crash_during_cut(MemoryFs::refuse_sync_all, 7).await;
 }
 
-/// Crashes a group cut at every `every`th file operation, which is enough to hit each kind many times.
+/// Cuts many tenants as one group, crashes at every `every`th file operation, and asserts that no sample is lost. That
+/// stride still hits each kind of operation many times.
 async fn crash_during_cut(prepare: impl Fn(&MemoryFs), every: usize) {
     let whole = MemoryFs::new();
     prepare(&whole);
@@ -129,7 +130,7 @@ async fn objects(bucket: &dyn ObjectStore) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directory_bucket_matches_single_uploads_and_isolates_failures() {
+async fn directory_bucket_gets_the_same_objects_as_one_by_one_uploads_and_a_failed_block_stops_no_other() {
     let dir = tempfile::tempdir().unwrap();
     let (data, folder) = (dir.path().join("data"), dir.path().join("bucket"));
     Disk.create_dir(&folder).unwrap();

@@ -197,7 +197,7 @@ async fn memory_of_many_short_lived_series_is_freed() {
         push(&ingester, &generation(number, NOW + number as i64 * 60_000)).await;
     }
     let most = ingester_memory(&ingester);
-    // Only the last generation continues.
+    // Only the last batch of 1,000 series keeps receiving samples.
     let mut left = Vec::new();
     for window in 1..5 {
         let at = NOW + window * 2 * BLOCK_RANGE_MS;

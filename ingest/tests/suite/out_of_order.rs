@@ -122,7 +122,7 @@ async fn out_of_order_backlog_is_stored_exactly_once() {
 }
 
 #[tokio::test]
-async fn samples_for_a_cut_window_get_their_own_block() {
+async fn out_of_order_samples_for_an_already_cut_window_get_their_own_block() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -243,7 +243,7 @@ async fn slow_clock_on_either_member_rejects_no_current_samples() {
     // The member that received the request has the slow clock.
     let outcome = ingester.push(&fresh, NOW - 60 * MINUTE).await.unwrap();
     assert_eq!(verdicts(&outcome), []);
-    // This member has the slow clock, and uses the other's time.
+    // Now this member has the slow clock. It uses the receive time from the other member instead.
     world.clock.set(NOW - 60 * MINUTE);
     let outcome = ingester.push(&batch(&[(series(2), &[(NOW, 1.0)])]), NOW).await.unwrap();
     assert_eq!(verdicts(&outcome), []);

@@ -55,7 +55,7 @@ async fn refusal(ingester: &Ingester, name: &str, samples: &[(Timestamp, f64)]) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_backfill_stays_in_its_share_and_leaves_room_for_others() {
+async fn flood_of_backfill_stays_within_its_memory_share_and_leaves_room_for_other_tenants() {
     let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
     let budget = limit_memory(&mut world, MIB);
     let ingester = world.open().await;
@@ -94,7 +94,7 @@ async fn a_flood_of_backfill_stays_in_its_share_and_leaves_room_for_others() {
 
 #[tokio::test(start_paused = true)]
 async fn sparse_history_is_cut_into_few_blocks_aligned_to_compaction_ranges() {
-    // The first is backfill beside current samples, the second the only data of its tenant.
+    // In the first case the history is backfill beside current samples. In the second it is the tenant's only data.
     for (is_live, step, retention, length) in [(true, DAY, None, 14 * DAY), (false, BLOCK_RANGE_MS, Some(26), 2 * DAY)]
     {
         let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
@@ -320,7 +320,7 @@ async fn incompressible_chunks_are_cut_early_once_memory_is_short() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_with_churn_waits_for_a_cut_and_loses_nothing() {
+async fn history_with_series_churn_is_retried_until_a_cut_frees_memory_and_loses_nothing() {
     let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
     limit_memory(&mut world, 8 * MIB);
     let ingester = world.open().await;
@@ -352,7 +352,7 @@ async fn history_with_churn_waits_for_a_cut_and_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ooo_histograms_are_bounded_by_their_decoded_size() {
+async fn out_of_order_histograms_are_refused_until_a_cut_once_their_decoded_size_is_too_large() {
     use model::{
         histogram::{Histogram, Span},
         push::SeriesId,

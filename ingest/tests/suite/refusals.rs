@@ -118,7 +118,7 @@ const SAMPLES: [(i64, f64); 3] = [(NOW, 1.0), (NOW + 15_000, 2.0), (NOW + 30_000
 
 #[tokio::test(start_paused = true)]
 async fn block_is_discarded_and_recut_if_the_directory_sync_fails() {
-    // A single cut, and a group cut.
+    // One tenant is cut on its own. Eleven are enough to be cut as a group that shares one sync.
     for tenants in [1, 11] {
         let (fs, world) = refusing_world();
         let ingester = world.open().await;
@@ -156,7 +156,7 @@ async fn failed_block_deletion_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_segment_deletion_does_not_keep_the_other_segments() {
+async fn failure_to_delete_one_wal_segment_does_not_stop_deletion_of_the_others() {
     let (fs, mut world) = refusing_world();
     world.settings.segment_bytes_max = 1;
     let ingester = world.open().await;

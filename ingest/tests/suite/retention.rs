@@ -1,4 +1,5 @@
-//! Local copies neither serve nor bring back blocks that expired, or that a compactor replaced.
+//! Tests that local copies of blocks that expired, or that a compactor replaced, are neither queried nor uploaded
+//! again.
 
 use crate::{backfill::with_backfill, support::*};
 use ingest::{Ingester, OutOfOrderWindows};
@@ -19,7 +20,8 @@ use ulid::Ulid;
 const DAY: i64 = 86_400_000;
 const OLD: Timestamp = NOW - 10 * DAY;
 
-/// A node that keeps local blocks for a year, with series 0 at present and an uploaded old block of series 1.
+/// Returns a node that keeps local blocks for a year and has uploaded two blocks: one with a current sample of series
+/// 0, and one with an old sample of series 1. Also returns the old block's id.
 async fn with_old_block(fs: &MemoryFs) -> (World, Arc<Ingester>, Ulid) {
     let mut world = World::in_memory(fs);
     world.settings.out_of_order = OutOfOrderWindows::all(Duration::from_secs(365 * 86_400));
@@ -67,7 +69,7 @@ async fn a_block_past_retention_is_hidden_at_once_and_not_uploaded_again() {
     let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
     ingester.set_retention(|_| Some(Duration::from_secs(7 * 86_400)));
     assert_eq!(served(&ingester).await, ["0"]);
-    // Thanos's compactor leaves no record.
+    // Remove the block as Thanos's compactor does, without leaving a record of the removal.
     delete_block(&*world.bucket, block).await.unwrap();
     assert_stays_away(&world, &ingester, block).await;
     assert_eq!(ingester.blocks(&Tenant::default()).len(), 1);
@@ -85,7 +87,7 @@ async fn samples_past_retention_are_hidden_in_the_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_block_that_another_process_expired_is_dropped() {
+async fn local_copy_of_a_block_that_another_process_expired_is_dropped() {
     let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
     expire(&world, block).await;
     tokio::time::sleep(Duration::from_secs(80)).await;
@@ -133,7 +135,7 @@ async fn an_unrecorded_upload_is_not_repeated_after_compaction_or_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn block_missing_from_the_bucket_without_a_record_is_served_and_uploaded_again() {
+async fn block_missing_from_the_bucket_without_a_removal_record_is_served_and_uploaded_again() {
     let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
     delete_block(&*world.bucket, block).await.unwrap();
     world.clock.set(NOW + DAY);

@@ -24,7 +24,7 @@ fn add(batch: &mut WriteBatch, id: SeriesId, samples: &[(i64, f64)]) {
 }
 
 #[tokio::test]
-async fn shuffled_batches_are_stored_correctly_and_survive_a_restart() {
+async fn shuffled_batches_get_the_expected_verdicts_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;

@@ -71,7 +71,7 @@ fn labelled(metric: &str, label: &str, value: usize) -> Labels {
     Labels::new([("__name__", metric), ("job", "api"), (label, &value.to_string())]).unwrap()
 }
 
-/// Each pod has ten metrics.
+/// Returns the labels of series `number` in a fleet of pods that have ten metrics each.
 fn pods(number: usize) -> Labels {
     let metrics = [
         "up", "cpu", "memory", "disk", "threads", "files", "sockets", "errors", "uptime", "version",
@@ -84,7 +84,7 @@ fn users(number: usize) -> Labels {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_kind_of_explosion_is_named_and_leaves_a_reserve() {
+async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_leaves_room_for_other_series() {
     type Kind = (fn(usize) -> Labels, &'static str, &'static str);
     let kinds: [Kind; 5] = [
         (users, "metric \"requests\" grows", "\"user\""),
@@ -124,7 +124,7 @@ async fn each_kind_of_explosion_is_named_and_leaves_a_reserve() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_explosion_that_begins_inside_the_reserve_is_contained() {
+async fn cardinality_explosion_that_begins_in_the_last_fifth_of_the_limit_is_contained() {
     let node = Node::with_limit(2000).await;
     assert_eq!(node.send("a", 0..1700, pods).await, 1700);
     node.world.clock.advance(Duration::from_secs(3700));
@@ -166,7 +166,7 @@ async fn refused_series_are_admitted_once_they_repeat_but_not_while_they_keep_ch
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_process_keeps_a_reserve_for_other_tenants() {
+async fn noisy_tenant_cannot_use_up_the_process_series_limit() {
     let limits = |world: &mut World| world.settings.series_limits = SeriesLimits::new(|_| None, || Some(2000));
     for (noise, accepted) in [(users as fn(usize) -> Labels, 1400..=1400), (pods, 1590..=1610)] {
         let node = Node::start(1024 * MIB, limits).await;
@@ -179,7 +179,7 @@ async fn the_process_keeps_a_reserve_for_other_tenants() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_are_charged_by_size_and_again_after_a_restart() {
+async fn series_memory_is_charged_by_label_size_and_equally_after_a_restart() {
     let large = |n: usize| users(n).with("trace", &format!("{n}{}", "x".repeat(20_000)));
     for (labels, accepted) in [(users as fn(usize) -> Labels, 5000..6500), (large, 150..200)] {
         let mut node = Node::start(8 * MIB, |_| {}).await;
@@ -223,7 +223,7 @@ async fn memory_spike_refuses_new_series_of_a_growing_tenant_but_not_of_a_quiet_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_selector_limits_the_series_that_match_it() {
+async fn selector_limit_refuses_only_matching_series_until_old_ones_leave_the_head() {
     let selector = || {
         vec![
             Matcher::equal("__name__", "requests"),
@@ -241,7 +241,7 @@ async fn a_selector_limits_the_series_that_match_it() {
     node.ingester = node.world.open().await;
     assert_eq!(node.send("a", 200..202, users).await, 1);
 
-    // The series have ended, and leave the head with their block.
+    // Three hours later the earlier series have ended, so they leave the head when their block is cut.
     node.world.clock.set(NOW + 3 * 3_600_000);
     let later = [(NOW + 3 * 3_600_000, 1.0)];
     push(&node.ingester, &batch_of("a", &[(pods(0), &later)])).await;
@@ -253,7 +253,7 @@ async fn a_selector_limits_the_series_that_match_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn histograms_metadata_and_tenants_are_charged_and_bounded() {
+async fn histograms_metadata_and_tenants_are_limited_by_the_memory_budget() {
     let node = Node::start(8 * MIB, |_| {}).await;
     node.send("a", 0..100, users).await;
     let histogram = Arc::new(Histogram {
@@ -266,7 +266,7 @@ async fn histograms_metadata_and_tenants_are_charged_and_bounded() {
         ..Histogram::default()
     });
     let mut batch = batch_of("a", &[]);
-    // Existing series of floats, then new series.
+    // Send histograms first to the 100 existing float series, then to 100 new series.
     for number in 0..200 {
         let (at, start, histogram) = (NOW + 1, 0, Arc::clone(&histogram));
         batch.histograms.push(HistogramSample { at, start, histogram });
@@ -301,7 +301,7 @@ async fn rollout_with_new_container_ids_is_not_treated_as_an_explosion() {
     assert_eq!(node.send("a", 0..100, pods).await, 100);
     assert_eq!(node.send("a", 0..9_900, container).await, 9_900);
 
-    // The same label explodes if it grows within its pods.
+    // The same `id` label does count as an explosion if its values grow within a fixed set of pods.
     let session = |n: usize| container(n).with("pod", &(n / 50 % 3).to_string());
     assert_eq!(node.send("b", 0..100, pods).await, 100);
     assert_eq!(node.send("b", 0..9_900, session).await, 7_900);
@@ -317,7 +317,7 @@ async fn posting_lists_count_against_the_memory_limit_in_writes_and_replay() {
         assert!(accepted * series_bytes < 9 * MIB, "{accepted}");
         assert!(node.charged() > accepted * series_bytes);
 
-        // A quarter of the memory cannot hold them, so they go to blocks.
+        // Restart with a quarter of the memory. The series no longer fit, so replay writes them to blocks.
         let Node {
             mut world, ingester, ..
         } = node;

@@ -13,7 +13,7 @@ use model::{
 };
 use std::{io, time::Duration};
 
-/// Timestamp, start and value.
+/// A sample's timestamp, start timestamp and value.
 type Point = (Timestamp, Timestamp, f64);
 
 /// Series 0 gets the points as floats, series 1 as histograms.
@@ -57,7 +57,7 @@ async fn check(ingester: &Ingester, expected: &[Point]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starts_survive_power_losses_checkpoints_and_cuts() {
+async fn start_timestamps_survive_power_losses_checkpoints_and_cuts() {
     let mut fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
     world.settings.out_of_order = OutOfOrderWindows::all(Duration::from_secs(3600));

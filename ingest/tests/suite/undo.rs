@@ -92,7 +92,7 @@ async fn random_deletions_and_cancellations_agree_with_a_model() {
         (0..seed * 1000).for_each(|_| _ = dice.next_u64());
         let roll = |sides: i64| (dice.next_u64() % sides as u64) as i64;
         let mut ingester = world.open().await;
-        // The deletions that cover each sample.
+        // The model maps each sample, by series number and second, to the deletions that cover it.
         let mut model = BTreeMap::<(usize, i64), BTreeSet<u64>>::new();
         let (mut open, mut next) = (Vec::new(), 0);
         for step in 0..40 {

@@ -64,16 +64,16 @@ async fn check_power_loss_during_cut(sync: SyncPolicy, prepare: impl Fn(&MemoryF
 }
 
 #[tokio::test(start_paused = true)]
-async fn block_never_outruns_the_wal_with_interval_sync() {
+async fn writes_after_a_power_loss_during_a_cut_survive_with_interval_sync() {
     check_power_loss_during_cut(SyncPolicy::Interval(Duration::from_secs(5)), |_| {}).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn block_never_outruns_the_wal_without_sync() {
+async fn writes_after_a_power_loss_during_a_cut_survive_with_sync_disabled() {
     check_power_loss_during_cut(SyncPolicy::Never, |_| {}).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn block_never_outruns_the_wal_without_file_system_sync() {
+async fn writes_after_a_power_loss_during_a_cut_survive_when_whole_file_system_sync_is_unavailable() {
     check_power_loss_during_cut(SyncPolicy::Never, MemoryFs::refuse_sync_all).await;
 }

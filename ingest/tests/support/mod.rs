@@ -177,7 +177,8 @@ pub(crate) async fn try_push(ingester: &Ingester, batch: &WriteBatch) -> Result<
         .chain(histograms)
         .max()
         .unwrap_or(NOW);
-    // The receive time follows the samples, but is capped for those far in the future.
+    // Use the newest sample's timestamp as the receive time, but cap it so that samples far in the future are still
+    // rejected.
     ingester
         .push(batch, newest.clamp(NOW, NOW + 100 * BLOCK_RANGE_MS))
         .await

@@ -10,7 +10,7 @@ use roaring::RoaringBitmap;
 /// A container with more ids than this is a bit set.
 const SPARSE_MAX: u16 = 4096;
 
-/// More ids than this are inserted as a range, which needs only one search.
+/// A run of more ids than this is inserted as a range, which needs only one search, rather than appended id by id.
 const APPENDED_MAX: u32 = 16;
 
 /// Number of ids per container. Ids with equal upper 16 bits share one.
@@ -76,7 +76,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_are_added_at_the_end_in_between_and_across_containers(
+        fn bitmap_contains_all_ranges_added_at_its_end_in_its_middle_or_across_containers(
             ranges in prop::collection::vec((-30..60i32, prop_oneof![50 => 0..20u32, 1 => Just(5000)]), 0..60),
         ) {
             let (mut bitmap, mut expected) = (RoaringBitmap::new(), BTreeSet::new());

@@ -63,7 +63,7 @@ impl NewSeries {
     /// Calls `take` with a label name, a value and a range of series indices, for each run of series that share that
     /// value. Also calls it with no value for each run of series that have the label at all.
     fn runs(&self, mut take: impl FnMut(u32, Option<u32>, Range<usize>)) {
-        // The open run of each label of the previous series, in label order.
+        // For each label of the previous series, in label order, the run of series that has not ended yet.
         let mut open: Vec<Run> = Vec::new();
         let mut next = Vec::new();
         for index in 0..=self.len() {

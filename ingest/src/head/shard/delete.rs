@@ -23,7 +23,8 @@ impl Shard {
         any |= ooo.delete(row, range, chunks);
         let hot = &mut self.hot[row];
         if hot.last_at != NEVER && range.contains(hot.last_at) {
-            // The value in the hot state was deleted. The flag makes lookups read the chunks instead.
+            // The newest sample, whose value is cached in the hot state, was deleted. Despite its name, this flag only
+            // makes lookups ignore the cached value and read the chunks.
             hot.flags |= FLAG_HISTOGRAM;
         }
         any

@@ -8,9 +8,9 @@ use model::time::Timestamp;
 pub(crate) struct Idle {
     pub(crate) row: usize,
     pub(crate) tenant: u32,
-    /// The timestamp of its newest sample.
+    /// The timestamp of the newest sample that the series received.
     pub(crate) last_at: Timestamp,
-    /// The value bits of that sample, if it is a float and still known.
+    /// The value bits of the series' newest sample, if it is a float whose value is still known.
     pub(crate) last_bits: Option<u64>,
 }
 
@@ -38,8 +38,8 @@ impl Shard {
             .collect()
     }
 
-    /// Advances a series' newest sample to one that is stored elsewhere, unless the series is already that far. With
-    /// `bits` of `None`, the hot state does not know the value.
+    /// Sets the series' newest timestamp and value to those of a sample stored elsewhere, such as in a block, unless
+    /// the series already has one as new. `bits` is `None` if the value is unknown or not a float.
     pub(crate) fn catch_up(&mut self, row: usize, at: Timestamp, bits: Option<u64>) {
         if at <= self.hot[row].last_at {
             return;

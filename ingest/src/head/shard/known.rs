@@ -13,7 +13,7 @@ use model::{
 use std::sync::Arc;
 use storage::chunk::{self, XorReader, is_histogram};
 
-/// What the head holds for a series at one timestamp.
+/// The result of looking up a series' sample at one timestamp in the head.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Lookup {
     /// A float with this bit pattern.

@@ -36,8 +36,8 @@ impl Shard {
         known.then(|| (hot.last_at, f64::from_bits(hot.last_bits)))
     }
 
-    /// Narrows `range` to a suffix that still contains its newest sample, using the fact that every chunk starts with a
-    /// sample.
+    /// Raises the start of `range` to the start of the series' last chunk that begins within it. Every chunk starts
+    /// with a sample, so the result still contains the series' newest sample in `range`.
     pub(crate) fn newest_part(&self, row: usize, range: TimeRange) -> TimeRange {
         let open = self.open_chunk(row).map(|open| open.min_time);
         let begins = self.cold[row].sealed.iter().map(|chunk| chunk.min_time).chain(open);
@@ -159,7 +159,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn digest_does_not_depend_on_earlier_scans() {
+    fn series_digest_is_the_same_however_often_it_was_computed_before() {
         // Compares shards scanned after every sample, after every 37th, and only at the end, over several chunks.
         let filled = |count: i64, scan_every: i64| {
             let mut shard = Shard::counting(Arc::default());

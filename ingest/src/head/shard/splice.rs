@@ -28,8 +28,9 @@ pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -
 }
 
 impl Shard {
-    /// Inserts the ascending samples in `missed`, and leaves only the inserted ones in it. Skips those at an existing
-    /// timestamp, after the newest sample, or before the end of a chunk that is in a block.
+    /// Inserts the ascending samples in `missed` into the series, and leaves only the inserted ones in `missed`. Skips
+    /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
+    /// that was written to a block.
     pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>) {
         let Some(open) = self.open_chunk(row) else {
             return missed.clear();

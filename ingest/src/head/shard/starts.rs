@@ -1,5 +1,5 @@
-//! The start timestamps of open chunks. They are stored apart from the series, so that one without any pays nothing. A
-//! sealed chunk has them in its trailer.
+//! The start timestamps of open chunks. They are stored in a separate map, so a series without start timestamps uses no
+//! memory for them. A sealed chunk keeps its start timestamps in its trailer.
 
 use super::Shard;
 use crate::head::{

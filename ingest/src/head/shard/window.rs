@@ -1,5 +1,5 @@
-//! A shard's part in a cut. A window's chunks are marked with a block, copied, and then dropped once the block is safe,
-//! or unmarked if the cut failed.
+//! The operations on a shard that a cut needs. A window's chunks are marked with the id of a block and copied. They are
+//! dropped once the block is safely stored, or unmarked if the cut failed.
 
 use super::Shard;
 use crate::head::chunk::FLAG_FREE;

@@ -17,14 +17,14 @@ const SYMBOL_BYTES: usize = 64;
 /// which grows by doubling.
 const TEXT_COPIES: usize = 4;
 
-/// Series or symbols that are read under one lock.
+/// Number of series or symbols read per acquisition of the index lock.
 const STEP: usize = 256;
 
 /// The working memory reserved for one round of cuts.
 pub(crate) struct Workspace {
     /// The sort order of all symbols. `None` if writing the whole head as one block would exceed the budget.
     ranks: Option<Ranks>,
-    /// The memory that one block may use.
+    /// The reservation in the memory budget. Its size is the most that writing one block may use.
     charge: Charge,
 }
 
@@ -44,7 +44,8 @@ impl Workspace {
         }
     }
 
-    /// The positions at which `slots` have to be divided into blocks, ascending.
+    /// Returns the ascending positions at which `slots` must be split into separate blocks, so that writing each fits
+    /// the reserved memory.
     pub(super) fn divisions(&self, head: &Head, slots: &[u32]) -> Vec<usize> {
         let (mut divisions, mut seen, mut bytes) = (Vec::new(), RoaringBitmap::new(), 0);
         if self.ranks.is_some() {
@@ -67,7 +68,7 @@ impl Workspace {
         divisions
     }
 
-    /// Runs `work` with ranks that cover the series in `slots`.
+    /// Runs `work` with a sort order of symbols that includes all symbols of the series in `slots`.
     pub(super) fn with_ranks<T>(&mut self, head: &Head, slots: &[u32], work: impl FnOnce(&mut Ranks) -> T) -> T {
         match &mut self.ranks {
             Some(ranks) => work(ranks),

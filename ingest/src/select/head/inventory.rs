@@ -16,13 +16,13 @@ use storage::{chunk::digest, index::Describer};
 pub(in crate::select) struct HeadInventory {
     /// The source of the series. While listing, it does not build their labels.
     series: HeadSeries,
-    /// Moved into `series` at the first load.
+    /// The projection onto the requested labels. It replaces that of `series` when series are first loaded.
     projection: Option<Projection>,
     describer: Describer,
     /// The index's count of dropped series for which the describer's symbols are valid.
     dropped: u64,
     key: u64,
-    /// The listed series.
+    /// The slots of the listed series, in listing order.
     slots: Vec<u32>,
 }
 
@@ -55,7 +55,8 @@ impl HeadInventory {
         }
     }
 
-    /// Appends the series of one shard that have samples.
+    /// Appends to `out` each series of `group` that has samples, with the digest of its chunks. All of `group` must be
+    /// in one shard.
     fn digest<'f>(&self, group: &'f [Found], out: &mut Vec<(&'f Found, Contents)>) {
         let Some(shard) = self.series.core.head.shard(group[0].slot) else {
             return;

@@ -22,7 +22,8 @@ use std::{
 use storage::block::{Block, BlockError, BlockMeta, Tombstones};
 use ulid::Ulid;
 
-/// Queries open no more blocks than this. Each takes two mappings, of which Linux allows 65,530 by default.
+/// Maximum number of open blocks, beyond which queries map no more. Each block takes two memory mappings, of which
+/// Linux allows 65,530 by default.
 const MAPPED_MAX: usize = 24_000;
 
 /// The files of a block of up to this size are read instead of mapped.
@@ -46,11 +47,12 @@ pub(crate) struct Summary {
     pub(crate) max_time: Timestamp,
     pub(crate) samples: u64,
     pub(crate) series: u64,
-    /// The blocks that it is a rewrite of.
+    /// The ids of the blocks that this block is a rewrite of.
     pub(crate) parents: Box<[Ulid]>,
-    /// The size of its chunks and index.
+    /// The size of the block's chunks and index in bytes.
     pub(crate) bytes: u64,
-    /// Whether a cancelled deletion restored it. Neither the WAL nor a checkpoint has its samples.
+    /// Whether the block was restored by cancelling a deletion. Neither the WAL nor a checkpoint has the samples of
+    /// such a block.
     pub(crate) is_restored: bool,
     /// See [`UPLOADED_AS_HINT`].
     pub(crate) uploaded_as: Option<Box<Ulid>>,
@@ -178,7 +180,7 @@ impl LazyBlock {
         self.shared.blocks.folder.join(self.meta().ulid.to_string())
     }
 
-    /// The open block. It is not closed while the result exists.
+    /// Returns the block, opening it if necessary. It stays open as long as the returned value exists.
     pub(crate) fn open(&self) -> Result<Block, BlockError> {
         let Shared { blocks, open, .. } = &*self.shared;
         let mut open = open.lock();
@@ -226,7 +228,7 @@ impl LazyBlock {
         }
     }
 
-    /// Whether any part was found damaged since the start.
+    /// Returns whether any part of the block was found damaged since the process started.
     pub(crate) fn is_damaged(&self) -> bool {
         let open = self.shared.open.lock();
         open.as_ref().is_some_and(Block::is_damaged) || self.shared.damaged.load(Relaxed)

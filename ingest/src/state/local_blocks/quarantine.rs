@@ -27,7 +27,7 @@ const QUARANTINE_DIR: &str = "quarantine";
 /// The first and the last timestamp of lost samples.
 type Span = (Timestamp, Timestamp);
 
-/// The samples that reads lack because of one block.
+/// The tenant and time ranges of the samples that were lost with one quarantined block.
 struct Loss {
     /// The block's tenant, or `None` if it is unknown.
     tenant: Option<Tenant>,

@@ -201,7 +201,7 @@ struct Form {
 const STEP: u8 = 0xff;
 const UNKNOWN: u8 = 0xfe;
 
-/// The form of each code.
+/// For each code byte, how to interpret the bytes that follow it.
 const FORMS: [Form; 256] = forms();
 
 const fn forms() -> [Form; 256] {
