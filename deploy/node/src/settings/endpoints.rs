@@ -32,7 +32,7 @@ impl ToTargets for Settings {
 }
 
 /// [`discovery::follow`], with the TLS settings of endpoint files.
-pub(crate) fn follow(
+pub fn follow(
     discovery: Discovery,
     set: Arc<EndpointSet>,
     interval: Duration,
