@@ -41,11 +41,12 @@ use symbols::SymbolTable;
 /// proportion to their size.
 const SLICE_WEIGHT: usize = 65_536;
 
-/// Maximum weight and new series per slice of a throttled tenant. A typical Prometheus request of known series fits.
+/// Maximum weight and number of new series per slice for a throttled tenant. A typical Prometheus request of cached
+/// series still fits in one slice.
 const THROTTLED_WEIGHT: usize = 4_096;
 const THROTTLED_NEW_SERIES: usize = 256;
 
-/// The weight of a series with one float sample.
+/// The slice weight of a series with one float sample: 1 for the series and 1 for the sample.
 const KNOWN_WEIGHT: usize = 2;
 
 /// Maximum weight of one series in a request, since a series cannot be split across slices.
@@ -54,8 +55,9 @@ const SERIES_WEIGHT_MAX: usize = 4 * SLICE_WEIGHT;
 /// Approximate bytes of memory per unit of a slice's weight.
 const WEIGHT_BYTES: usize = 48;
 
-/// A slice is split after this many bytes of labels and metadata of new series. Except in remote write 1.0, series
-/// share texts of the body, so their labels can be thousands of times larger than the body.
+/// A slice is split after this many bytes of labels and metadata of new series. In all protocols except remote write
+/// 1.0, many series can refer to the same string in the body, so their decoded labels can be thousands of times larger
+/// than the body.
 const SLICE_LABEL_BYTES: usize = 4 << 20;
 
 /// Maximum total size of one metadata entry's text, in bytes. Larger entries are dropped.
@@ -162,7 +164,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Counts rejected samples of the series at `origin`. In a text format, the description begins with the line.
+    /// Counts rejected samples of the series at `origin`. For a text format, the error description is prefixed with the
+    /// line number.
     pub(crate) fn reject(
         &self,
         origin: Option<&Origin>,
@@ -233,7 +236,7 @@ pub(crate) struct Slice {
 /// Counters for one slice.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counts {
-    /// Samples and histograms, plus exemplars in 2.0, whether valid or not.
+    /// Number of samples and histograms read, valid or not. In remote write 2.0, exemplars count too.
     pub(crate) seen: u64,
     pub(crate) dropped_exemplars: u64,
     pub(crate) dropped_metadata: u64,
@@ -244,7 +247,7 @@ pub(crate) struct Counts {
     pub(crate) foreign_fields: u64,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
-    /// Floats, histograms and exemplars that relabelling dropped.
+    /// Numbers of floats, histograms and exemplars that relabelling dropped, in that order.
     pub(crate) dropped: [u64; 3],
     /// Samples routed to a tenant other than the request's.
     pub(crate) elsewhere: u64,
@@ -327,7 +330,7 @@ impl Slice {
         self.batch.floats.truncate(mark.floats);
         self.batch.histograms.truncate(mark.histograms);
         self.batch.exemplars.truncate(mark.exemplars);
-        // The series' weight is kept, so that a long run of rejected series also fills the slice.
+        // Do not roll back the weight, so that a long run of rejected series also fills the slice.
         self.weight += 1;
     }
 
@@ -563,7 +566,7 @@ impl Slice {
         Ok(rest)
     }
 
-    /// Moves the series from the first of `missing` on to a new slice.
+    /// Moves the series at index `missing[0]` and all later series into a new slice, and returns it.
     #[cold]
     fn split_off(&mut self, missing: &[u32]) -> Slice {
         let first = missing[0];

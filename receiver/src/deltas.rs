@@ -62,8 +62,8 @@ impl Drop for Held<'_> {
         let (charge, now) = (&self.totals.charge, self.totals.env.clock.now());
         let mut table = self.tenant.table.lock();
         let (budget, before) = (charge.budget(), table.bytes);
-        // Totals may use half of the memory share for series. One tenant may use up to seven times what then stays
-        // free.
+        // All tenants' totals together may use half of the memory share for series. One tenant may use up to seven
+        // times the amount that remains free, which leaves room for other tenants.
         let free = (budget.share(Consumer::Series) / 2).saturating_sub(charge.bytes());
         let mut room = (free - free / 8).saturating_sub(before / 8);
         room = room.min(budget.available(Demand::NewSeries));
@@ -87,7 +87,7 @@ impl Totals {
         }
     }
 
-    /// Coordinates with `ring` from now on. Without one, totals live only in memory.
+    /// Starts coordinating totals through `ring`. Without a ring, totals are kept only in memory.
     pub fn join(&self, ring: Arc<dyn DeltaRing>) {
         self.ring.get_or_init(|| ring);
     }

@@ -27,7 +27,7 @@ pub use write::protocol::Protocol;
 pub use write::response::WriteResponse;
 pub use write::{Ingested, Receiver, WriteRequest};
 
-// Released names and module paths.
+// Aliases that keep previously released public names and module paths compiling.
 #[doc(hidden)]
 pub use WriteResponse as WriteAnswer;
 #[doc(hidden)]

@@ -21,7 +21,7 @@ use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 /// Maximum number of tenants with a token bucket. The least recently used one is evicted.
 const BUCKETS_MAX: usize = 100_000;
 
-/// Maximum number of tenants in the metrics. Those closest to their limits are exported.
+/// Maximum number of tenants for which rate metrics are exported. The tenants closest to their limits are chosen.
 const SHOWN_MAX: usize = 500;
 
 /// A source of limits, which may change at any time.
@@ -79,8 +79,8 @@ fn nonzero(limit: Option<u64>) -> Option<u64> {
     limit.filter(|limit| *limit > 0)
 }
 
-/// Returns this node's rate: the limit minus the `elsewhere` used by other nodes, but at least an even share. The burst
-/// is an even share of the cluster-wide burst.
+/// Returns this node's rate limit: the cluster-wide limit minus `elsewhere`, the rate that other nodes use, but at
+/// least an even share. The burst is an even share of the cluster-wide burst.
 fn rate(limits: &Limits, nodes: usize, elsewhere: f64) -> Option<Rate> {
     let whole = nonzero(limits.samples_per_second_max)? as f64;
     let share = |limit: f64| limit / nodes as f64;
@@ -184,7 +184,7 @@ impl fmt::Debug for LimitMetrics {
     }
 }
 
-/// One tenant's exported values.
+/// One tenant's sample rate, rate limit and rejected request count, as exported in the metrics.
 struct TenantRate {
     tenant: Tenant,
     sent: f64,
@@ -292,8 +292,8 @@ mod tests {
         let tenant = Tenant::new("bounded").unwrap();
         let allowance = limits.allowance(&tenant, &LabelLimits::default());
         let at = Duration::from_secs;
-        // With two nodes the share is at least half, whatever the other node uses: 100 per second, with a ten-second
-        // burst.
+        // The limit of 200 per second is split over two nodes, so this node gets at least 100 per second. With a
+        // ten-second burst of 1,000, sending 1,500 leaves a debt of 400 after one second.
         assert_eq!(limits.may_send(&tenant, &allowance, at(0)), Ok(()));
         limits.sent(&tenant, &allowance, 1_500);
         let refused = limits.may_send(&tenant, &allowance, at(1));

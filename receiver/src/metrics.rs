@@ -5,7 +5,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram};
 use prometheus_client::registry::Registry;
 
-/// Labels of a finished request.
+/// Metric labels for counting finished requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     /// The remote write version, the name of another protocol, or `unknown` if the headers were rejected.
@@ -14,20 +14,20 @@ pub(crate) struct RequestLabels {
     pub(crate) code: u16,
 }
 
-/// Label of rejected samples.
+/// The metric label that gives the reason why samples were rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ReasonLabel {
     pub(crate) reason: &'static str,
 }
 
-/// Label of written samples.
+/// The metric label that gives the kind of the written samples.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct KindLabel {
     /// `float`, `histogram` or `exemplar`.
     pub(crate) kind: &'static str,
 }
 
-/// Label of requests rejected by a tenant limit.
+/// The metric label that names the tenant limit which rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct LimitLabel {
     pub(crate) limit: &'static str,
@@ -55,7 +55,8 @@ pub(crate) struct Metrics {
     pub(crate) limited: Family<LimitLabel, Counter>,
 }
 
-/// The last bound exceeds the alert thresholds, because a quantile estimate never exceeds that bound.
+/// Bucket bounds of the request duration histogram, in seconds. The last bound must exceed the alert thresholds,
+/// because a quantile estimate never exceeds it.
 const SECONDS_BUCKETS: [f64; 10] = [0.000_25, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0];
 
 impl Metrics {

@@ -1,9 +1,9 @@
 //! The Pushgateway API: groups of series that are written again at every interval until they are replaced or deleted.
 //!
-//! Every ring member holds every `group` in its `store`. A change reads the group from a majority and is
-//! acknowledged when a majority has it on disk. Before each interval's samples are written, the members `sync`, so a
-//! member that missed a change never writes the old state. Those samples have aligned timestamps: if two members write
-//! them, the second copy is a duplicate.
+//! Every ring member stores every group. A change reads the group from a majority and is acknowledged when a majority
+//! has it on disk. Before writing each interval's samples, the members synchronise their groups, so a member that
+//! missed a change never writes the old state. The samples have aligned timestamps: if two members write them, the
+//! second copy is a duplicate.
 
 mod group;
 mod body;
@@ -35,22 +35,23 @@ use std::{
 };
 use store::Store;
 
-/// Timestamps of other members are ignored if they are further ahead than this many milliseconds.
+/// Maximum tolerated clock skew, in milliseconds. A timestamp from another member is ignored if it is further ahead
+/// than this.
 const SKEW_MAX: i64 = 60_000;
 
 /// Settings of a [`Pushgateway`].
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Settings {
-    /// The directory of the groups.
+    /// The directory in which the groups are stored.
     pub dir: PathBuf,
-    /// How often their samples are written.
+    /// Interval at which the samples of all groups are written again.
     pub interval: Duration,
     /// How long a group stays after its last push; zero for no expiry.
     pub expiry: Duration,
-    /// Groups per tenant; 0 for no limit.
+    /// Maximum number of groups per tenant; 0 for no limit.
     pub tenant_groups_max: usize,
-    /// Bytes per tenant; 0 for a share of the memory budget.
+    /// Maximum total size of a tenant's groups, in bytes. With 0, the limit is derived from the memory budget.
     pub tenant_bytes_max: usize,
 }
 
@@ -62,7 +63,7 @@ pub struct View {
     pub peers: Vec<(String, bool)>,
     /// Whether this node is a member.
     pub is_member: bool,
-    /// Whether it stores samples at present.
+    /// Whether this node currently stores samples.
     pub is_storing: bool,
     /// Whether the ring acknowledges a write with one copy.
     pub accepts_one_copy: bool,
@@ -84,22 +85,22 @@ impl View {
     }
 }
 
-/// A function that returns the time of the latest series deletion that matches these labels of a tenant and whose range
-/// reaches the present.
+/// A function that takes a tenant and a series' labels, and returns the time of the latest series deletion that matches
+/// them and whose range extends to the present.
 pub type Erasures = Box<dyn Fn(&Tenant, &Labels) -> Option<Timestamp> + Send>;
 
-/// What a [`Pushgateway`] needs from its ring.
+/// The ring operations that a [`Pushgateway`] needs.
 pub trait Members: Send + Sync {
-    /// The members, or why they are not known.
+    /// Returns the ring's members, or the reason why they are not known.
     fn view(&self) -> Result<View, String>;
 
-    /// Fails if the ring has no place for the tenant's series.
+    /// Fails if the ring has no nodes that can store the tenant's series.
     fn check_tenant(&self, tenant: &Tenant) -> Result<(), String>;
 
     /// Calls [`Pushgateway::respond`] on another member.
     fn send(&self, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// The series deletions that this node knows, if there are any.
+    /// Returns a lookup function for the series deletions that this node knows, or `None` if there are none.
     fn erasures(&self) -> Option<Erasures>;
 }
 
@@ -110,13 +111,14 @@ pub struct Pushgateway {
     receiver: Arc<Receiver>,
     members: Arc<dyn Members>,
     store: Arc<Store>,
-    /// Identifies this process among the members.
+    /// A random id that identifies this process among the members.
     process: u64,
     /// Timestamp of the latest interval whose samples any member may be writing.
     claimed: AtomicI64,
     /// Whether this node has seen every change that was acknowledged before it became a member or started.
     is_caught_up: AtomicBool,
-    /// Whether its last sync succeeded, so that it writes its share of the samples.
+    /// Whether this node's last sync with its peers succeeded. Only then does it write its share of the periodic
+    /// samples.
     is_writing: AtomicBool,
     /// Locks that serialise the changes to each group.
     group_locks: store::Locks,

@@ -55,7 +55,8 @@ impl Rejections {
         }
     }
 
-    /// Replaces the general phrase for a refused series by the ingester's explanation.
+    /// Replaces the generic series-limit text in the error description with the ingester's more specific explanation,
+    /// if it has one.
     #[inline]
     pub(crate) fn explain(&mut self, push: &dyn Push) {
         if let Some(tenant) = &self.limited_tenant
@@ -82,7 +83,7 @@ impl Rejections {
         }
     }
 
-    /// The OTLP data points that are not stored completely.
+    /// Returns the number of OTLP data points that were rejected in whole or in part.
     pub(crate) fn rejected_points(&self) -> u64 {
         self.unreadable + self.data_points.len() as u64
     }
@@ -104,7 +105,7 @@ impl Rejections {
             .chain((self.unreadable > 0).then_some((UNREADABLE, self.unreadable)))
     }
 
-    /// A description of the first offender for each of [`Self::counts`].
+    /// Returns the description of the first rejected sample for each reason, in the order of [`Self::counts`].
     pub(crate) fn examples(&self) -> impl Iterator<Item = &str> {
         let entries = self.by_reason.iter().flatten().map(|rejection| &*rejection.first);
         entries.chain(self.unreadable_shown.first().map(String::as_str))
@@ -183,14 +184,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_discriminants_match_their_index_in_all() {
+    fn each_rejection_reason_has_its_index_in_the_list_of_all_reasons_as_discriminant() {
         for (index, reason) in Reason::ALL.into_iter().enumerate() {
             assert_eq!(reason as usize, index);
         }
     }
 
     #[test]
-    fn text_has_counts_and_first_example_per_reason() {
+    fn response_text_has_a_count_and_the_first_example_for_each_rejection_reason() {
         let mut rejections = Rejections::default();
         rejections.add(Reason::DuplicateTimestamp, 1, None, || "b".to_owned());
         rejections.add(Reason::OutOfOrder, 1, Some(7), || "a".to_owned());

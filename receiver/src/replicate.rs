@@ -157,7 +157,7 @@ impl Replicator {
 
     async fn replicate(&self, view: &View, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         if batch.series.is_empty() {
-            // A metadata-only batch never fails, and one node suffices for it.
+            // A metadata-only batch is sent to just one node, and errors are ignored.
             let taken = match view.stand_in() {
                 Some(peer) => peer.push(batch, received).await,
                 None => self.push_local(batch, received).await,
@@ -220,7 +220,7 @@ impl Push for Replicator {
     }
 }
 
-// Released names.
+// Alias that keeps a previously released public name compiling.
 impl Replicator {
     #[doc(hidden)]
     #[inline]

@@ -7,7 +7,7 @@ use model::{tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
 use std::{collections::HashMap, hash::BuildHasher as _};
 
-/// The rejection reason under which the Senders page lists this warning.
+/// The reason id under which the Senders page lists the warning that distinct resources write the same series.
 pub const MERGED_RESOURCES: &str = "merged_resources";
 
 /// Number of recently created series whose resource is remembered. Finding one shared series per pair of resources is
@@ -81,7 +81,7 @@ impl Resources {
         }
     }
 
-    /// The warning for a request with these resources, if one of them shares a series with another active one.
+    /// Returns a warning if one of a request's `resources` writes the same series as another active resource.
     pub(crate) fn check(
         &self,
         tenant: &Tenant,
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_resources_that_are_active_together_get_a_warning() {
+    fn resources_sharing_a_series_get_a_warning_only_while_both_are_active() {
         let (resources, tenant, other) = (Resources::default(), Tenant::default(), Tenant::new("b").unwrap());
         let warns = |tenant, resource, now| resources.check(tenant, [resource].into_iter(), now).is_some();
         resources.note(&tenant, (7, 1), 0, String::new);

@@ -74,8 +74,8 @@ impl Placement {
         }
     }
 
-    /// Whether there are three or more copies, and no two of a series share a zone. A write quorum then spans as many
-    /// zones as it has members.
+    /// Returns whether the replication factor is at least 3 and the copies of every series are in distinct zones. A
+    /// write quorum then spans as many zones as it has members.
     pub fn is_zoned(&self) -> bool {
         let is_apart = match self {
             Placement::Document(ring) => ring.is_zoned(),

@@ -1,4 +1,5 @@
-//! Who sends to this node, how much, and what was rejected. It costs one lookup per request.
+//! Tracks each sender that writes to this node: its sample rate and its rejections. Tracking costs one hash lookup per
+//! request.
 
 use crate::rejections::Rejections;
 use http::{HeaderMap, header};
@@ -15,10 +16,12 @@ use std::{collections::HashMap, hash::BuildHasher as _, net::IpAddr, sync::Arc};
 const SENDERS_MAX: usize = 10_000;
 const TENANT_SENDERS_MAX: usize = 2_000;
 
-/// The table may use the memory budget divided by this. A small budget therefore lowers both limits above.
+/// The sender table may use 1/`BUDGET_DIVISOR` of the memory budget. A small budget therefore lowers `SENDERS_MAX` and
+/// `TENANT_SENDERS_MAX`.
 const BUDGET_DIVISOR: usize = 16;
 
-/// Estimated memory of a sender including its names, and of a rejection excluding its example.
+/// Estimated memory, in bytes, of one tracked sender including its strings, and of one rejection excluding its example
+/// text.
 const SENDER_BYTES: usize = 640;
 const REJECTION_BYTES: usize = 96;
 const SENDER_BYTES_MAX: usize = SENDER_BYTES + REASONS_MAX * (REJECTION_BYTES + EXAMPLE_BYTES_MAX);
@@ -32,7 +35,8 @@ const REASONS_MAX: usize = 4;
 const NAME_BYTES_MAX: usize = 120;
 const EXAMPLE_BYTES_MAX: usize = 700;
 
-/// Rates are taken over the current period and the one before.
+/// Length of a counting period, in milliseconds. A sender's rate is computed over the current period and the previous
+/// one.
 const PERIOD_MS: i64 = 60_000;
 
 /// The rejection reason recorded for a request that was refused as a whole.
@@ -48,24 +52,25 @@ pub const UNAVAILABLE: &str = "unavailable";
 pub struct Rejection {
     /// The id of a [`model::verdict::Reason`], `invalid_input`, [`REFUSED`] or [`UNAVAILABLE`].
     pub reason: String,
-    /// Samples, or requests if they failed as a whole.
+    /// Number of rejected samples, or of requests if whole requests failed.
     pub count: u64,
-    /// When it last happened.
+    /// The time of the most recent rejection for this reason.
     pub last_at: Timestamp,
     /// The message that the sender received.
     pub example: String,
 }
 
-/// One agent: a tenant, an address, a user agent and a protocol.
+/// The statistics of one sender, which is identified by its tenant, address, user agent and protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Sender {
-    /// Empty if the request named no valid tenant.
+    /// The tenant id. Empty if the request named no valid tenant.
     pub tenant: String,
-    /// The first address of `X-Forwarded-For`, or else the peer's. Empty for rules and Thanos's gRPC.
+    /// The first address in `X-Forwarded-For`, or else the peer's address. Empty for writes from rule evaluation and
+    /// from Thanos's gRPC API.
     pub address: String,
-    /// Its `User-Agent`.
+    /// The sender's `User-Agent` header.
     pub agent: String,
     /// The protocol, as in the `version` label of the request metrics.
     pub protocol: String,
@@ -73,11 +78,11 @@ pub struct Sender {
     pub samples_per_second: f64,
     /// How old the last sample of the sender's last request was when it arrived.
     pub lag_ms: Option<i64>,
-    /// When its last request ended.
+    /// The time at which the sender's last request ended.
     pub last_seen: Timestamp,
-    /// Requests since the node started.
+    /// Number of requests since the node started tracking this sender.
     pub requests: u64,
-    /// Samples stored since then.
+    /// Number of samples stored since the node started tracking this sender.
     pub samples: u64,
     /// The sender's rejections by reason, most recent first.
     pub rejections: Vec<Rejection>,
@@ -88,7 +93,7 @@ struct Tracked {
     first_seen: Timestamp,
     /// The start of the current period.
     period: Timestamp,
-    /// Samples of the period before, and of the current one.
+    /// Number of samples stored in the previous period and in the current one.
     counts: [u64; 2],
 }
 
@@ -133,9 +138,9 @@ pub(crate) struct Observation<'a> {
     pub(crate) protocol: &'static str,
     pub(crate) now: Timestamp,
     pub(crate) stored: u64,
-    /// The timestamp of its last sample.
+    /// The timestamp of the request's last sample.
     pub(crate) last_sample: Option<Timestamp>,
-    /// `None` if the request succeeded.
+    /// How the request failed, or `None` if it succeeded.
     pub(crate) failure: Option<Failure<'a>>,
 }
 
@@ -150,7 +155,7 @@ struct Table {
     by_hash: HashMap<u64, Tracked, foldhash::fast::RandomState>,
     by_tenant: HashMap<String, usize>,
     swept_at: Timestamp,
-    /// When a sender last found no room.
+    /// The last time at which a new sender could not be tracked because the table was full.
     overflowed_at: Option<Timestamp>,
     charge: Option<Charge>,
 }
@@ -196,11 +201,11 @@ pub struct Senders {
     table: Mutex<Table>,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// `Senders` was unwind safe in earlier releases, and dependent programs may rely on that.
 impl std::panic::UnwindSafe for Senders {}
 
 impl Senders {
-    /// A table that is sized from `memory` and charged to it.
+    /// Creates a sender table whose size limit is derived from `memory` and whose usage is charged to it.
     pub(crate) fn new(memory: &Arc<Budget>) -> Self {
         let senders = Self::default();
         senders.table.lock().charge = Some(memory.charge(Consumer::Connections));
@@ -217,7 +222,7 @@ impl Senders {
         let key = self.hasher.hash_one((tenant, agent, forwarded, peer, request.protocol));
         let mut table = self.table.lock();
         let tracked = match table.by_hash.get_mut(&key) {
-            // The comparison keeps a hash collision from showing one tenant's series to another.
+            // Compare the tenant too, so that a hash collision cannot reveal one tenant's series to another.
             Some(tracked) if tracked.sender.tenant == tenant => tracked,
             Some(_) => return,
             None => {
@@ -302,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_follows_the_last_two_minutes_and_reasons_are_bounded() {
+    fn sender_rate_covers_the_last_two_minutes_and_only_recent_rejection_reasons_are_kept() {
         let senders = Senders::default();
         (0..300).for_each(|second| send(&senders, "a", 0, second * 1000, None));
         let sender = list(&senders, 300_000).0.remove(0);
@@ -324,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn one_tenant_cannot_fill_the_table_and_idle_senders_make_room() {
+    fn one_tenant_cannot_fill_the_sender_table_and_idle_senders_are_evicted() {
         let senders = Senders::default();
         (0..3000).for_each(|agent| send(&senders, "a", agent, 0, None));
         send(&senders, "b", 0, 0, None);

@@ -230,13 +230,14 @@ impl Receiver {
         self.series_cache.forget();
     }
 
-    /// Translates OTLP by these options from now on.
+    /// Sets the options for translating subsequent OTLP requests, and clears the series cache.
     pub fn translate_otlp_by(&self, options: Options) {
         *self.otlp.write() = Arc::new(options);
         self.series_cache.forget();
     }
 
-    /// Reads the `_created` lines of OpenMetrics as start timestamps. With `keeps_series`, they stay samples too.
+    /// Makes the receiver interpret OpenMetrics `_created` lines as start timestamps. With `keeps_series`, those lines
+    /// are also stored as samples.
     pub fn read_created_as_starts(&self, keeps_series: bool) {
         use formats::text::prometheus::Created;
         *self.created.write() = if keeps_series {
@@ -256,7 +257,8 @@ impl Receiver {
         self.ingest(Protocol::RemoteWrite, &request).await.answer
     }
 
-    /// Accepts one request of any protocol. Tenants, limits, relabelling and the durable acknowledgement apply here.
+    /// Handles one write request of any protocol: resolves its tenant, applies limits and relabelling, and responds
+    /// once the samples are durable.
     pub async fn ingest(&self, protocol: Protocol<'_>, request: &WriteRequest) -> Ingested {
         self.ingest_from(None, protocol, request).await
     }
@@ -494,7 +496,8 @@ impl Receiver {
                     (None, Version::V2) => v2::fill(&mut v2_entries, request, cache, slice, rejections)?,
                 };
             }
-            // A slice is bounded and is filled without yielding, so it can be charged afterwards.
+            // Charging memory after filling the slice is safe, because a slice has a bounded size and is filled without
+            // yielding.
             let slice_bytes = slice.bytes();
             rest = slice.admit_missing(request, rejections)?;
             self.reserve(reservation, body_bytes + slice_bytes + slice.label_bytes)?;
@@ -678,7 +681,8 @@ impl Receiver {
         }
     }
 
-    /// Records a request of the sender with this address, these headers and this tenant in the path.
+    /// Records a request and its outcome in the per-sender statistics. The sender is identified by `peer`, `headers`
+    /// and the tenant named in the path.
     fn track(
         &self,
         (peer, headers, path_tenant): (Option<IpAddr>, &HeaderMap, Option<&str>),
@@ -764,7 +768,8 @@ fn other_version(version: Version) -> Stop {
     )
 }
 
-/// Whether a body has fields, but none of either version of remote write, whose numbers end at 5.
+/// Returns whether `body` is a non-empty protobuf message with none of remote write's fields. Both remote write
+/// versions use only field numbers up to 5.
 #[cold]
 fn is_other_message(body: &[u8]) -> bool {
     let mut reader = proto::protobuf::Reader::new(body);
@@ -776,7 +781,7 @@ fn is_other_message(body: &[u8]) -> bool {
     !body.is_empty()
 }
 
-// Released names.
+// Aliases that keep previously released public names compiling.
 impl Receiver {
     #[doc(hidden)]
     #[inline]

@@ -26,7 +26,8 @@ const FORMAT: &[u8] = b"1";
 /// An error that makes the database unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// A sled operation failed.
+    /// Cycle through 2,000 series (one scrape), then 100,000, then a million. The two larger sets exceed the CPU
+    /// caches.
     #[error("{verb} {}: {error}", path.display())]
     Sled {
         /// The operation that failed.
@@ -288,7 +289,7 @@ mod tests {
             }
             disk.sync().unwrap();
             drop(disk);
-            // sled writes a snapshot after replaying its log.
+            // Reopen once to create a snapshot file: sled writes one after replaying its log.
             drop(Disk::open(dir.path()).unwrap());
             let snapshots = snapshots(dir.path());
             assert!(!snapshots.is_empty(), "the database left no snapshot to damage");

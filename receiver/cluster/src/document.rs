@@ -37,9 +37,9 @@ pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 pub struct Document {
     /// Version, incremented by each change. 0 means that the ring has not been bootstrapped.
     pub epoch: u64,
-    /// The member that bootstrapped the ring, even if it has since left. Identifies the ring: a node that lost its disk
-    /// gets a new id, so a ring that it bootstraps is distinct. `None` in first-version documents, which match any
-    /// ring.
+    /// The member that bootstrapped the ring, even if it has since left. It identifies the ring: a node that lost its
+    /// disk gets a new id, so a ring that it bootstraps is distinct. `None` in documents written before this field
+    /// existed, which match any ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founder: Option<MemberId>,
     /// Number of replicas of each series, on distinct members.
@@ -196,9 +196,9 @@ pub enum DocumentError {
          the factor; --force removes a lost member"
     )]
     TooFewActive {
-        /// The replication factor.
+        /// Number of active members that would remain.
         remaining: usize,
-        /// Copies of each series.
+        /// The replication factor.
         factor: u32,
     },
     /// The last active member cannot leave.
@@ -263,7 +263,7 @@ impl Document {
             .map(|index| &self.members[index])
     }
 
-    /// Returns the member that user input names: by id, or by address unless the member is GONE.
+    /// Looks up a member by `text`, which is either an id or the address of a member that is not GONE.
     pub fn find(&self, text: &str) -> Option<&Member> {
         let by_id = text.parse().ok().and_then(|id| self.member(id));
         by_id.or_else(|| self.present().find(|member| member.address == text))
@@ -582,7 +582,7 @@ fn check_factor(factor: u32) -> Result<(), DocumentError> {
     }
 }
 
-// Released names.
+// Aliases that keep previously released public names compiling.
 impl Document {
     #[doc(hidden)]
     #[inline]

@@ -35,16 +35,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of consecutive failed rounds between log warnings.
 const WARN_EVERY_ROUNDS: u32 = 60;
 
-/// Follows the document until its last clone is dropped.
+/// A handle to a background task that polls the members for the ring document. The task ends when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Follower {
     document: watch::Receiver<Arc<Document>>,
-    /// Consecutive rounds without a response. The task ends when this is dropped.
+    /// Number of consecutive polling rounds without a response. The polling task ends when this `Arc` is dropped.
     failed_rounds: Arc<AtomicU32>,
     peers: Arc<dyn Peers>,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// `Follower` was unwind safe in earlier releases, and dependent programs may rely on that.
 impl std::panic::UnwindSafe for Follower {}
 impl std::panic::RefUnwindSafe for Follower {}
 
@@ -170,8 +171,8 @@ async fn poll_newer(
     let first = round_index % members.len().max(1);
     members.rotate_left(first);
     let mut others = members.split_off(members.len().min(1));
-    // Also poll seeds that are a member's listed address, without expecting that member: another one may have the
-    // address now.
+    // Also poll each seed whose address is listed for a member, but without naming that member, because a different
+    // member may have the address now.
     let listed = seeds
         .iter()
         .filter(|seed| known.present().any(|member| member.address == **seed));
@@ -238,7 +239,7 @@ async fn fetch_document(network: &Network, member: Destination, known: &Document
     }
 }
 
-// Released names.
+// Alias that keeps a previously released public name compiling.
 #[doc(hidden)]
 pub use POLL_INTERVAL as ASK_EVERY;
 

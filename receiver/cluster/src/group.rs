@@ -166,7 +166,7 @@ struct Inner {
     metrics: Metrics,
     /// Stops the caretaker task when set to true or dropped.
     stop: watch::Sender<bool>,
-    /// True if this member is alone in its ring and another ring expects a member at its address.
+    /// True if this member is alone in its ring and another ring expects a member at this node's address.
     misplaced: watch::Sender<bool>,
 }
 
@@ -183,7 +183,7 @@ impl Group {
     }
 
     /// Like [`Self::open`], but sends no consensus messages until [`Self::unmute`]. Two processes that lead under one
-    /// id would corrupt the log, so a node first rules out that its database is a copy.
+    /// id would corrupt the log, so a node first verifies that its database is not a copy of another running member's.
     pub fn open_muted(
         settings: GroupSettings,
         env: GroupEnv,
@@ -512,7 +512,8 @@ impl Inner {
         if candidate.id == Some(self.id) {
             return Ok(self.propose_locally(command).await);
         }
-        // Long enough to commit, yet leaves time to try another member if this one hangs.
+        // A third of the proposal timeout is long enough to commit, yet leaves time to try another member if this one
+        // hangs.
         let limit = self.settings.propose_limit / 3;
         self.network
             .call(candidate.clone(), Request::Propose(command), limit)
@@ -588,7 +589,7 @@ impl From<MemberError> for ProposeError {
     }
 }
 
-// Released names.
+// Aliases that keep previously released public names compiling.
 impl Group {
     #[doc(hidden)]
     #[inline]

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_lists_every_field() {
+    fn keys_constant_lists_every_field_of_limits() {
         let all = Limits::KEYS.map(|key| (key.to_owned(), serde_json::json!(1)));
         let limits: Limits = serde_json::from_value(serde_json::Value::from_iter(all)).unwrap();
         let written = serde_json::to_value(limits).unwrap();
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_fields_come_from_the_fallback() {
+    fn unset_limits_are_taken_from_the_fallback_limits() {
         let all = Limits {
             shard_size: Some(3),
             active_series_max: Some(10),

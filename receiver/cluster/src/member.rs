@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn respelled_address_is_valid_and_equivalent() {
+    fn address_with_leading_zeros_in_the_port_is_valid_and_equivalent() {
         for address in ["a:1", "[2001:db8::1]:10901", "10.0.0.1:65535"] {
             let other = respelled(&respelled(address));
             assert!(other != address && check_address(&other).is_ok() && is_same_address(address, &other));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn random_ids_are_in_range() {
+    fn random_member_ids_are_in_the_valid_range() {
         for bits in [0, 1, u64::MAX, 1 << 53, (1 << 53) | 7] {
             let id = MemberId::from_random(bits);
             assert_eq!(MemberId::new(id.get()), Some(id));

@@ -39,7 +39,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 pub(crate) struct Network {
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// The source of current member addresses. Those in the Raft membership may be outdated.
+    /// The ring document, used to look up current member addresses. The addresses in the Raft membership may be
+    /// outdated.
     pub(crate) document: watch::Receiver<Arc<Document>>,
     /// Discovered addresses of members that moved, which override the document's.
     pub(crate) detours: Arc<RwLock<BTreeMap<MemberId, String>>>,

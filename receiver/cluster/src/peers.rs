@@ -56,7 +56,7 @@ pub trait Peers: Send + Sync + 'static {
 pub(crate) struct Envelope {
     /// The target member. `None` lets any node respond.
     pub(crate) to: Option<MemberId>,
-    /// The founder of the sender's ring, if it has one.
+    /// The id of the member that bootstrapped the sender's ring, which identifies that ring. `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ring: Option<MemberId>,
     pub(crate) request: Request,
@@ -93,8 +93,8 @@ pub(crate) enum Reply {
     Document(Option<Document>),
 }
 
-/// Encodes a no-op request that, in every version, only `member` of the ring of `founder` accepts. If `member` is
-/// `None`, any node of that ring accepts it.
+/// Encodes a no-op request that probes a node's identity. In every version, a node accepts it only if it is `member` of
+/// the ring that `founder` bootstrapped. If `member` is `None`, any node of that ring accepts it.
 pub fn identity_request(member: Option<MemberId>, founder: Option<MemberId>) -> Bytes {
     let envelope = Envelope {
         to: member,

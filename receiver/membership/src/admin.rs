@@ -13,7 +13,8 @@ use model::{
 use proto::grpc::{security::Security, unary::UnaryClient};
 use std::sync::Arc;
 
-/// Forwards deletions to every node that may hold samples, and refuses them while it cannot tell which those are.
+/// The admin API of a ring member. It forwards deletions to every node that may hold samples, and refuses deletions
+/// while it cannot determine that set of nodes.
 pub struct RingAdmin {
     membership: Arc<Membership>,
     inner: ForwardingAdmin,

@@ -1,7 +1,7 @@
 //! Forwards series deletions to every member of the ring.
 //!
-//! A member that is unreachable or refuses keeps its copies; the response names it, and the request can be repeated. A
-//! member that does not read the caller's bucket also deletes from its own.
+//! A member that is unreachable or refuses keeps its copies; the response names that member, and the request can be
+//! repeated. A member that uses a different bucket than the caller also deletes the series from that bucket.
 
 use crate::peer;
 use futures::future::{BoxFuture, join_all};
@@ -208,7 +208,7 @@ impl Administer for ForwardingAdmin {
     }
 }
 
-// Released names.
+// Alias that keeps a previously released public name compiling.
 #[doc(hidden)]
 pub use ForwardingAdmin as Everywhere;
 

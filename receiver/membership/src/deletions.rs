@@ -2,7 +2,8 @@
 //!
 //! The node that receives a request applies it to its head, forwards it to the other members and stores it in the
 //! bucket. A cancellation works in the opposite order: it is recorded in the bucket first, and then each node restores
-//! its undo copy. A member that misses either finds it later in the bucket or at a peer; see `catch_up`.
+//! the samples from the undo copy that it saved when deleting. A member that misses a deletion or a cancellation finds
+//! it later in the bucket or at a peer; see `catch_up`.
 
 mod messages;
 mod catch_up;
@@ -54,7 +55,7 @@ pub struct DeletionSettings {
 }
 
 impl DeletionSettings {
-    /// Settings with these values.
+    /// Creates settings from the values of all fields.
     pub fn new(is_enabled: bool, delay: Duration, interval: Duration) -> Self {
         Self {
             is_enabled,
@@ -174,8 +175,8 @@ impl Deletions {
         }
     }
 
-    /// Returns an earlier attempt at the same deletion that did not reach the bucket. Its id is reused, because its
-    /// undo copy holds the samples.
+    /// Returns an earlier attempt at the same deletion that was not stored in the bucket. The caller reuses that
+    /// attempt's id, because the deleted samples are saved in the undo copy under that id.
     async fn earlier_attempt(&self, request: &DeletionRequest) -> Option<DeletionRequest> {
         request.cancellable_until()?;
         let records = self.ingester.deletion_records();
@@ -291,7 +292,9 @@ impl Deletions {
             }
         };
         let decision = Decision::cancel(self.env.clock.now(), corrections);
-        // In a ring, fall back to whether the request lists any members.
+        // Without a local record, this node has no undo copy, unless a restore from a backup put the undo blocks into
+        // the bucket. If no restore is recorded, assume that another ring member has the copy when the request lists
+        // any members.
         let lacks_undo = record.is_none() && state == DeletionState::Undecided;
         let lacks_undo = lacks_undo && !self.is_undo_restored(id).await.unwrap_or(request.has_members());
         let tenant = tenant.clone();

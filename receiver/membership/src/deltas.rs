@@ -1,6 +1,7 @@
-//! Connects the running totals of OTLP deltas to the ring: coordinators, forwarding and lookups.
+//! Connects the running totals of OTLP delta series to the ring. It picks the member that coordinates each total,
+//! forwards deltas to that member, and looks up existing totals on other members.
 //!
-//! Both calls carry the messages of a push session, with labels instead of references.
+//! Both gRPC calls reuse the messages of a push session, with labels instead of series references.
 
 use crate::{member::Membership, readers::Ring};
 use axum::Router;
@@ -53,11 +54,11 @@ const GRACE: Duration = Duration::from_millis(200);
 /// total.
 const LOOK_UP_AGE_MAX: Duration = Duration::from_secs(4);
 
-/// The response to a lookup of a total that the member is currently updating. It cannot be mistaken for a frame,
-/// because none has this length.
+/// The response to a lookup of a total that the member is currently updating. It cannot be mistaken for a
+/// length-prefixed frame, because no frame is `u32::MAX` bytes long.
 const BUSY: &[u8] = &[0xff; 4];
 
-/// A decoded message takes up to this many times its size.
+/// Upper estimate of a decoded message's size in memory, as a multiple of its encoded size.
 const EXPANSION: usize = 8;
 
 /// Coordinates `totals` with the other members, and returns the gRPC routes that they call. `bucket` holds the samples
@@ -91,7 +92,7 @@ struct Members {
     bucket: Option<Arc<dyn SelectTenants>>,
     client: UnaryClient,
     env: Env,
-    /// The placement that was seen last, and its generation.
+    /// The most recently seen placement, and a generation number that identifies it.
     placement: Mutex<(Weak<Placement>, u64)>,
     unsupported: Once,
 }
@@ -244,8 +245,8 @@ impl Members {
         Ok(Some(all))
     }
 
-    /// Looks up totals on the other members. Some may fail, as long as every acknowledged sample is still on one that
-    /// responded.
+    /// Looks up totals on the other members. Some members may fail, as long as every acknowledged sample is still on a
+    /// member that responded.
     async fn read_members(&self, wanted: &WriteBatch, mut failures: Vec<String>) -> Result<Vec<WriteBatch>, String> {
         let ring = Ring::Own(self.membership.clone());
         let (others, tolerated) = (ring.others(), ring.tolerated_failures(self.env.clock.now()));

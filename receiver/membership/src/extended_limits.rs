@@ -1,7 +1,8 @@
-//! The tenant limits that [`Limits`] has no field for: those of queries and exemplars, and series limits per selector.
+//! The tenant limits that [`Limits`] has no field for: query limits, the exemplar limit, and series limits per
+//! selector.
 //!
-//! Operators write them among the other keys. Internally they are separate, because the ring document has no room for
-//! them; see [`shared`].
+//! Operators configure them together with the other limits. Internally they are separate, because older members would
+//! drop them from the ring document; see [`shared`].
 
 pub(crate) mod shared;
 
@@ -24,7 +25,7 @@ use std::{
 const LIST_ENTRIES_MAX: usize = 100;
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// Every key of a tenant's limits.
+/// The names of all limits that can be set for a tenant, basic and extended.
 pub(crate) static KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let extended = [
         "query_range_max_ms",
@@ -54,7 +55,7 @@ pub(crate) struct Spec {
     blocked_queries: Option<Vec<BlockedSpec>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     series_limits: Option<Vec<SelectorSpec>>,
-    /// Unlike in the other limits, 0 means that no exemplars are kept.
+    /// Maximum number of exemplars in each node's head. Unlike in the other limits, 0 means that none are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     exemplars_max: Option<u64>,
 }
@@ -137,7 +138,8 @@ fn selector_limit(spec: &SelectorSpec) -> anyhow::Result<SelectorLimit> {
     }
 }
 
-/// The limits that apply to a tenant, in order of precedence.
+/// The sources of a tenant's extended limits, highest precedence first: the tenant's entry and the default from the
+/// limits file, then the same two from the ring.
 pub(crate) struct Layers(pub(crate) [Option<Arc<ExtendedLimits>>; 4]);
 
 impl Layers {
@@ -164,7 +166,7 @@ impl Layers {
         self.first(|limits| limits.selectors.clone()).unwrap_or_default()
     }
 
-    /// The value that applies for each key.
+    /// Returns the effective value of each limit that is set in any layer.
     pub(crate) fn to_json(&self) -> serde_json::Map<String, serde_json::Value> {
         let layers = self.0.iter().flatten().rev();
         layers.flat_map(|limits| limits.spec.to_json()).collect()
@@ -180,7 +182,8 @@ impl Spec {
     }
 }
 
-/// All keys of one tenant or of the default, as in the limits file and in a request to the ring.
+/// The basic and extended limits of one tenant or of the default entry, as written in the limits file or in a request
+/// to the ring.
 #[derive(Debug, Default)]
 pub(crate) struct AllLimits {
     pub(crate) basic: Limits,

@@ -1,9 +1,9 @@
 //! Connects a process to its ring: membership, handover, cluster-wide limits and deletion, and reads from the members.
 //!
-//! `cluster` agrees on the ring document and `receiver` places series by it. This crate applies both to an ingester and
-//! a querier, which is why it sits above all of them.
+//! The `cluster` crate replicates the ring document, and the `receiver` crate uses it to place series. This crate
+//! applies both to an ingester and a querier, so it depends on all of them.
 //!
-//! A module imports only from those above it.
+//! A module imports only from the modules listed above it.
 #![warn(missing_docs)]
 
 pub mod settings;

@@ -44,7 +44,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of tenants in the metrics. Those closest to their limits are exported.
+/// Maximum number of tenants for which series metrics are exported. The tenants closest to their limits are chosen.
 const SHOWN_MAX: usize = 500;
 
 /// The keys allowed in the `process` section.
@@ -64,7 +64,7 @@ struct LimitsFile {
 #[derive(Default)]
 pub struct LimitBook {
     file: RwLock<Arc<LimitsFile>>,
-    /// Set after construction, because the ingester needs the limits before the membership exists.
+    /// The ring membership. Set after construction, because the ingester needs the limits before the membership exists.
     ring: OnceLock<Arc<Membership>>,
     /// The extended limits of the ring that this process belongs to or follows.
     shared: OnceLock<Arc<SharedLimits>>,
@@ -109,7 +109,7 @@ impl LimitBook {
         Layers([own, default, ring_own, ring_default])
     }
 
-    /// Every limit that is set for a tenant, by its key.
+    /// Returns every limit that is set for a tenant, as a JSON object keyed by limit name.
     pub fn to_json(&self, tenant: &Tenant) -> serde_json::Value {
         let mut limits = serde_json::json!(self.limits(tenant));
         for (key, value) in self.layers(tenant).to_json() {
@@ -125,7 +125,7 @@ impl LimitBook {
         limits.iter().map(share).collect()
     }
 
-    /// Exemplars that a tenant may have in the head of each node.
+    /// Returns the maximum number of exemplars that a tenant may have in each node's head, if configured.
     pub fn exemplars_of(&self, tenant: &Tenant) -> Option<u64> {
         self.layers(tenant).exemplars_max()
     }
@@ -134,8 +134,8 @@ impl LimitBook {
     fn fewest_nodes(&self) -> Option<usize> {
         let ring = self.ring.get().filter(|ring| ring.is_placed())?;
         let nodes = ring.copies_and_nodes().1;
-        // The remaining nodes hold the series of nodes that are, or recently were, unreachable. The limit must not
-        // reject series that were already accepted.
+        // Exclude unreachable nodes, because the remaining nodes hold their series. Otherwise the limit would reject
+        // series that were already accepted.
         let nodes = nodes.saturating_sub(ring.unreachable_count());
         Some(self.fewest_nodes.lock().observe(nodes, ring.monotonic()))
     }
@@ -152,7 +152,8 @@ impl LimitBook {
         let (copies, nodes) = ring.copies_and_nodes();
         let mut fraction = ring.replicator.share_of(tenant);
         fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
-        // The peak fractions are lost in a restart but the node minimum is saved, so also derive a fraction from that.
+        // Peak fractions are lost in a restart, but the minimum node count is saved. So also estimate the fraction that
+        // this node stored when the ring had that few nodes.
         let reachable = nodes.saturating_sub(ring.unreachable_count());
         if fewest < reachable && fraction > 0.0 {
             let scaled = ring.replicator.share_of(tenant) * reachable as f64;
@@ -238,7 +239,7 @@ fn parse(text: &str) -> anyhow::Result<LimitsFile> {
 }
 
 impl LimitsFile {
-    /// Stores the extended limits of an entry, and returns the others.
+    /// Parses the entry `node`, stores its extended limits under `key`, and returns its basic limits.
     fn add(&mut self, key: &str, node: &Node) -> anyhow::Result<Limits> {
         let AllLimits { basic, extended } = limits(node, &KEYS)?;
         let extended = ExtendedLimits::new(extended)?;
@@ -368,7 +369,7 @@ tenants:
     }
 
     #[test]
-    fn parse_errors_describe_the_problem() {
+    fn invalid_limits_files_are_rejected_with_a_descriptive_error() {
         for (text, phrase) in [
             ("tenant: {}", "did you mean \"tenants\""),
             ("default: {series: 1}", "unknown key \"series\""),

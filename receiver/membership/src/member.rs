@@ -94,19 +94,19 @@ const RING_DIR: &str = "ring";
 /// The member id of a standalone process.
 const STANDALONE_ID: MemberId = MemberId::FIRST;
 
-/// Peers contacted in one periodic round of polling or gossip.
+/// Number of peers contacted in one periodic round of polling or gossip.
 const PEERS_PER_ROUND: usize = 4;
 
-/// The warning of a node that has no ring yet.
+/// Warning reported by a node that has not joined a ring yet.
 pub(crate) const NO_RING: &str = "this process has not joined a ring yet; see its log";
 
-/// The warning of a process that follows a ring from outside and has lost contact.
+/// Warning reported by a non-member process that follows a ring but cannot reach any member.
 pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list of members may be out of date";
 
-/// The warning of a node that is not [admitted](admission) yet.
+/// Warning reported by a node that is not [admitted](admission) yet.
 const UNCHECKED: &str = "this process is checking with its ring that its data directory is not a copy";
 
-/// The prefix of requests about Pushgateway groups.
+/// Prefix that identifies requests about Pushgateway groups on the ring's gRPC method.
 pub(crate) const GROUPS_PREFIX: &[u8] = b"pushgateway/1:";
 
 type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
@@ -124,16 +124,16 @@ pub struct Membership {
     /// Metrics of the listener that receives Cap'n Proto replication from Thanos receivers.
     pub capnproto_metrics: receiver::api::capnproto::Metrics,
     ingester: Arc<Ingester>,
-    /// This node's bucket, as presented to other members.
+    /// This node's bucket, used to check whether other members read the same one.
     bucket: OwnBucket,
-    /// The group's newest document.
+    /// Tracks the newest known ring document. `None` without a Raft group.
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
     heartbeats: Heartbeats,
-    /// The member's listed address, once a check has confirmed that no other process runs as this member there. `None`
-    /// before the first check.
+    /// The result of the last check that no other process runs as this member. The outer `None` means that no check has
+    /// passed yet; the inner value is the address that the ring lists for this member, if any.
     cleared: watch::Sender<Option<Option<String>>>,
-    /// 1 once this process is refused as a duplicate.
+    /// A gauge that becomes 1 when this process is excluded because its data directory duplicates another member's.
     duplicate: Gauge,
     /// Whether this process was refused as a duplicate and holds samples that the ring lacks.
     is_displaced: AtomicBool,
@@ -146,11 +146,11 @@ pub struct Membership {
     repair: repair::Repair,
     /// Whether the first round of gossip has finished.
     has_gossiped: AtomicBool,
-    /// Whether this data directory was in no ring before this start.
+    /// Whether this data directory had never belonged to a ring before this process started.
     is_new: bool,
     /// An address in the ring file that leads to this node, other than the advertised one.
     alias: Mutex<Option<String>>,
-    /// Notified with every change of the ring.
+    /// Notified whenever the ring changes.
     changed: watch::Sender<()>,
     /// The hash of the ring file in use, computed as Thanos does.
     file_hash: Gauge,
@@ -181,7 +181,7 @@ pub struct Membership {
 struct Gate {
     ingester: Arc<Ingester>,
     shut: AtomicBool,
-    /// Set while this process is not [admitted](admission).
+    /// Set while this process is not [admitted](admission) to the ring. Writes are rejected meanwhile.
     held: AtomicBool,
     /// Whether another node has pushed to this one.
     has_remote_writes: AtomicBool,
@@ -365,8 +365,8 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Applies the initial placement if this node has no peers. Otherwise [`lifecycle`] first asks them whether it is
-    /// still a member.
+    /// Applies the initial placement if this node has no peers. Otherwise [`lifecycle`] first asks the peers whether
+    /// this node is still a member.
     async fn begin(&self, settings: &RingSettings) {
         let Some(group) = &self.group else {
             let standalone = ring_of_one(&self.address, settings);
@@ -442,7 +442,8 @@ impl Membership {
         }
     }
 
-    /// Handles requests to the ring's gRPC method that begin with `prefix`. Older versions refuse them.
+    /// Registers `respond` as the handler for requests on the ring's gRPC method that begin with `prefix`. Older
+    /// versions refuse such requests.
     pub fn serve(&self, prefix: &'static [u8], respond: impl Fn(&[u8]) -> bytes::Bytes + Send + 'static) {
         self.served.lock().push((prefix, Box::new(respond)));
     }
@@ -452,8 +453,8 @@ impl Membership {
         self.is_placed() && self.gate.is_open()
     }
 
-    /// The address under which a consensus ring lists this node. While the node moves, it is not the advertised one,
-    /// which may still be listed for another member.
+    /// Returns the address under which a consensus ring lists this node. While the node is changing address, this
+    /// differs from its advertised address, which may still be listed for another member.
     pub fn listed_address(&self) -> String {
         let document = self.document();
         let mut members = document.iter().flat_map(|document| document.present());
@@ -492,7 +493,7 @@ impl Membership {
         self.group.as_ref()?.document().founder
     }
 
-    /// A warning if the ring may have lost acknowledged samples in `range`.
+    /// Returns a warning if the ring may have lost acknowledged samples in `range`.
     pub(crate) fn gap(&self, range: TimeRange) -> Option<String> {
         self.has_ring().then(|| self.gossip.disks.read().gap(range))?
     }
@@ -517,7 +518,7 @@ impl Membership {
     /// Rejects all writes and reports not ready until the process restarts.
     fn shut_out(&self, reason: &'static str) {
         self.gate.shut.store(true, Ordering::Release);
-        // Keep the first reason.
+        // If a reason is already set, keep it.
         let _ = self.shut_out.set(reason);
         self.notify_change();
     }
@@ -626,14 +627,14 @@ impl Membership {
         self.notify_change();
     }
 
-    /// Waits until series are placed by `epoch` or a later one, for at most `timeout`.
+    /// Waits until the placement of ring epoch `epoch` or a later one is in effect, for at most `timeout`.
     async fn wait_for_placement(&self, epoch: u64, timeout: Duration) {
         let mut changes = self.changes();
         let is_reached = |(): &()| self.replicator.placement().map_or(0, |placement| placement.epoch()) >= epoch;
         tokio::select! { _ = changes.wait_for(is_reached) => {}, () = self.env.clock.sleep(timeout) => {} }
     }
 
-    /// Reports this data directory's lineage and stops Raft. Writes and reads are not affected.
+    /// Tells some peers the current state of this data directory, then stops Raft. Writes and reads are not affected.
     pub async fn shutdown(&self) {
         self.report_lineage().await;
         if let Some(group) = &self.group {
@@ -733,7 +734,7 @@ fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<
     Ok(format!("127.0.0.1:{}", listening.port()))
 }
 
-// Released names.
+// Aliases that keep previously released public names compiling.
 impl Membership {
     #[doc(hidden)]
     #[inline]

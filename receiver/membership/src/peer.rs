@@ -18,7 +18,7 @@ pub(crate) async fn request(
     response.await.map_err(PeerError::Unreachable)?
 }
 
-/// Waits for `response`. The error says how long it was waited for.
+/// Waits up to `timeout` for `response`. On a timeout, returns an error message that states the duration.
 pub(crate) async fn with_timeout<T>(
     env: &Env,
     timeout: Duration,

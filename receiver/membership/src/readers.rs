@@ -1,7 +1,7 @@
 //! Registers the ring's members as replicated sources of the query fan-out.
 //!
-//! It tells the fan-out how many members or zones may fail without making a response incomplete, and for which time
-//! ranges. Draining members are still read. A member that other members report but this process does not know yet
+//! This module tells the fan-out how many members or zones may fail without making a response incomplete, and for which
+//! time ranges. Draining members are still read. A member that other members report but this process does not know yet
 //! counts as failed.
 
 use crate::{
@@ -24,7 +24,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How often the members' zones and repairs are looked up.
+/// Interval between refreshes of the members' zones and repair state.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A reader's view of a ring.
@@ -84,7 +84,8 @@ pub fn follow(
     first_round
 }
 
-/// Wraps the data that a node serves over StoreAPI, so that every querier learns of the ring's gaps.
+/// Wraps the data that a node serves over StoreAPI, so that responses warn about time ranges in which the ring may have
+/// lost samples.
 pub fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn SelectTenants> {
     let Some(membership) = membership.cloned() else {
         return Arc::new(own);
@@ -105,8 +106,8 @@ pub fn with_roster(routes: Router, membership: Arc<Membership>) -> Router {
     }))
 }
 
-/// Fails reads while the node is not an admitted member: an empty disk at a member's address must not count as that
-/// member.
+/// The data served over StoreAPI. Reads fail while the node is not an admitted member, so that an empty disk at a
+/// member's address does not count as that member.
 struct Served {
     own: Fanout,
     membership: Arc<Membership>,
@@ -173,8 +174,8 @@ fn short_ring(membership: &Membership) -> Option<&'static str> {
 impl Ring {
     /// Makes the fan-out query the current members, and returns their number.
     fn update(&self, set: &EndpointSet, fanout: &Fanout, fetched: &Fetched) -> usize {
-        // Read the warning before the members and clear it after setting them, so that every query sees at least one of
-        // the two.
+        // Compute the unknown-ring warning before reading the members, and update it only after setting them, so that
+        // every query sees either the members or the warning.
         let unknown_ring_warning = self.unknown_ring_warning();
         let (others, tolerance) = self.members(fetched);
         fanout.set_failure_tolerance(tolerance);
@@ -201,7 +202,8 @@ impl Ring {
         }
     }
 
-    /// Keeps the zones up to date, which depend on what the members report. A process outside the ring fetches that.
+    /// Periodically updates the fan-out's zones from the members' disk records. A process outside the ring first
+    /// fetches those records from a member.
     async fn follow_history(self, fanout: Arc<Fanout>, fetched: Arc<RwLock<Fetched>>, env: Env) {
         loop {
             if let Ring::Other(follower) = &self
@@ -214,7 +216,7 @@ impl Ring {
         }
     }
 
-    /// Why a response over `range` may be incomplete even if every known member responds.
+    /// Returns the reasons why a response over `range` may be incomplete even if every known member responds.
     fn gaps(&self, range: TimeRange) -> Vec<String> {
         let (stale, lost) = match self {
             Ring::Own(membership) => (
@@ -260,12 +262,12 @@ impl Ring {
         self.members(&Fetched::default()).0
     }
 
-    /// How many members may fail while another still has each sample from `oldest` on.
+    /// Returns how many members may fail while every sample from `oldest` on stays readable.
     pub fn tolerated_failures(&self, oldest: Timestamp) -> usize {
         self.members(&Fetched::default()).1.since(oldest)
     }
 
-    /// Why this member's bucket may lack samples even after the `others` have uploaded their heads.
+    /// Returns the reasons why this member's bucket may lack samples even after the `others` have uploaded their heads.
     pub async fn upload_gaps(&self, others: BTreeSet<String>) -> Vec<String> {
         let Ring::Own(membership) = self else {
             return Vec::new();

@@ -24,7 +24,7 @@ pub(crate) struct Roster {
     /// Members that are so new that all their samples are also on other members. Missing one matters only if another
     /// member fails too.
     arriving: BTreeSet<u32>,
-    /// The keys of a consensus ring by address. Not sent.
+    /// Maps each member address of a consensus ring to that member's key. Not included in the encoded form.
     keys: BTreeMap<String, u32>,
 }
 
@@ -34,7 +34,8 @@ fn hash(bytes: impl AsRef<[u8]>) -> u32 {
 
 impl Roster {
     pub(crate) fn of_document(document: &Document) -> Self {
-        // While a ring forms, every member receives every sample.
+        // While a ring has no more members than its replication factor, every member receives every sample, so all
+        // count as arriving.
         let owners = document.present().filter(|member| member.state != State::Joining);
         let is_forming = owners.count() <= document.replication_factor as usize;
         let mut roster = Self {
@@ -127,7 +128,8 @@ mod tests {
     use cluster::member::{Member, MemberId};
     use proptest::prelude::*;
 
-    /// A ring with three copies. Lower-case members are joining.
+    /// Returns a ring with replication factor 3 and one member per letter of `members`. Lower-case letters are JOINING
+    /// members.
     fn document(epoch: u64, members: &str) -> Document {
         let member = |name: char| Member {
             id: MemberId::new(name.to_ascii_uppercase().into()).unwrap(),
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_counts_the_members_that_a_newer_ring_adds() {
+    fn reader_counts_members_that_only_a_newer_ring_lists_as_unqueried() {
         assert_eq!(lacking(ring(5, "ABC"), ring(5, "ABC")), (0, 0));
         assert_eq!(lacking(ring(5, "ABC"), ring(8, "ABCDe")), (1, 1));
         assert_eq!(lacking(ring(6, "ABCd"), ring(7, "ABCD")), (1, 0));
@@ -174,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_moved_is_not_a_new_one() {
+    fn member_at_a_new_address_is_not_counted_as_unqueried() {
         let mut moved = document(6, "ABC");
         moved.members[2].address = "elsewhere".to_owned();
         assert_eq!(lacking(ring(5, "ABC"), Roster::of_document(&moved)), (0, 0));
     }
 
     #[test]
-    fn older_foreign_and_malformed_reports_are_ignored() {
+    fn member_lists_that_are_outdated_malformed_or_from_another_ring_are_ignored() {
         let file = |addresses: &[&str]| Roster::of_file(addresses.iter().copied());
         assert_eq!(lacking(ring(9, "ABC"), ring(8, "ABCD")), (0, 0));
         assert_eq!(lacking(file(&["A", "B", "C"]), file(&["A", "B", "C", "D"])), (1, 0));
@@ -193,7 +195,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_roster_is_parsed_as_it_was_written(epoch: u64, members: BTreeSet<u32>, arriving: BTreeSet<u32>) {
+        fn member_list_round_trips_through_its_text_form(epoch: u64, members: BTreeSet<u32>, arriving: BTreeSet<u32>) {
             let roster = Roster { epoch, members, arriving, ..Roster::default() };
             prop_assert_eq!(Roster::parse(roster.to_string().as_bytes()), Some(roster));
         }

@@ -31,7 +31,7 @@ pub struct RingSettings {
 
 /// Settings that translate to [`RingSettings`], directly or behind a pointer such as `Arc`.
 pub trait ToRingSettings {
-    /// Copies the relevant settings.
+    /// Returns a copy of the ring-related settings.
     fn to_ring_settings(&self) -> RingSettings;
 }
 

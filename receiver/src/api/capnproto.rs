@@ -33,7 +33,7 @@ use tokio::{
 };
 use untyped::NewStruct;
 
-/// The ID of Thanos's interface, and the number of its method.
+/// The ID of Thanos's Cap'n Proto interface, and the number of its write method.
 const WRITE: (u64, u16) = (0xcc20_b9c3_32c8_3b91, 0);
 
 /// Maximum number of open connections; each peer uses one. Further connections wait in the kernel's queue.
@@ -115,7 +115,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Starts to store a request. The write goes on if the peer cancels the call.
+    /// Starts storing a write request in a background task, which continues even if the peer cancels the call.
     fn start(&self, params: &Params<any_pointer::Owned>) -> oneshot::Receiver<Result<(), WriteRefusal>> {
         let (sender, result) = oneshot::channel();
         let charge = self.env.memory().charge(Consumer::Writes);
@@ -127,7 +127,7 @@ impl Writer {
                 Err(error) => Err(error.0),
             };
             drop(charge);
-            // The peer may have gone.
+            // Ignore a send error: the peer may have disconnected.
             let _ = sender.send(result);
         };
         self.env.spawn.task("capnproto-write", Box::pin(task));

@@ -117,7 +117,7 @@ pub(crate) async fn receive(
 ) -> Result<WriteRequest, WriteResponse> {
     match read(receiver, &parts.headers, body, reservation).await {
         Ok(body) => Ok(WriteRequest {
-            // A ruler sets the header: its output must stay in the tenant of the rule.
+            // A ruler sets the `x-narthex-tenant-bound` header, so that its output always stays in the rule's tenant.
             bound: parts.extensions.get::<BoundTenant>().is_some()
                 || parts.headers.contains_key("x-narthex-tenant-bound"),
             headers: parts.headers,
@@ -229,7 +229,7 @@ async fn drain_body(mut body: Body) {
     }
 }
 
-// Released names.
+// Aliases that keep previously released public names compiling.
 #[doc(hidden)]
 pub use handle as take;
 #[doc(hidden)]

@@ -30,7 +30,7 @@ pub const PATHS: [&str; 4] = [
     "/otlp/v1/metrics",
 ];
 
-/// The method of OTLP/gRPC.
+/// The HTTP path of the OTLP/gRPC export method.
 pub const GRPC_PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
 const HELP: &str = "This is Narthex's OTLP metrics endpoint. POST an ExportMetricsServiceRequest as \
@@ -40,13 +40,15 @@ const PROTOBUF: &str = "application/x-protobuf";
 const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
 
-/// gRPC status codes. Senders retry the last, and `RESOURCE_EXHAUSTED` only with a `RetryInfo`.
+/// gRPC status codes. Senders retry `UNAVAILABLE`, and retry `RESOURCE_EXHAUSTED` only if the status includes a
+/// `RetryInfo`.
 const INVALID_ARGUMENT: u8 = 3;
 const RESOURCE_EXHAUSTED: u8 = 8;
 const UNIMPLEMENTED: u8 = 12;
 const UNAVAILABLE: u8 = 14;
 
-/// Bytes of an error in `grpc-message`, before percent-encoding. Clients limit headers to 8 KiB.
+/// Maximum length of the error text in `grpc-message`, in bytes before percent-encoding. Clients limit headers to 8
+/// KiB.
 const GRPC_MESSAGE_BYTES_MAX: usize = 1024;
 
 /// All routes of OTLP.
@@ -139,7 +141,7 @@ async fn export(
     }
 }
 
-/// The `google.rpc.Status` of a failure.
+/// Encodes a failed write's response as a `google.rpc.Status`.
 fn status(reply: &WriteResponse, text: &str, as_json: bool) -> Vec<u8> {
     let retry_after = reply.headers.get(header::RETRY_AFTER);
     match retry_after.and_then(|value| value.to_str().ok()?.parse().ok()) {

@@ -14,19 +14,19 @@ use axum::{
 };
 use std::sync::Arc;
 
-/// Where Prometheus and OpenMetrics text is accepted.
+/// The path that accepts Prometheus and OpenMetrics text.
 pub const IMPORT_PATH: &str = "/api/v1/import/prometheus";
 
-/// Where Influx line protocol is accepted.
+/// The paths that accept Influx line protocol.
 pub const INFLUX_PATHS: [&str; 2] = ["/write", "/api/v2/write"];
 
-/// What Influx clients call to check their connection.
+/// The path that Influx clients call to check their connection.
 pub const PING_PATH: &str = "/ping";
 
-/// The health check of InfluxDB.
+/// The path of InfluxDB's health check.
 pub const HEALTH_PATH: &str = "/health";
 
-/// Where InfluxDB 1 clients create and list databases.
+/// The path at which InfluxDB 1 clients create and list databases.
 pub const INFLUX_QUERY_PATH: &str = "/query";
 
 const IMPORT_HELP: &str =

@@ -54,6 +54,6 @@ async fn handle_write(receiver: &Receiver, write: RemoteWrite) -> Result<(), Wri
     invalid.or(conflict).map_or(Ok(()), Err)
 }
 
-// Released names.
+// Alias that keeps a previously released public name compiling.
 #[doc(hidden)]
 pub use write_handler as taker;

@@ -47,12 +47,13 @@ struct SliceSink<'a> {
     cache: CacheReader<'a>,
     slice: &'a mut Slice,
     rejections: &'a mut Rejections,
-    /// The start of the next series in the slice, if exemplars were already added for it.
+    /// The slice's position at the start of the current series. Set only if exemplars were added before that series'
+    /// sample.
     exemplars_since: Option<Mark>,
 }
 
 impl SliceSink<'_> {
-    /// Ends a series of one sample.
+    /// Finishes a series that has one sample, looking up its reference in the cache by `key`.
     #[inline(always)]
     fn close(&mut self, key: sink::Key, Locator { offset, detail }: Locator) {
         let key = Key::from_wide(key);
@@ -134,7 +135,7 @@ impl Origin {
     }
 }
 
-/// The size of the labels of a series, valid or not.
+/// Returns the size of a series' labels in bytes, even if they are invalid.
 pub(super) fn label_bytes(document: &Document<'_>, origin: &Origin) -> usize {
     let size = |series: Series<'_>| series.label_bytes();
     document

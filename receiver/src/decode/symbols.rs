@@ -106,7 +106,8 @@ impl SymbolTable {
 
     /// Returns the length of the body's prefix that consists only of symbols.
     pub(crate) fn leading_bytes(&self) -> usize {
-        // The first symbol is empty, so only a tag and a zero length precede offset 2.
+        // The first symbol is empty, so it starts at offset 2, after a tag and a zero length, only if it is the body's
+        // first field.
         let begins = self.symbols.first().is_some_and(|first| first.start == 2);
         self.contiguous_end.filter(|_| begins).unwrap_or(0)
     }
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn fragmented_or_non_minimal_table_has_no_table_key() {
+    fn symbol_table_that_is_fragmented_or_has_non_minimal_varints_gets_no_whole_table_hash() {
         let mut fragmented = body(&["", "a"], b"");
         put_bytes(&mut fragmented, 4, b"b");
         assert_eq!(table_key(&fragmented), None);
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn symbol_keys_are_the_same_whether_eager_or_lazy() {
+    fn symbol_hashes_are_the_same_whether_computed_eagerly_or_lazily() {
         let (hasher, body) = (hasher(), body(&["", "job", "node"], b""));
         for repeated in [false, true] {
             let mut table = SymbolTable::default();

@@ -405,10 +405,10 @@ pub(super) fn labels_and_metadata(
     Ok((labels, metadata))
 }
 
-/// The size of the labels of a series, valid or not.
+/// Returns the size of a series' labels in bytes, even if they are invalid.
 pub(super) fn label_bytes(request: &Request<'_>, bytes: &[u8]) -> usize {
     let mut refs = Vec::new();
-    // On an error, `refs` holds the references read so far, which are the ones that cost work.
+    // Ignore errors: `refs` then holds the references read so far, and only those caused decoding work.
     let _ = references(request, Series::new(bytes), &mut refs);
     let texts = refs
         .iter()
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn family_strips_histogram_and_summary_suffixes() {
+    fn metric_family_name_omits_histogram_and_summary_suffixes() {
         assert_eq!(family("latency_bucket", MetricType::Histogram), "latency");
         assert_eq!(family("latency_sum", MetricType::Summary), "latency");
         assert_eq!(family("latency", MetricType::Histogram), "latency");

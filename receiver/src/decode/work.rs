@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Bytes of labels and metadata that every request may expand to.
+/// Number of bytes of decoded labels and metadata that any request is allowed, however small its body.
 const BASE_BYTES: usize = 64 << 20;
 
-/// Bytes that a large request may expand to, per byte of its body. A classic OTLP histogram with many attributes needs
-/// about 60.
+/// Number of bytes of decoded labels and metadata that a large request is allowed per byte of its body. A classic OTLP
+/// histogram with many attributes needs about 60.
 const BYTES_PER_BODY_BYTE: usize = 100;
 
-/// The bytes of labels and metadata that were decoded for a request.
+/// Counts the bytes of labels and metadata decoded for one request, against that request's limit.
 #[derive(Debug)]
 pub(crate) struct Work {
     done: AtomicUsize,
@@ -33,7 +33,7 @@ impl Work {
         self.max.saturating_sub(self.done.load(Relaxed))
     }
 
-    /// The reason to reject the new series beyond the limit.
+    /// Returns the error message for new series that are rejected because the decoding limit was reached.
     #[cold]
     pub(super) fn refusal(&self) -> String {
         let max = self.max;

@@ -14,13 +14,14 @@ use model::{
 };
 use std::collections::{BTreeMap, HashMap};
 
-/// The positions and timestamps of the deltas of each series.
+/// Maps the labels of each series to its deltas, each given as a position in the lookup request and a timestamp.
 type Group = HashMap<Labels, Vec<(usize, Timestamp)>>;
 
-/// Looks up the totals in `source`, whose series carry the labels `external`.
+/// Reads from `source` the stored totals that the deltas in `wanted` will be added to. The series in `source` also
+/// carry the labels `external`.
 ///
-/// Each series of `wanted` has labels and one float, at the time of a delta. The series of the result are numbered by
-/// their position in `wanted`.
+/// Each series of `wanted` has labels and one float sample, whose timestamp is that of a delta. Each series of the
+/// result has its position in `wanted` as its id.
 pub async fn read_totals(
     source: &dyn Select,
     external: &Labels,
@@ -74,7 +75,7 @@ async fn read_group(source: &dyn Select, group: &Group, found: &mut WriteBatch) 
     Ok(())
 }
 
-/// The samples of both types in time order, without staleness markers.
+/// Returns the float and histogram samples of `buffer` in time order, without staleness markers.
 fn totals(buffer: &SampleBuffer) -> Vec<Sample> {
     let floats = buffer.timestamps.iter().zip(&buffer.values).enumerate();
     let floats = floats.map(|(index, (&at, &value))| {

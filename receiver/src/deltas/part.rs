@@ -1,4 +1,5 @@
-//! A batch made of some series of another one, and the translation of its outcome.
+//! A batch built from a subset of another batch's series, with the mapping needed to report its outcome for the
+//! original batch.
 
 use super::value::Sample;
 use crate::decode::columns;
@@ -72,7 +73,7 @@ impl Part {
     }
 }
 
-/// A verdict on the only sample of a series.
+/// Returns an exception that applies `verdict` to the only sample of series `series` in `batch`.
 pub(super) fn exception_of(batch: &WriteBatch, series: u32, verdict: Verdict) -> Exception {
     let [floats, histograms, _] = columns(batch, series as usize);
     let (kind, sample) = match floats.is_empty() {

@@ -1,4 +1,4 @@
-//! What running totals need from the ring.
+//! The ring operations needed to coordinate running totals across nodes.
 
 use formats::otlp::Fingerprint;
 use futures::future::BoxFuture;
@@ -9,9 +9,9 @@ use model::{
 };
 use std::sync::Arc;
 
-/// The ring, for [`Totals`](super::Totals).
+/// The ring operations that [`Totals`](super::Totals) uses to find coordinators, forward deltas and look up totals.
 pub trait DeltaRing: Send + Sync {
-    /// A number that changes with the placement, and whether this node is the only member.
+    /// Returns a generation number that changes whenever the placement does, and whether this node is the only member.
     fn generation(&self) -> (u64, bool);
 
     /// For each hash, the address of its first reachable owner that is not `excluded`; `None` for this node.
@@ -26,6 +26,7 @@ pub trait DeltaRing: Send + Sync {
         received: Timestamp,
     ) -> BoxFuture<'a, Option<Result<WriteOutcome, PushError>>>;
 
-    /// The results of [`read_totals`](super::read_totals) on enough nodes to include every acknowledged sample.
+    /// Runs [`read_totals`](super::read_totals) on enough nodes to cover every acknowledged sample, and returns all
+    /// results.
     fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>>;
 }

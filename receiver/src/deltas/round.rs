@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 /// samples are read instead.
 const RECENT_MS: u64 = 5_000;
 
-/// Maximum number of claims that a cached total keeps.
+/// Maximum number of claims (records of which source wrote which samples) kept for one cached total.
 const CLAIMS_MAX: usize = 64;
 
 const WARNING_INTERVAL_MS: u64 = 600_000;
@@ -96,7 +96,7 @@ impl Drop for Locks<'_> {
     }
 }
 
-/// By slot, the stored samples of the series whose cached total cannot be relied on.
+/// Maps a table slot to the stored samples of its series, for each series whose cached total cannot be relied on.
 type Histories = HashMap<u32, Vec<Sample>>;
 
 impl Round<'_> {
@@ -163,8 +163,8 @@ impl Round<'_> {
             } else {
                 histograms.end
             };
-            // Only a rejection of the last sample means that the total was not stored. If the marker before it is
-            // rejected, the adjustment is still stored.
+            // The total was stored unless the series' last sample was rejected. A late delta writes two samples, a
+            // marker and then the adjusted total, and rejecting only the marker still stores the total.
             if series < written.len() && exception.sample as usize + 1 == end {
                 is_stored[series] = false;
             } else if let Some(delta) = written.get(series) {
@@ -198,7 +198,7 @@ impl Round<'_> {
         let mut slots = Vec::new();
         {
             let mut table = self.tenant.table.lock();
-            // The time of the newest sample after the deltas so far, for series that occur several times.
+            // For each series that occurs several times, the timestamp of its previous delta in this loop.
             let mut newest = HashMap::<u32, Timestamp, foldhash::fast::RandomState>::default();
             for delta in deltas {
                 let (entry, sample) = (table.get(delta.slot), self.sample(delta));
@@ -206,7 +206,8 @@ impl Round<'_> {
                 let is_enough = entry.total.as_ref().is_some_and(|total| {
                     let last = before.flatten().unwrap_or(total.sample.at);
                     // Another coordinator may have added to the total. That is ruled out only if this delta directly
-                    // follows the last one from the series' only source, and is too recent to have been overtaken.
+                    // follows the previous one from the series' only source, and is so recent that no later delta can
+                    // have been processed elsewhere.
                     let is_recent = self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
                     let is_current = is_alone || (sample.start == last && !total.is_shared && is_recent);
                     total.generation == generation && sample.at > last && is_current

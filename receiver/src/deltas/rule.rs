@@ -7,7 +7,8 @@
 use super::value::{Sample, Value};
 use model::{time::Timestamp, verdict::Reason};
 
-/// A series without samples for this long starts a new total, and a delta may be this late.
+/// A series that has had no samples for this long starts a new total. This is also the maximum time by which a delta
+/// may be late.
 pub(super) const LOOKBACK_MS: Timestamp = 3_600_000;
 
 /// Maximum number of adjustments that a lookup returns for one delta.
@@ -25,7 +26,8 @@ pub(super) enum Step {
     Reject(Reason),
 }
 
-/// The total after `delta`, which is newer than `last`.
+/// Returns the total after adding `delta` to the previous total `last`, which must be older. Starts a new total if
+/// `last` is absent, too old or of an incompatible type.
 #[inline]
 pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> Sample {
     let last = last.filter(|last| delta.at - last.at <= LOOKBACK_MS);
@@ -49,7 +51,8 @@ pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
         if next.value.matches(&next_total(before.last(), delta).value) {
             return Step::Repeat(next.clone(), None);
         }
-        // A sample without an increase serves as the marker, such as the zero at the start of a total.
+        // A stored sample that equals the total before it counts as a late delta's marker. The zero at the start of a
+        // total is one example.
         let is_marker = next.value.matches(&base);
         let adjustments = rest.windows(2).filter(|pair| pair[1].at == pair[0].at + 1);
         match adjustments.clone().find(|pair| is_sum(&pair[0].value, &pair[1])) {
@@ -95,7 +98,7 @@ pub(super) fn relevant(samples: &[Sample], at: Timestamp) -> impl Iterator<Item 
     selected.filter(move |sample| sample.at >= at - LOOKBACK_MS)
 }
 
-/// Inserts a sample into an ascending history, unless its timestamp is taken.
+/// Inserts a sample into a time-ordered history, unless the history already has a sample with that timestamp.
 pub(super) fn insert(history: &mut Vec<Sample>, sample: Sample) {
     if let Err(position) = history.binary_search_by_key(&sample.at, |known| known.at) {
         history.insert(position, sample);

@@ -11,14 +11,14 @@ use std::collections::HashMap;
 
 pub(super) struct Entry {
     pub(super) labels: Labels,
-    /// The hash that selects its coordinator.
+    /// The hash that selects the node which coordinates this series.
     pub(super) placement_hash: u64,
-    /// Its reference in the replicator.
+    /// The reference that the replicator assigned to this series, if known.
     pub(super) reference: Option<SeriesRef>,
     pub(super) total: Option<Total>,
     /// Whether a sample of the series was ever stored. If not, the entry is removed when its request ends.
     pub(super) is_admitted: bool,
-    /// Whether a request is adding to it.
+    /// Whether a request is currently adding deltas to this series.
     pub(super) is_locked: bool,
     /// Number of deltas in progress that refer to this entry.
     users: u32,
@@ -27,25 +27,25 @@ pub(super) struct Entry {
     bytes: usize,
 }
 
-/// The newest sample of a series, and what is known about the deltas in it.
+/// The cached running total of a series: its newest sample, and the origin of the deltas summed in it.
 #[derive(Clone)]
 pub(super) struct Total {
     pub(super) sample: Sample,
-    /// The ring generation in which it was written.
+    /// The ring generation in which the total was written.
     pub(super) generation: u64,
-    /// The delta that was added last, and its timestamp.
+    /// The fingerprint and timestamp of the delta that was added last.
     pub(super) latest: (Fingerprint, Timestamp),
     /// All deltas from this time on came from the resource of `latest`.
     pub(super) same_resource_since: Timestamp,
-    /// Whether deltas have overlapped in time, so that the series has several sources.
+    /// Whether deltas have overlapped in time, which shows that the series has several sources.
     pub(super) is_shared: bool,
     /// Records of recent changes of resource and of late deltas, oldest first. Empty for a single source that sends in
     /// order.
     pub(super) claims: Vec<Claim>,
 }
 
-/// Records where samples came from: those from `from` to `at` from one resource, and the one at `at` from the delta
-/// with this fingerprint.
+/// Records the source of a range of samples: all samples from `from` to `at` came from one OTLP resource, and the
+/// sample at `at` came from the delta with this `fingerprint`.
 #[derive(Clone, Copy)]
 pub(super) struct Claim {
     pub(super) from: Timestamp,
@@ -62,8 +62,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Holds the entry of a series until [`Self::release`]; `None` for an unknown reference. `create` returns the serial
-    /// number and the placement hash of a new entry.
+    /// Finds or creates a series' entry, pins it until [`Self::release`], and returns its slot. Returns `None` for an
+    /// unknown reference. `create` returns the serial number and the placement hash of a new entry.
     #[inline]
     pub(super) fn hold(&mut self, id: &SeriesId, create: impl FnOnce(&Labels) -> (u32, u64)) -> Option<u32> {
         let slot = match id {
@@ -115,7 +115,8 @@ impl Table {
         SeriesRef(u64::from(self.get(slot).serial) << 32 | u64::from(slot))
     }
 
-    /// Releases a held entry. It stays if it is admitted and its growth fits in `room`.
+    /// Unpins an entry. When its last user releases it, the entry is kept only if a sample of the series was ever
+    /// stored and its growth in bytes fits in `room`.
     #[inline]
     pub(super) fn release(&mut self, slot: u32, now: Timestamp, room: &mut usize) {
         let entry = self.get(slot);

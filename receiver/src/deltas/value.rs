@@ -8,7 +8,7 @@ use model::{
 };
 use std::sync::Arc;
 
-/// An exponential total with more buckets is reduced in resolution.
+/// Maximum number of buckets in the running total of an exponential histogram. A larger total is reduced in resolution.
 const BUCKETS_MAX: usize = 16_384;
 
 #[derive(Debug, Clone)]

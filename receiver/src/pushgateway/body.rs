@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, HashSet};
 pub(super) enum Invalid {
     /// It cannot be parsed or exceeds a limit. The group does not change.
     Unreadable(Box<WriteResponse>),
-    /// It breaks a rule of the Pushgateway, which is recorded as the group's failure time.
+    /// The body breaks a consistency rule of the Pushgateway. The push is recorded in the group's failure time.
     Inconsistent(String),
 }
 
@@ -101,7 +101,8 @@ impl LastBuckets {
     }
 }
 
-/// Parses a body. The labels of `key` override those of its series. `reserve` receives the size so far.
+/// Parses a pushed body into metric families. The grouping labels in `key` override the labels of the series. `reserve`
+/// is called with the bytes parsed so far, to reserve memory for them.
 pub(super) fn parse(
     body: &[u8],
     media_type: &str,
@@ -203,11 +204,12 @@ pub(super) fn labels_of(series: &[u8]) -> Option<Labels> {
 /// Why a push is inconsistent.
 pub(super) struct Conflict {
     pub(super) cause: String,
-    /// The other group, if one is involved.
+    /// The id of the other group with which the push conflicts, if any.
     pub(super) with: Option<Id>,
 }
 
-/// Fails if a series is in `group` twice or also in another group, or if a `pushed` family has another type elsewhere.
+/// Fails if a series occurs twice in `group` or also occurs in one of the `others`, or if a `pushed` family has a
+/// different metric type in one of the `others`.
 pub(super) fn check<'a>(
     group: &Group,
     pushed: &Group,

@@ -1,4 +1,4 @@
-//! Carries out a client's request: on this node if it can, and otherwise on another member.
+//! Handles a client's Pushgateway request on this node if possible, and otherwise forwards it to another member.
 
 use super::{
     Pushgateway, SKEW_MAX, View, bad_request,
@@ -28,8 +28,8 @@ const REMOVED: &str = "the group was removed meanwhile";
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 const FORWARD_ATTEMPTS: usize = 3;
 
-/// Number of times, and the length of each, that the earlier of two conflicting pushes waits for the later one to be
-/// undone.
+/// When two concurrent pushes conflict, the earlier one waits for the later one to be undone: at most `CONFLICT_WAITS`
+/// times, for `CONFLICT_WAIT` each.
 const CONFLICT_WAITS: usize = 10;
 const CONFLICT_WAIT: Duration = Duration::from_millis(100);
 
@@ -211,8 +211,9 @@ impl Pushgateway {
         })
     }
 
-    /// Replicates a change that this node has stored. If it conflicts with a push that another member took at the same
-    /// time, it is undone and the cause is returned. Their quorums overlap, so at least one of the two notices.
+    /// Replicates a change that this node has stored. If the change conflicts with a push that another member accepted
+    /// concurrently, undoes it and returns the cause. The quorums of the two pushes overlap, so at least one of the
+    /// members detects the conflict.
     async fn commit(self: &Arc<Self>, view: &View, before: &Group, change: &Group) -> Result<Option<String>, String> {
         let id = change.id();
         let current = || self.store.get(id).ok_or(REMOVED);
@@ -243,7 +244,8 @@ impl Pushgateway {
         Ok(Some(cause))
     }
 
-    /// Checks `group`, with the families of `change`, against the tenant's other groups.
+    /// Returns a conflict if `group`, after receiving the families of `change`, is inconsistent with the tenant's other
+    /// groups.
     pub(super) fn conflict(&self, group: &Group, change: &Group) -> Option<Conflict> {
         if change.families.is_empty() {
             return None;
@@ -300,7 +302,8 @@ impl Pushgateway {
         }
     }
 
-    /// Checks that there is room for `group` in place of `before`.
+    /// Checks that replacing `before` with `group` stays within the size limits per group, per tenant and for all
+    /// tenants.
     fn check_bytes(&self, before: &Group, group: &Group) -> Result<(), (&'static str, String)> {
         if group.bytes() > GROUP_BYTES_MAX {
             return Err((
@@ -371,7 +374,8 @@ pub(super) fn inconsistent(cause: &str) -> String {
     format!("pushed metrics are invalid or inconsistent with existing metrics: {cause}")
 }
 
-/// A group as the Pushgateway lists it, but with values only for its two gauges.
+/// Describes a group in the Pushgateway's JSON listing format. Sample values are included only for the push time and
+/// failure time gauges.
 fn description(group: &Group) -> Value {
     let labels: Map<_, _> = group
         .key

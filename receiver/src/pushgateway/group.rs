@@ -16,10 +16,11 @@ use std::collections::BTreeMap;
 pub(super) const PUSH_TIME: &str = "push_time_seconds";
 pub(super) const FAILURE_TIME: &str = "push_failure_time_seconds";
 
-/// The size limit of a group. With its ended series, it fits a message between members.
+/// Maximum size of a group, in bytes. A group of this size, plus its series that await stale markers, fits in one
+/// message between members.
 pub(super) const GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// A hash of the tenant and the grouping key.
+/// A group's id: a hash of the tenant and the grouping key.
 pub(super) type Id = u128;
 
 /// The version of a change to a group, which orders the changes. The default value means that no such change has
@@ -36,7 +37,7 @@ pub(super) struct Family {
     pub(super) version: Version,
     /// The metric type as numbered by remote write.
     pub(super) kind: u64,
-    /// A remote write 1.0 request without timestamps.
+    /// The family's series, encoded as a remote write 1.0 request without timestamps.
     pub(super) data: Bytes,
 }
 
@@ -62,12 +63,13 @@ pub(super) struct Group {
     pub(super) key: Labels,
     pub(super) pushed: Version,
     pub(super) failed: Version,
-    /// A PUT.
+    /// The version of the latest PUT, which replaces all families of the group.
     pub(super) replaced: Version,
     pub(super) deleted: Version,
-    /// A deletion by the admin API, after which not even stale markers may be written.
+    /// The version of the latest series deletion through the admin API, after which not even stale markers may be
+    /// written.
     pub(super) erased: Version,
-    /// A push whose credentials are limited to the tenant.
+    /// The version of the latest push whose credentials were limited to this tenant.
     pub(super) bound: Version,
     pub(super) families: BTreeMap<String, Family>,
 }
@@ -105,7 +107,7 @@ impl Group {
         self.pushed.max(self.failed).max(self.deleted)
     }
 
-    /// An estimate of its memory.
+    /// Estimates the group's memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         let families = self
             .families
@@ -223,7 +225,8 @@ impl Group {
     }
 }
 
-/// Writes files and messages: varints and length-prefixed bytes in a fixed order.
+/// An encoder for group files and messages between members. It writes varints and length-prefixed bytes in a fixed
+/// order.
 #[derive(Default)]
 pub(super) struct Writer(pub(super) Vec<u8>);
 
@@ -300,7 +303,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merge_is_independent_of_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), rotation in 0..8usize) {
+        fn merging_group_changes_gives_the_same_result_in_any_order(kinds in prop::collection::vec((0..4u8, 0..3u8), 1..8), rotation in 0..8usize) {
             let mut changes = Vec::from_iter(kinds.iter().zip(1..).map(|((kind, name), at)| {
                 let (mut group, version) = (Group::default(), Version { at, tie: 1 });
                 match kind {

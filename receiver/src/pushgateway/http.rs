@@ -32,7 +32,7 @@ use percent_encoding::percent_decode_str;
 use proto::compression::Decompressor;
 use std::sync::Arc;
 
-/// Where groups are pushed and deleted.
+/// The paths at which groups are pushed and deleted.
 pub const PUSH_PATHS: [&str; 6] = [
     "/metrics/job/{*key}",
     "/metrics/job@base64/{*key}",
@@ -42,7 +42,7 @@ pub const PUSH_PATHS: [&str; 6] = [
     "/api/v1/import/prometheus/metrics/job%40base64/{*key}",
 ];
 
-/// Where a tenant's groups are listed.
+/// The path at which a tenant's groups are listed.
 pub const LIST_PATH: &str = "/api/v1/metrics";
 
 const KEY_LABELS_MAX: usize = 64;
@@ -127,7 +127,7 @@ impl Pushgateway {
 async fn push(State(gateway): State<Arc<Pushgateway>>, request: Request) -> Response {
     let (receiver, peer, protocol) = (&gateway.receiver, peer_of(&request), Protocol::Text { query: "" });
     let (mut parts, body) = request.into_parts();
-    // Some HTTP libraries put the charset here, which the Pushgateway ignores.
+    // Some HTTP libraries put the charset in `Content-Encoding`. Ignore it, as the Prometheus Pushgateway does.
     let encoding = parts.headers.get(header::CONTENT_ENCODING);
     if encoding.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"utf-8")) {
         parts.headers.remove(header::CONTENT_ENCODING);

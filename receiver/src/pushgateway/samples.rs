@@ -1,7 +1,8 @@
 //! Writes the samples of groups through the normal write path, after a change and at every interval.
 //!
-//! A member *claims* an interval's timestamp before it syncs, and every message carries the latest claim. So either
-//! that member sees a concurrent change, or the change sees the claim and writes its samples after it.
+//! A member *claims* an interval by recording its timestamp before syncing with its peers, and every message carries
+//! the latest claimed timestamp. So either that member sees a concurrent change, or the member applying the change sees
+//! the claim and writes the change's samples with a later timestamp.
 
 use super::{
     Erasures, Pushgateway, SKEW_MAX,
@@ -41,7 +42,7 @@ pub(super) struct Batch<'a> {
     body: Vec<u8>,
     count: u64,
     limits: (usize, u64),
-    /// The first rejection of samples.
+    /// The first response in which samples were rejected, if any.
     rejection: Option<WriteResponse>,
 }
 
@@ -103,7 +104,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds the two gauges of a group, and its families from the version `since` on.
+    /// Adds the group's push time and failure time gauges, and each family whose version is at least `since`.
     pub(super) async fn add_group(&mut self, group: &Group, since: Version) -> Result<(), WriteResponse> {
         for family in &group.gauges() {
             self.add_family(family).await?;
@@ -116,7 +117,7 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds stale markers for the ended series of an entry, unless they are in another group now.
+    /// Adds stale markers for the series that were removed from the entry's group, unless another group has them now.
     pub(super) async fn add_ended(&mut self, entry: &Entry) -> Result<(), WriteResponse> {
         let ended = entry.ended.lock().clone();
         if ended.is_empty() {
@@ -248,8 +249,8 @@ impl Pushgateway {
         let first = xxh3_64_with_seed(&[], at as u64) as usize % entries.len().max(1);
         entries.rotate_left(first);
         let mut batch = Batch::new(self, tenant, at, is_bound);
-        // Skip what changed at or after this interval's timestamp: the change itself writes the gauges, its families
-        // and its stale markers.
+        // Skip anything that changed at or after this interval's timestamp, because applying that change already writes
+        // the gauges, the changed families and the stale markers.
         let is_newer = |version: Version| (at..at + SKEW_MAX).contains(&version.at);
         let mut own = Vec::new();
         for entry in &entries {

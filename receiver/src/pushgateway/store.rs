@@ -1,7 +1,8 @@
 //! This node's copy of the groups: in memory, and in one checksummed file each.
 //!
-//! Tombstones are dropped after [`TOMBSTONE_TTL`], which advances the ring's *horizon*. A node that last synced before
-//! the horizon may have missed one, so it discards its older groups and fetches them again.
+//! Tombstones are dropped after [`TOMBSTONE_TTL`]. The ring's *horizon* is the time before which tombstones may have
+//! been dropped. A node that last synced before the horizon may have missed a tombstone, so it discards its older
+//! groups and fetches them again.
 
 use super::{
     detached,
@@ -33,7 +34,7 @@ const TOMBSTONE_TTL: i64 = 30 * 60_000;
 /// A tombstone is dropped when it is this much older than the horizon, which allows for clock skew.
 const HORIZON_MARGIN: i64 = 5 * 60_000;
 
-/// Series that ended longer ago need no stale marker.
+/// A series that was removed from its group more than this many milliseconds ago needs no stale marker.
 const ENDED_TTL: i64 = 10 * 60_000;
 
 const MAGIC: &[u8] = b"NXPG\x01";
@@ -94,7 +95,7 @@ pub(super) struct Store {
     dir: PathBuf,
     env: Env,
     entries: Mutex<Entries>,
-    /// The current progress, and the saved one.
+    /// The current sync progress, and the progress last saved to disk.
     progress: Mutex<(Progress, Progress)>,
     progress_lock: tokio::sync::Mutex<()>,
     locks: Locks,
@@ -213,7 +214,7 @@ impl Store {
         self.entries.lock().by_id.get(&id).cloned()
     }
 
-    /// Up to `limit` entries from the id `from` on.
+    /// Returns up to `limit` entries in id order, starting at id `from`.
     pub(super) fn page(&self, from: Id, limit: usize) -> Vec<Arc<Entry>> {
         self.entries
             .lock()
@@ -321,8 +322,8 @@ impl Store {
         Ok(())
     }
 
-    /// Raises this node's horizon to another member's. If this node last synced before it, its older groups are
-    /// discarded.
+    /// Raises this node's tombstone horizon to `horizon`, which another member reported. If this node last synced
+    /// before that time, it discards the groups that have not changed since, because it may have missed their deletion.
     pub(super) async fn adopt(&self, horizon: Timestamp) -> Result<(), String> {
         if horizon <= self.progress().horizon || horizon > self.env.clock.now() {
             return Ok(());
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_missed_a_dropped_tombstone_discards_its_copy() {
+    async fn node_that_was_down_until_a_tombstone_expired_discards_the_deleted_group() {
         let disks = [(); 3].map(|()| Arc::new(MemoryFs::new()));
         let [current, absent, standalone] = disks.each_ref().map(open);
         let group = push("a", NOW - 3 * HOUR);

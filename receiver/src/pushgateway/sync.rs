@@ -26,7 +26,7 @@ pub(super) const DESCRIBE: u64 = 5;
 const PAGE_LEN: usize = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long connected members are waited for once a quorum has responded.
+/// How long to keep waiting for the remaining connected members once a quorum has responded.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The response of a member.
@@ -38,7 +38,7 @@ pub(super) struct Reply {
 }
 
 impl Pushgateway {
-    /// The header of every request and response.
+    /// Returns a writer that holds the header with which every request and response begins.
     fn header(&self) -> Writer {
         let mut out = Writer::default();
         out.number(self.process).number(self.is_writing.load(SeqCst).into());
@@ -210,7 +210,7 @@ impl Pushgateway {
         request
     }
 
-    /// Brings all groups up to date, and returns the processes of the peers that write samples.
+    /// Brings all groups up to date, and returns the process ids of the peers that currently write periodic samples.
     pub(super) async fn sync(self: &Arc<Self>, view: &View) -> Result<Vec<u64>, String> {
         let began = self.env.clock.now();
         let quorum = match self.is_caught_up.load(SeqCst) {
@@ -236,7 +236,7 @@ impl Pushgateway {
         Ok(writers)
     }
 
-    /// Fetches the groups that differ in a peer's list.
+    /// Fetches from a peer each group whose hash in the peer's `list` differs from the local one.
     async fn pull(&self, mut list: Reply) -> Result<(), String> {
         loop {
             let (mut input, mut listed) = (Input::new(&list.payload), Vec::new());
@@ -256,7 +256,7 @@ impl Pushgateway {
         }
     }
 
-    /// Gives the groups of a node that is not a member to the ring, and removes them here.
+    /// Replicates this node's groups to the ring and removes them locally. Used when this node is not a member.
     pub(super) async fn hand_over(self: &Arc<Self>, view: &View) -> Result<(), String> {
         for entry in self.store.all() {
             // Sync the group first: a response may show that this copy is outdated, in which case it is discarded.

@@ -85,8 +85,8 @@ impl Ballot {
         self.open == 0
     }
 
-    /// Returns whether a clean write by a replica cannot make any series undecidable. That holds while no sample has
-    /// diverged and rejecting needs at least as many votes as accepting.
+    /// Returns whether a response without exceptions is certain to leave every series decidable. That holds while no
+    /// replica has reported an exception, provided that rejecting needs at least as many votes as accepting.
     pub(crate) fn clean_write_cannot_fail(&self) -> bool {
         self.diverging.is_empty() && self.rule.reject_at() >= self.rule.accept_at()
     }
@@ -149,7 +149,7 @@ impl Ballot {
     pub(crate) fn add_failure(&mut self, series: u32) {
         let votes = &mut self.series[series as usize];
         votes.pending = votes.pending.saturating_sub(1);
-        // With two replicas, the remaining one decides alone.
+        // A failure can decide the series: with a replication factor of 2, the remaining replica then decides alone.
         self.settle(series);
     }
 
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(ballot.close(), Some(WriteOutcome::default()));
     }
 
-    /// In Thanos, one bad sample fails its series, and one bad tenant fails the whole message.
+    /// Differs from Thanos, where one bad sample fails its series and one bad tenant fails the whole message.
     #[test]
     fn rejected_sample_does_not_affect_other_samples() {
         let mut ballot = ballot();
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn series_unknown_to_a_replica_gets_no_vote() {
+    fn replica_that_does_not_know_a_series_casts_no_vote_on_it() {
         let mut ballot = ballot();
         let unknown = WriteOutcome {
             unknown: vec![1],
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_vote_on_a_series_limit_is_a_refusal_while_a_replica_is_down() {
+    fn split_vote_on_a_series_limit_rejects_the_sample_if_the_third_replica_is_down() {
         for (reason, is_decided) in [(Reason::SeriesLimit, true), (Reason::TooOld, false)] {
             let mut ballot = Ballot::new(Rule::new(3), 1);
             let refusal = WriteOutcome {

@@ -48,7 +48,8 @@ const ENTRY_BYTES: usize = 80;
 /// The reference of a series that has no entry.
 pub(crate) const UNREGISTERED: SeriesRef = SeriesRef(NONE);
 
-/// How many series a generation may hold for the catalog to take at most a quarter of the series' share of `memory`.
+/// Returns the maximum number of series per catalog generation, chosen so that the catalog uses at most a quarter of
+/// the memory share for series.
 pub fn series_max(memory: &Budget) -> usize {
     memory.share(Consumer::Series) / 4 / (2 * ENTRY_BYTES)
 }
@@ -183,7 +184,8 @@ impl Generations {
             true => &self.young,
             false => self.old.as_ref().filter(|old| old.number == generation)?,
         };
-        // Without the catalog bit, the XOR puts the index out of range.
+        // The XOR clears the catalog bit. If the reference lacks that bit, the XOR sets it instead, and the index is
+        // out of range.
         found.get((number.0 as u32 ^ CATALOG_BIT as u32) as usize)
     }
 }
@@ -282,7 +284,7 @@ impl Catalog {
         Generation::new(number, self.stride.load(Ordering::Relaxed))
     }
 
-    /// Starts a new generation, and returns the one that is forgotten.
+    /// Starts a new generation for a tenant, and returns the evicted oldest generation, if any.
     fn rotate(&self, own: &mut Generations) -> Option<Generation> {
         let forgotten = own.old.replace(std::mem::replace(&mut own.young, self.generation()))?;
         self.entries.fetch_sub(forgotten.entries.len(), Ordering::Relaxed);
@@ -469,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn series_that_have_ended_are_forgotten_long_before_the_catalog_is_full() {
+    fn inactive_series_expire_after_two_generations_even_if_the_catalog_is_not_full() {
         let (catalog, tenant) = (
             Catalog::new(&Seven, 1_000_000, &Budget::new(1 << 30)),
             Tenant::default(),
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn size_is_bounded_and_stale_references_never_resolve() {
+    fn catalog_size_is_bounded_and_stale_references_never_resolve() {
         let catalog = Catalog::new(&Seven, 10, &Budget::new(1 << 30));
         let tenant = Tenant::default();
         let first = register(&catalog, &tenant, 0);

@@ -3,13 +3,13 @@
 use super::{Replicator, view::Replica};
 use crate::ring::Node;
 
-/// The connection to a node.
+/// The state of the connection to a ring node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Link {
-    /// It is this node.
+    /// The node is this process, so no connection is needed.
     Local,
-    /// It accepts pushes.
+    /// The node is connected and accepts pushes.
     Connected,
     /// The network works, but no process runs there: the connection is refused, or the name does not exist.
     Absent,
@@ -18,7 +18,7 @@ pub enum Link {
 }
 
 impl Replicator {
-    /// The nodes that take series, each with its connection.
+    /// Returns the nodes that own series, each with the state of its connection.
     pub fn links(&self) -> Vec<(Node, Link)> {
         let Some(view) = self.view.read().clone() else {
             return Vec::new();

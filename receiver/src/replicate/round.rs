@@ -41,7 +41,7 @@ use std::{
     time::Duration,
 };
 
-/// Number of series per batch that are checked for unreachable owners, for a metric.
+/// Number of series per batch that are sampled to count skipped, unreachable owners for the `skipped` metric.
 const SKIP_SAMPLE: usize = 64;
 
 /// One node's response to a part.
@@ -395,7 +395,8 @@ impl<'a> Round<'a> {
             Replica::Local => self.shared.local.explain_refusal(tenant),
             Replica::Remote(peer) => peer.explain_refusal(tenant),
         };
-        // An older member gives no explanation, which must not replace another member's.
+        // An older member gives no explanation for refusing series. Do not let that erase an explanation from another
+        // member.
         if note.is_some() || !self.is_explained {
             self.is_explained = note.is_some();
             self.shared.notes.set(tenant, note.as_deref());
@@ -444,7 +445,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Sends the parts that remote nodes have not responded to, to substitutes as well.
+    /// Resends to substitute nodes every part that a remote node has not responded to yet.
     fn hedge(&mut self) {
         let slow: Vec<(NodeIndex, Vec<Arc<Part>>)> = self.in_flight.clone().into_iter().collect();
         for (node, parts) in slow {

@@ -6,11 +6,12 @@ use super::view::{Replica, View};
 use crate::ring::{NodeIndex, TenantPlacement};
 use model::tenant::Tenant;
 
-/// Hashes are placed until this node owns this many, which bounds the error at about 2 %.
+/// To estimate this node's fraction, test hashes are placed until it owns this many of them. That bounds the error at
+/// about 2 %.
 const HITS: u32 = 4096;
 const HASHES_MAX: u32 = 1 << 19;
 
-/// A node that owns none of this many hashes is assumed to own no series.
+/// If this node owns no test hash after this many have been placed, it is assumed to own no series.
 const HASHES_WITHOUT_HIT: u32 = 1 << 13;
 
 /// Maximum number of tenants whose fraction is cached.
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_share_follows_weights_zones_shards_and_failures() {
+    fn fraction_of_series_on_a_node_reflects_weights_zones_shards_and_failures() {
         let assert_near = |found: Vec<f64>, expected: &[f64]| {
             let is_near = |(found, expected): (&f64, &f64)| (found - expected).abs() < 3.0;
             assert!(found.iter().zip(expected).all(is_near), "{found:?}");

@@ -80,7 +80,7 @@ struct Node {
     slow: AtomicBool,
     /// The node's process id; 0 while unknown.
     process: AtomicU64,
-    /// If nonzero, the process id that a push reveals.
+    /// If nonzero, the next push sets `process` to this id, simulating an id that becomes known only during a push.
     revealed_process: AtomicU64,
 }
 

@@ -100,7 +100,7 @@ impl GrpcConnect {
         }
     }
 
-    /// Pushes only to processes that pass `verifier`.
+    /// Makes this connector push only to processes that pass `verifier`.
     pub fn with_verifier(self, verifier: Arc<dyn Verifier>) -> Self {
         let verifier = Some(verifier);
         Self { verifier, ..self }

@@ -17,7 +17,7 @@ pub trait Peer: Push {
     /// Returns whether the node is believed to be reachable.
     fn is_up(&self) -> bool;
 
-    /// Whether it is known that no process runs at its address.
+    /// Returns whether it is known that no process runs at the node's address.
     fn is_absent(&self) -> bool {
         false
     }
@@ -107,7 +107,7 @@ pub(super) struct View {
     /// The replicas, indexed like the placement's nodes.
     pub(super) replicas: Vec<Replica>,
     pub(super) rule: Rule,
-    /// See [`Placement::is_zoned`].
+    /// Whether every series has three or more copies, each in a different zone; see [`Placement::is_zoned`].
     pub(super) is_zoned: bool,
     /// Whether this is the only node and the replication factor is 1.
     pub(super) alone: bool,
@@ -151,8 +151,8 @@ impl View {
         }
     }
 
-    /// Returns a reachable member to store data in this node's place, or `None` if this node is a member itself.
-    /// Queries do not read from a router.
+    /// Returns a reachable member that can store data on this router's behalf, because queries do not read from a
+    /// router. Returns `None` if this node is a member itself or no member is reachable.
     pub(super) fn stand_in(&self) -> Option<&Arc<dyn Peer>> {
         let mut found = None;
         for replica in &self.replicas {

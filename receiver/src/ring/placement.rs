@@ -180,7 +180,7 @@ impl TenantRing<'_> {
     }
 }
 
-/// A token before it is positioned. Its position is the hash of the member id and the token number.
+/// A token's identity: a member and a token number. The hash of the two gives the token's position on the circle.
 #[derive(Debug, Clone)]
 struct Slot {
     id: MemberId,

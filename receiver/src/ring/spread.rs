@@ -17,7 +17,7 @@ pub(super) const ZONED_COPIES_MIN: usize = 3;
 pub(super) enum Zoning {
     /// A substitute may share a zone if no other zone has a usable node.
     Prefer,
-    /// It may not, which lets readers tolerate the loss of a whole zone.
+    /// A substitute never shares a zone with another owner, which lets readers tolerate the loss of a whole zone.
     Keep,
 }
 
@@ -52,7 +52,7 @@ impl Zones {
         self.of_node[node as usize] as usize
     }
 
-    /// Whether there are three or more `owners`, each in another zone.
+    /// Returns whether there are three or more `owners`, all in different zones.
     pub(super) fn are_apart(&self, owners: &[NodeIndex]) -> bool {
         let is_alone = |(position, owner): (usize, &NodeIndex)| {
             let earlier = &owners[..position];

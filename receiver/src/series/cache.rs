@@ -81,7 +81,8 @@ impl SeriesCache {
         &self.hasher
     }
 
-    /// Returns whether any sender recently sent a symbol table with this key. Only a hint for what is worth caching.
+    /// Returns whether any sender recently sent a symbol table with this key. The result is only a hint, used to decide
+    /// whether caching series by their raw references is worthwhile.
     pub(crate) fn is_repeated_table(&self, table: Key) -> bool {
         self.tables.was_seen_before(table)
     }
@@ -156,7 +157,8 @@ impl SeriesCache {
         }
     }
 
-    /// Expires entries by the wall clock, as the head does its series. A clock that is set back causes a sweep.
+    /// Periodically evicts unused entries, going by the wall clock `now`, as the head does with its series. A clock
+    /// that is set far back also triggers a sweep.
     pub(crate) fn age(&self, now: Duration) {
         let (now, due) = (now.as_secs(), self.next_sweep.load(Ordering::Relaxed));
         if now < due && due - now <= 2 * ROTATION_INTERVAL.as_secs() {
@@ -169,7 +171,7 @@ impl SeriesCache {
         if is_first.is_err() {
             return;
         }
-        // The first request has nothing to expire.
+        // `due` is 0 on the first call, when there is nothing to expire yet.
         if due > 0 {
             self.sweep(|tenants| tenants.values().filter_map(|cache| cache.age()).collect());
         }

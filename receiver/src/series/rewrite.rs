@@ -76,7 +76,7 @@ impl RewriteRules {
     }
 }
 
-// Released names.
+// Alias that keeps a previously released public name compiling.
 #[doc(hidden)]
 pub use RewriteRules as Shaping;
 

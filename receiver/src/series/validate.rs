@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_problem_and_the_series() {
+    fn label_validation_errors_name_the_problem_and_the_series() {
         check(
             &[("job", "x")],
             Err((Reason::MissingMetricName, r#"got {job="x"}: __name__ is missing"#)),

@@ -13,13 +13,16 @@ use std::sync::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A reservation up to this size is small.
+/// Maximum size of a reservation that counts as small. Small reservations may use the part of the pool that is closed
+/// to large ones.
 const SMALL_BYTES: usize = 1 << 20;
 
-/// Maximum number of oversized reservations at a time. Two allow for one request: its body and its decoded form.
+/// Maximum number of reservations that may bypass the memory share for writes at one time. One request needs two: one
+/// for its body and one for its decoded form.
 const OVERSIZED_MAX: usize = 2;
 
-/// Tenants are hashed to this many counters, so that the accounting needs neither a lock nor a clean-up.
+/// Number of per-tenant memory counters. Tenants are hashed to counters, so that the accounting needs neither a lock
+/// nor a clean-up.
 pub(super) const TENANT_SLOTS: usize = 1024;
 
 pub(super) fn tenant_slot(tenant: &Tenant) -> usize {
@@ -48,7 +51,7 @@ pub(crate) enum Overload {
 pub(crate) struct Budget {
     pool: Pool,
     by_tenant: Box<[AtomicUsize]>,
-    /// How many reservations are oversized.
+    /// Number of reservations that currently bypass the pool because they are too large for it.
     oversized: AtomicUsize,
     charge: Charge,
 }
@@ -118,7 +121,7 @@ impl Reservation<'_> {
             process.count_refusal(Demand::Write);
             return Err(overload);
         }
-        // When the process is nearly out of memory, admit only tenants that hold little.
+        // When the process is nearly out of memory, admit only tenants whose writes in progress use little memory.
         let own = self.of_tenant.load(Relaxed).saturating_add(more);
         if own > SMALL_BYTES.max(self.budget.max() / 8) && more > process.available(Demand::GrowingSeries) {
             process.count_refusal(Demand::Write);
@@ -142,7 +145,7 @@ impl Reservation<'_> {
         let (used, max) = (self.budget.pool.used(), self.budget.max());
         let (own, wanted) = (self.of_tenant.load(Relaxed), self.bytes.saturating_add(more));
         let own_per_free = if wanted > SMALL_BYTES { 2 } else { 4 };
-        // The last eighth is for small requests, and for tenants that hold little.
+        // Reserve the last eighth of the pool for small requests and for tenants that currently use little of it.
         let is_modest = wanted <= SMALL_BYTES || own.saturating_add(more) <= max / 8;
         let ceiling = if is_modest { max } else { max - max / 8 };
         if self.is_oversized || used.saturating_add(more) > ceiling {
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_larger_than_the_share_is_admitted_while_the_process_has_room() {
+    fn request_larger_than_the_memory_share_for_writes_is_admitted_while_the_process_has_room() {
         let budget = budget(15 * MIB, 100 * MIB);
         let (mut body, mut decoded) = (budget.reserve(None), budget.reserve(None));
         assert!(body.grow(20 * MIB).is_ok() && decoded.grow(32 * MIB).is_ok());

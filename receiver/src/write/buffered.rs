@@ -8,7 +8,7 @@ use model::tenant::Tenant;
 use proto::compression::Decompressor;
 
 impl Receiver {
-    /// What a request of `tenant` may contain.
+    /// Returns the limits that apply to a request of `tenant`.
     pub(crate) fn allowance_of(&self, tenant: &Tenant) -> RequestLimits {
         self.limits.allowance(tenant, &self.settings.labels)
     }

@@ -27,7 +27,8 @@ impl Receiver {
         &self.totals
     }
 
-    /// Pushes the batch of a slice, through the totals if the request has deltas.
+    /// Pushes the batch of a slice. If the request has OTLP deltas, the batch goes through `Totals`, which converts
+    /// them to running totals.
     #[inline]
     pub(super) fn push_batch<'a>(
         &'a self,
@@ -42,7 +43,8 @@ impl Receiver {
         Box::pin(self.totals.push(&slice.batch, fingerprints, received))
     }
 
-    /// Records the resources of the series that came by labels.
+    /// Records which OTLP resource wrote each series that was pushed with its labels, to detect resources that share a
+    /// series.
     #[inline]
     pub(super) fn note_resources(&self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>, now: Timestamp) {
         let Some(document) = document(request) else { return };
@@ -50,7 +52,8 @@ impl Receiver {
             if let Some(origin) = slice.origins.get(*series as usize)
                 && let Some((resource, is_delta)) = document.resource_of(origin.locator())
             {
-                // Delta totals have their own series references, so invert those to keep them distinct.
+                // Delta totals number their series separately, so flip the bits of their references to keep them
+                // distinct from ordinary ones.
                 let series = if is_delta { !reference.0 } else { reference.0 };
                 let describe = || request.describe(origin);
                 self.resources
@@ -59,7 +62,8 @@ impl Receiver {
         }
     }
 
-    /// Completes the tally of a request that was read to its end.
+    /// Adds the OTLP data point count and any merged-resources warning to the tally, once the whole request has been
+    /// read.
     #[inline]
     pub(super) fn finish_otlp(&self, request: &Request<'_>, tally: &mut Tally) {
         if let Some((document, tenant)) = document(request).zip(tally.tenant.as_ref()) {

@@ -25,7 +25,7 @@ pub(crate) struct Tally {
     pub(crate) stale_references: u64,
     /// The tenant of the request, if it was processed to its end.
     pub(crate) tenant: Option<model::tenant::Tenant>,
-    /// The timestamp of its last sample.
+    /// The timestamp of the request's last sample.
     pub(crate) last_sample: Option<Timestamp>,
     /// When the request arrived.
     pub(crate) received: Timestamp,

@@ -17,7 +17,7 @@ pub enum Protocol<'a> {
     RemoteWrite,
     /// An OTLP `ExportMetricsServiceRequest` in protobuf.
     Otlp,
-    /// The same in JSON.
+    /// An OTLP `ExportMetricsServiceRequest` in JSON.
     OtlpJson,
     /// Prometheus or OpenMetrics text.
     Text {
@@ -31,7 +31,7 @@ pub enum Protocol<'a> {
     },
 }
 
-/// What a decoder needs besides the body.
+/// The request details and settings that a decoder needs besides the body.
 pub(super) struct Context<'a> {
     pub(super) headers: &'a HeaderMap,
     pub(super) received: Timestamp,
@@ -49,7 +49,7 @@ impl Protocol<'_> {
         }
     }
 
-    /// The value of the metric label `version`.
+    /// Returns this protocol's value for the `version` label of the request metrics.
     pub(super) fn name(self, version: Version) -> &'static str {
         match self {
             Self::RemoteWrite => version.as_str(),

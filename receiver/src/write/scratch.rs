@@ -4,7 +4,7 @@ use crate::decode::{Slice, symbols::SymbolTable};
 use parking_lot::Mutex;
 use proto::compression::Decompressor;
 
-/// How many sets of buffers are kept, and how large each may be.
+/// Maximum number of idle buffer sets in the pool, and maximum size of one set in bytes.
 const POOL_MAX: usize = 64;
 const POOLED_BYTES_MAX: usize = 8 << 20;
 
@@ -25,9 +25,9 @@ impl Scratch {
     }
 }
 
-/// Idle buffers.
+/// A pool of idle buffers for reuse by later requests.
 pub(super) struct ScratchPool {
-    /// The buffers, and their total size.
+    /// The idle buffer sets, and their total size in bytes.
     idle: Mutex<(Vec<Scratch>, usize)>,
     bytes_max: usize,
 }

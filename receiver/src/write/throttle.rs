@@ -1,13 +1,14 @@
 //! Remembers the tenants whose writes were refused recently.
 //!
 //! A push holds the commit lock on every replica, so a large one delays all other tenants. A tenant that floods a node
-//! is soon refused, and its requests are then pushed in small slices, which others can get between.
+//! is soon refused, and its requests are then pushed in small slices, so that other tenants' writes can commit in
+//! between.
 
 use super::budget::{TENANT_SLOTS, tenant_slot};
 use model::{tenant::Tenant, time::Timestamp};
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
-/// How long a refusal counts.
+/// How long a tenant stays throttled after one of its writes was refused, in milliseconds.
 const THROTTLED_MS: u64 = 30_000;
 
 /// The time of the last refusal per tenant slot. Tenants are hashed to slots.
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_throttles_its_tenant_for_a_while() {
+    fn refused_write_throttles_only_its_tenant_for_30_seconds() {
         let (throttle, [noisy, quiet]) = (
             Throttle::default(),
             ["noisy", "quiet"].map(|id| Tenant::new(id).unwrap()),

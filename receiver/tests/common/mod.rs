@@ -37,7 +37,8 @@ pub(crate) fn env() -> Env {
     }
 }
 
-/// Seeded random numbers, and neither files nor tasks, which the receiver does not need.
+/// A test environment with a seeded random number generator. It supports neither files nor tasks, which the receiver
+/// does not need.
 struct TestEnv {
     random: AtomicU64,
 }

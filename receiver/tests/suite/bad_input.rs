@@ -110,7 +110,7 @@ fn decompression_bombs_stop_at_the_size_limit() {
 }
 
 #[test]
-fn truncated_message_is_400_or_a_valid_shorter_message() {
+fn truncated_message_gets_400_unless_it_is_still_a_valid_message() {
     for (version, good) in [(V1, good_v1()), (V2, good_v2())] {
         let mut accepted = 0;
         for cut in 0..good.len() {
@@ -174,7 +174,7 @@ fn malformed_field_after_valid_series_is_400() {
 }
 
 #[test]
-fn groups_unknown_fields_and_repeated_fields_are_accepted() {
+fn protobuf_groups_unknown_fields_and_repeated_scalar_fields_are_accepted() {
     let mut series = Vec::new();
     for (name, value) in UP {
         let mut label = Vec::new();
@@ -386,7 +386,7 @@ proptest! {
 }
 
 #[test]
-fn a_million_empty_series_or_labels_are_handled() {
+fn a_million_empty_series_or_labels_are_ignored_or_rejected_and_store_nothing() {
     let fixture = Fixture::default();
     let repeated = |piece: &[u8]| piece.repeat(1_000_000);
     assert_eq!(fixture.v1(&repeated(b"\x0a\x00")).status, 204, "empty series");

@@ -79,7 +79,7 @@ fn samples_reach_their_series_in_any_request_order() {
 /// The end of a predicted series' labels is cached, not parsed. A series that shares only a prefix with it must still
 /// be told apart.
 #[test]
-fn series_sharing_a_prefix_with_the_predicted_one_is_distinct() {
+fn series_whose_labels_share_a_prefix_with_the_predicted_series_is_stored_separately() {
     let fixture = Fixture::default();
     let (first, second) = (&[("__name__", "a")][..], &[("__name__", "b"), ("x", "1")][..]);
     let longer = &[("__name__", "b"), ("x", "1"), ("y", "2")][..];
@@ -424,7 +424,8 @@ fn sent() -> impl Strategy<Value = Sent> {
 }
 
 proptest! {
-    /// Holds for any order, protocol version and label encoding, and across sink restarts and cache eviction.
+    /// The property holds for any series order, protocol version and label encoding, and across sink restarts and cache
+    /// eviction.
     #[test]
     fn every_sample_lands_in_its_own_series(requests in prop::collection::vec(sent(), 1..12), spellings_max in 2usize..100) {
         let fixture = Fixture::new(ReceiverSettings { spellings_max, ..ReceiverSettings::default() }, MemorySink::new());

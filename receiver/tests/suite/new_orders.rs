@@ -45,7 +45,7 @@ fn trap(at: Timestamp) -> Vec<u8> {
 }
 
 #[test]
-fn shuffled_series_lose_and_invent_no_samples() {
+fn series_sent_in_a_new_order_each_time_store_exactly_their_own_samples() {
     let fixture = Fixture::default();
     let rounds = [1, 7, 33, 71, 97, 133, 171, 199];
     for (round, step) in rounds.iter().enumerate() {

@@ -26,7 +26,8 @@ use std::{
 };
 use tower::ServiceExt as _;
 
-/// Nodes that share one store and each coordinate everything, as after a failover.
+/// A fake ring whose nodes share one store. Every node considers itself the coordinator of all totals, as can happen
+/// after a failover.
 struct Shared(Arc<MemorySink>, Weak<Receiver>);
 
 impl DeltaRing for Shared {
@@ -175,7 +176,7 @@ proptest! {
 }
 
 #[test]
-fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
+fn equal_delta_from_another_source_is_rejected_but_a_retry_is_accepted() {
     let fixture = fixture();
     let node = member(&fixture);
     for interval in 0..3 {
@@ -189,7 +190,7 @@ fn an_equal_delta_of_another_source_is_rejected_and_a_retry_is_not() {
 }
 
 #[test]
-fn retries_are_told_from_other_sources_after_several_sources_have_added() {
+fn retries_are_distinguished_from_other_sources_after_several_sources_wrote_the_series() {
     let fixture = fixture();
     let node = member(&fixture);
     let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
@@ -204,7 +205,7 @@ fn retries_are_told_from_other_sources_after_several_sources_have_added() {
 }
 
 #[test]
-fn a_delta_at_the_zero_before_a_total_counts_once() {
+fn late_delta_at_the_timestamp_of_the_initial_zero_sample_is_added_once() {
     let fixture = fixture();
     for (interval, value) in [(0, 0), (1, 10), (0, 7), (0, 7)] {
         assert_eq!(send(&member(&fixture), delta("a", interval, value)), 204);
@@ -227,7 +228,7 @@ fn cached_total_expires_after_an_hour_and_can_be_handed_over_only_once() {
 }
 
 #[test]
-fn metrics_under_the_former_name_of_a_scope_are_stored() {
+fn metrics_in_the_deprecated_instrumentation_library_field_are_stored() {
     let fixture = fixture();
     let body = delta("a", 0, 4).replace("scopeMetrics", "instrumentationLibraryMetrics");
     assert_eq!(send(&fixture.receiver, body), 204);
@@ -284,7 +285,7 @@ fn resources_sharing_a_series_cause_a_warning_unless_the_host_becomes_the_instan
 }
 
 #[test]
-fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
+fn otlp_request_whose_content_cannot_be_stored_gets_400_with_the_cause() {
     let fixture = Fixture::default();
     for (body, status, cause) in [
         (delta("a", 0, 1), 400, "delta temporality is not enabled"),
@@ -304,7 +305,7 @@ fn a_request_that_stores_nothing_is_an_error_with_its_cause() {
 }
 
 #[test]
-fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
+fn oversized_and_throttled_requests_get_the_status_codes_that_otlp_specifies() {
     let settings = ReceiverSettings {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()
@@ -331,7 +332,7 @@ fn oversized_and_throttled_requests_get_the_statuses_of_the_specification() {
 }
 
 #[test]
-fn another_message_at_the_remote_write_url_is_refused_with_its_cause() {
+fn otlp_or_unknown_protobuf_at_the_remote_write_url_is_rejected_with_an_explanation() {
     let (fixture, mut message) = (Fixture::default(), Vec::new());
     formats::otlp::json::transcode(delta("a", 0, 1).as_bytes(), &mut message, 1_000).unwrap();
     for response in [fixture.v1(&message), fixture.v2(&message)] {

@@ -71,7 +71,7 @@ fn known_series_skip_decoding_and_survive_a_restart_of_the_ingester() {
 }
 
 #[test]
-fn a_body_of_several_slices_is_stored_whole() {
+fn body_larger_than_one_slice_is_stored_completely() {
     let teams: Vec<String> = (0..40_000).map(|team| team.to_string()).collect();
     let teams: Vec<&str> = teams.iter().map(String::as_str).collect();
     for protocol in ALL {
@@ -161,7 +161,7 @@ fn tenant_sample_limit_applies_to_otlp_and_text_formats() {
 }
 
 #[test]
-fn every_rejection_names_its_line() {
+fn text_format_errors_name_the_line_of_each_rejected_sample() {
     let fixture = Fixture::default();
     let text = "good 1\nbad one\ntwice{a=\"1\",a=\"2\"} 1\ngood 2\nlast 3";
     let response = send(&fixture, TEXT, text).answer;
@@ -178,7 +178,7 @@ fn every_rejection_names_its_line() {
 }
 
 #[test]
-fn changed_help_text_reaches_the_metadata() {
+fn changed_help_text_updates_the_stored_metadata() {
     let fixture = Fixture::default();
     for help in ["Old.", "New."] {
         send(&fixture, TEXT, format!("# HELP up {help}\nup 1"));
@@ -208,7 +208,7 @@ fn series_with_large_labels_are_pushed_in_parts_and_stored_whole() {
     let fixture = Fixture::default();
     let fields: Vec<String> = (0..300).map(|field| format!("f{field}={field}")).collect();
     let team = "t".repeat(50_000);
-    // A known series between new ones must stay with its sample when the slice is split.
+    // Put a cached series between new ones, to check that it keeps its own sample when the slice is split.
     send(&fixture, INFLUX, body(INFLUX, &["known"], NOW - 1, 1.0));
     let wide = |job: &str| format!("{job},team={team} {} {NOW}\n", fields.join(","));
     let text = wide("first") + &body(INFLUX, &["known"], NOW, 2.0) + &wide("second");
@@ -225,7 +225,7 @@ fn series_with_large_labels_are_pushed_in_parts_and_stored_whole() {
 }
 
 #[test]
-fn decoding_yields_and_stops_at_its_limit_also_for_invalid_series() {
+fn decoding_invalid_series_still_yields_to_other_tasks_and_stops_at_the_label_byte_limit() {
     let fixture = Fixture::default();
     let fields: Vec<String> = (0..10_000).map(|field| format!("f{field}=1")).collect();
     // The duplicate tag makes every series invalid, so that nothing is pushed.
@@ -247,7 +247,7 @@ fn decoding_yields_and_stops_at_its_limit_also_for_invalid_series() {
 }
 
 #[test]
-fn after_a_refusal_requests_are_pushed_in_small_slices_and_stored_whole() {
+fn after_a_refused_write_later_requests_are_pushed_in_small_slices_and_stored_completely() {
     let fixture = Fixture::default();
     let teams: Vec<String> = (0..4096).map(|team| team.to_string()).collect();
     let teams: Vec<&str> = teams.iter().map(String::as_str).collect();

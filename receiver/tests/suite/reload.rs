@@ -114,10 +114,10 @@ fn new_rules_apply_from_the_next_request() {
     assert_eq!(hooked.sink.sample_count(), 2 * SERIES);
 }
 
-/// The sink also restarts, so the rest of the request is resent with labels, rewritten by the rules that it started
-/// with.
+/// The rules change and the sink restarts during a request. The rest of the request is resent with labels, and must be
+/// rewritten by the rules that the request started with.
 #[test]
-fn resent_series_use_the_rules_of_their_request() {
+fn series_resent_with_labels_use_the_rules_from_the_start_of_their_request() {
     let (hooked, receiver) = fixture();
     assert_eq!(send(&receiver, NOW).status, 204);
     let handle = receiver.clone();

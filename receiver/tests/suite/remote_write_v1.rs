@@ -142,7 +142,7 @@ fn an_empty_message_is_a_success() {
 }
 
 #[test]
-fn every_encoding_of_known_senders_is_accepted() {
+fn all_compression_encodings_that_known_senders_use_are_accepted() {
     use std::io::Write;
     let message = v1_floats(&[(UP, &[(NOW, 1.0)])]);
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());

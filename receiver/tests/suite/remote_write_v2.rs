@@ -118,7 +118,7 @@ fn every_response_has_written_count_headers() {
 }
 
 #[test]
-fn a_duplicate_counts_as_written() {
+fn duplicate_sample_counts_as_written() {
     let fixture = Fixture::default();
     let message = floats(&[(UP, &[(NOW, 1.0), (NOW + 1, f64::from_bits(STALE_NAN_BITS))])]);
     check(&fixture.v2(&message), 204, [2, 0, 0]);
@@ -265,7 +265,7 @@ fn symbol_reference_zero_resolves_to_the_empty_string() {
 }
 
 #[test]
-fn symbol_zero_must_be_empty() {
+fn request_whose_first_symbol_is_not_empty_is_rejected() {
     let fixture = Fixture::default();
     let response = fixture.v2(&raw(&["x", "__name__", "up"], &[raw_series(&[1, 2])]));
     check(&response, 400, [0; 3]);
@@ -311,7 +311,7 @@ fn series_identity_depends_on_symbol_text_not_numbers() {
 }
 
 #[test]
-fn series_first_sent_by_1_0_continues_in_2_0() {
+fn same_series_can_be_written_with_remote_write_1_0_and_then_2_0() {
     let fixture = Fixture::default();
     assert_eq!(fixture.v1(&v1_floats(&[(UP, &[(NOW, 1.0)])])).status, 204);
     check(

@@ -55,7 +55,7 @@ fn times(fixture: &Fixture, labels: &[(&str, &str)]) -> Vec<i64> {
 }
 
 #[test]
-fn repeated_table_adds_cache_entries_keyed_by_reference_bytes() {
+fn repeated_symbol_table_adds_cache_entries_keyed_by_raw_reference_bytes() {
     let fixture = Fixture::default();
     for round in 0..5 {
         let response = fixture.v2(&scrape("a", 100, MetricType::Gauge, NOW + round));
@@ -78,7 +78,7 @@ fn repeated_table_adds_cache_entries_keyed_by_reference_bytes() {
 }
 
 #[test]
-fn same_references_in_another_table_are_different_series() {
+fn same_references_into_another_symbol_table_denote_different_series() {
     let fixture = Fixture::default();
     let refs: &[&[u32]] = &[&[1, 2], &[1, 2, 3, 4]];
     let tables = [["", "__name__", "up", "job", "a"], ["", "__name__", "up", "job", "b"]];
@@ -134,7 +134,7 @@ fn changed_metadata_is_detected_with_the_same_table_and_references() {
 }
 
 #[test]
-fn invalid_series_are_rejected_on_every_repeat() {
+fn invalid_series_are_rejected_each_time_the_symbol_table_repeats() {
     let fixture = Fixture::default();
     let table = ["", "__name__", "up", "job"];
     for round in 0..4 {
@@ -157,7 +157,7 @@ fn invalid_series_are_rejected_on_every_repeat() {
 }
 
 #[test]
-fn restarted_sink_gets_labels_of_series_cached_by_references() {
+fn series_cached_by_raw_references_are_resent_with_labels_after_a_sink_restart() {
     let fixture = Fixture::default();
     let send = |at| {
         fixture

@@ -196,7 +196,7 @@ async fn fleet(copies: usize, with_us: bool) -> Fleet {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thanos_receivers_get_their_replicas() {
+async fn each_thanos_receiver_gets_exactly_the_series_that_it_owns() {
     let fleet = fleet(2, true).await;
     let names: Vec<String> = (0..200).map(|number| format!("m{number}")).collect();
     let ids = names.iter().map(|name| SeriesId::New(labels(name)));
@@ -264,7 +264,7 @@ async fn wait_for_copies(fleet: &Fleet, names: &[String], samples: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conflict_is_isolated_to_its_series_by_bisection() {
+async fn conflict_reported_by_thanos_rejects_only_the_conflicting_series() {
     let fleet = fleet(1, false).await;
     let names: Vec<String> = (0..50)
         .map(|number| format!("m{number}"))

@@ -456,7 +456,7 @@ fn raising_the_factor_marks_older_samples_under_replicated() {
 }
 
 #[test]
-fn samples_of_a_new_member_are_under_replicated() {
+fn samples_that_a_member_holds_before_joining_are_marked_under_replicated() {
     let with_samples = |number: u64, hour: i64| Newcomer {
         newest_ms: Some(hour * HOUR_MS),
         ..newcomer(number)

@@ -4,8 +4,8 @@
 use super::{Document, UnderReplication};
 use crate::member::MemberId;
 
-/// How long before its timestamp a sample may have been written, in milliseconds. Covers sender clock skew and members
-/// that learn of a change late.
+/// Maximum time by which a sample's timestamp is assumed to be ahead of the moment it was written, in milliseconds.
+/// Covers sender clock skew and members that learn of a ring change late.
 pub const CLOCK_MARGIN_MS: i64 = 3_600_000;
 
 impl Document {

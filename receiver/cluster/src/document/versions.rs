@@ -85,7 +85,7 @@ proptest! {
     /// Both versions reach the same members, states, factor, limits and epoch, and reject the same commands. Only the
     /// newer one tracks under-replication, so it never tolerates more failures.
     #[test]
-    fn both_versions_agree_on_all_common_fields(commands in prop::collection::vec(any_timed_command(), 1..60), oldest in 0..9 * DAY_MS) {
+    fn old_and_new_document_versions_agree_on_all_common_fields(commands in prop::collection::vec(any_timed_command(), 1..60), oldest in 0..9 * DAY_MS) {
         let (mut newer, mut first) = (Document::default(), V1Member(Document::default()));
         for command in &commands {
             let committed = serde_json::to_vec(command).unwrap();

@@ -1,7 +1,7 @@
-//! Runs consensus on this member, and starts it again after its disk has failed.
+//! Runs Raft on this member, and restarts it after a disk failure.
 //!
-//! Neither openraft nor sled continues after a failed write, so both are closed and opened again, as by a restart of
-//! the process. Meanwhile the member has its id and its last document, and forwards changes to the others.
+//! Neither openraft nor sled continues after a failed write, so both are closed and reopened, as in a process restart.
+//! Meanwhile the member keeps its id and its last document, and forwards proposals to the other members.
 
 use super::{GroupError, Inner, raft_config};
 use crate::{
@@ -33,7 +33,7 @@ impl Inner {
         }
     }
 
-    /// Why consensus does not run, if it does not.
+    /// Returns the reason why Raft has stopped on this member, or `None` if it is running.
     pub(super) fn stopped(&self) -> Option<String> {
         match self.raft() {
             Ok(raft) => raft

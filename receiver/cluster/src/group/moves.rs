@@ -1,4 +1,4 @@
-//! Keeps consensus working while members are at other addresses than the ring document lists.
+//! Keeps consensus working while members' actual addresses differ from those in the ring document.
 //!
 //! A new address is committed like any other change, which takes a majority. When a majority has moved, its members
 //! must first reach each other at addresses that the document does not have yet.
@@ -8,7 +8,8 @@ use crate::member::MemberId;
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 impl Group {
-    /// Sends the messages for these members to these addresses instead of the listed ones.
+    /// Replaces the address overrides: messages for a member in `addresses` go to the given address instead of the one
+    /// in the ring document.
     pub fn set_detours(&self, addresses: BTreeMap<MemberId, String>) {
         *self.inner.network.detours.write() = addresses;
     }

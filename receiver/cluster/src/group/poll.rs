@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What peers report about a known document.
+/// The result of asking peers whether they have a newer ring document than the caller's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Polled {
     /// No member of the ring responded.

@@ -41,7 +41,8 @@ impl Group {
         })
     }
 
-    /// Rejects a replicated write whose sender belongs to another ring, identified by `founder`.
+    /// Rejects a replicated write whose sender belongs to another ring. `founder` is the id of the member that
+    /// bootstrapped the sender's ring.
     pub fn check_same_ring(&self, founder: Option<u64>) -> Result<(), String> {
         let founder = founder.and_then(MemberId::new);
         let other = self.inner.other_ring(founder);

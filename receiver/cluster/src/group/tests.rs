@@ -547,7 +547,8 @@ async fn join_is_rejected_if_an_advertised_address_is_unreachable() {
     let network = Arc::default();
     let [first, second] = [1, 2].map(|seed| Node::new(&network, seed));
     let (founder, newcomer) = (first.start().await, second.start().await);
-    // The default address of a node that listens on all interfaces without `--cluster.advertise`.
+    // The founder advertises a loopback address, as a node does that listens on all interfaces without
+    // `--cluster.advertise`.
     founder.bootstrap("127.0.0.1:1", "", 100, None, 1).await.unwrap();
     let seeds = std::slice::from_ref(&first.address);
     let refused = |result| match result {
@@ -589,7 +590,7 @@ async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
     let (nodes, groups) = ring(&network, 3).await;
     let mut watched = groups[2].watch();
     for group in &groups[1..] {
-        // A failed disk write stops Raft in the same way.
+        // Stop Raft directly, which has the same effect as a failed disk write.
         group.inner.raft().unwrap().shutdown().await.unwrap();
     }
     let change = Command::SetTenant {
@@ -603,7 +604,7 @@ async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
     watched.wait_for(|document| document.epoch >= epoch).await.unwrap();
     assert_eq!(groups[2].status().stopped, None);
 
-    // `peek` is what startup uses when the disk is full.
+    // The stored id and document can also be read with `peek`, which startup uses when the disk is full.
     nodes[2].stop().await;
     let peeked = store::peek(
         nodes[2].dir.path(),

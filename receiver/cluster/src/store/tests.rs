@@ -78,7 +78,7 @@ async fn id_document_and_snapshot_survive_reopen() {
 }
 
 #[tokio::test]
-async fn rejected_command_is_applied_without_changing_the_document() {
+async fn rejected_command_advances_the_applied_log_id_without_changing_the_document() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
         .await

@@ -26,7 +26,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
-/// Timeouts for checking for missed deletions: for the bucket and peers at startup, then for each of them later on.
+/// Timeouts of the checks for missed deletions. At startup one timeout covers the bucket and the peers; later checks
+/// have one for peers and one for the bucket.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +53,7 @@ pub(super) struct State {
     /// this node.
     seen: Mutex<BTreeMap<Ulid, Option<Ulid>>>,
     wake: Notify,
-    /// Deletions and cancellations that could not be applied in the last attempt.
+    /// Number of deletions and cancellations that could not be applied in the last attempt.
     failing: Gauge,
     caught_up: Counter,
 }
@@ -90,11 +91,12 @@ struct Progress {
     digest: Option<u64>,
     /// Deletions and cancellations that failed to apply and are retried in the next check.
     failed: Vec<(DeletionRequest, Option<Decision>)>,
-    /// Rotates the peers that are asked.
+    /// Index of the first peer to poll next. It advances with each check, so that all peers are polled in turn.
     peer_offset: usize,
     /// When the bucket is next checked, on the monotonic clock.
     bucket_at: Duration,
-    /// Cancelled deletions that are final in this node's bucket.
+    /// Ids of cancelled deletions that this node's bucket has already made final, so that the cancellation cannot be
+    /// recorded there.
     irreversible: BTreeSet<Ulid>,
 }
 
@@ -136,9 +138,9 @@ impl Deletions {
         }
     }
 
-    /// Fails, which delays uploads, while the bucket has a deletion that this node has not applied. Uploads continue if
-    /// the bucket cannot be read or applying the deletion fails, for example on a full disk that only uploads can free.
-    /// A later check then extends the deletion to the new blocks.
+    /// Returns an error, which delays uploads, while the bucket has a deletion that this node has not applied. Uploads
+    /// continue if the bucket cannot be read or applying the deletion fails, for example on a full disk that only
+    /// uploads can free. A later check then extends the deletion to the new blocks.
     async fn check_uploads(&self) -> Result<(), String> {
         if !self.ingester.is_replayed() || self.catch_up.failing.get() > 0 {
             return Ok(());
@@ -251,8 +253,8 @@ impl Deletions {
             let found = records.binary_search_by_key(id, |record| record.request.id());
             found.ok().map(|position| records[position].state)
         };
-        // If a peer reports a new decision, read the bucket too: only it records which newer samples take precedence
-        // over restored ones.
+        // If a peer reports a new decision, read the bucket too: only the bucket records which newer samples take
+        // precedence over restored ones.
         let is_new = |id: &Ulid| state_of(id) == Some(DeletionState::Undecided);
         if !is_due && news.decisions.keys().any(is_new) {
             from_bucket = self
@@ -274,7 +276,8 @@ impl Deletions {
             news.requests.extend(stored.requests);
             news.active = stored.active;
             for (id, decision) in stored.decisions {
-                // A cancellation in a peer's bucket still applies to this head.
+                // Prefer the decision in this node's bucket, unless it is final and a peer also reported one: a
+                // cancellation in a peer's bucket still applies to this head.
                 if decision.state == DeletionState::Cancelled || !news.decisions.contains_key(&id) {
                     news.decisions.insert(id, decision);
                 }

@@ -15,16 +15,16 @@ use xxhash_rust::xxh3::Xxh3;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Message {
-    /// Delete from the head, and with `bucket` from the receiver's bucket too.
+    /// Applies a deletion to the recipient's head and, if `bucket` is set, to its bucket too.
     Delete { request: DeletionRequest, bucket: bool },
-    /// Cancel a deletion in the head, and with `bucket` in the receiver's bucket too.
+    /// Cancels a deletion in the recipient's head and, if `bucket` is set, in its bucket too.
     Cancel {
         request: DeletionRequest,
         decision: Decision,
         bucket: bool,
     },
-    /// List the deletions from `since` on that are meant for a member with one of these names, unless the list still
-    /// has this digest.
+    /// Requests the deletions created at or after `since` that are meant for a member with one of `names`. The response
+    /// omits the list if its hash equals `digest`.
     List {
         names: Vec<String>,
         since: Timestamp,
@@ -41,9 +41,9 @@ pub(super) struct Outcome {
     pub(super) unreached: Vec<String>,
     /// Whether the receiving node also deleted from its own bucket.
     pub(super) bucket: bool,
-    /// Whether the receiver recorded the deletion under its id. False from earlier releases.
+    /// Whether the recipient recorded the deletion under its id. Always false in responses from earlier releases.
     pub(super) recorded: bool,
-    /// Each deletion of a list, and whether it is cancelled.
+    /// In the response to `List`: each matching deletion, and whether it is cancelled.
     pub(super) deletions: Vec<(DeletionRequest, bool)>,
     pub(super) digest: u64,
 }
@@ -162,7 +162,7 @@ mod tests {
     use model::{matcher::Matcher, time::TimeRange};
 
     #[test]
-    fn earlier_release_parses_delete_but_not_cancel() {
+    fn earlier_release_parses_delete_messages_but_rejects_cancel_messages() {
         let (tenant, selectors) = (Tenant::new("a").unwrap(), [vec![Matcher::equal("job", "x")]]);
         let request = DeletionRequest::new(ulid::Ulid(7), &tenant, &selectors, TimeRange::new(1, i64::MAX));
         let request = request.with_cancellation_until(9);

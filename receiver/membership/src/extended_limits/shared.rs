@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-/// Marks these requests on the ring's gRPC method.
+/// Prefix that identifies requests about extended limits among the other requests on the ring's gRPC method.
 pub(crate) const PREFIX: &[u8] = b"limits:";
 
 /// The key of the default entry; no tenant has this id.
@@ -31,15 +31,16 @@ pub(crate) const DEFAULT: &str = "";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The size of all entries as JSON.
+/// Maximum total size of all entries as JSON, in bytes.
 const BYTES_MAX: usize = 4 << 20;
 
 /// The extended limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
-    /// A time in milliseconds that never decreases, and the member that received the change.
+    /// Orders changes to the entry: a time in milliseconds that rises with each change, then the id of the member that
+    /// received the change.
     version: (i64, u64),
-    /// Kept as JSON, so that the keys of newer versions survive.
+    /// The limits, kept as JSON so that keys added by newer releases are preserved.
     limits: Map<String, Value>,
 }
 
@@ -49,9 +50,9 @@ type Entries = BTreeMap<String, Entry>;
 #[derive(Default, Serialize, Deserialize)]
 struct Message {
     founder: Option<MemberId>,
-    /// Identifies the versions of all the sender's entries.
+    /// A hash of the versions of all the sender's entries.
     digest: u64,
-    /// In a response, empty if the digests are equal.
+    /// The entries being sent. A response has none if the requester's digest equals the responder's.
     entries: Entries,
 }
 
@@ -65,7 +66,7 @@ struct State {
 /// This process's copy of the ring's extended limits.
 pub(crate) struct SharedLimits {
     state: RwLock<State>,
-    /// The digest of what the file holds.
+    /// The digest of the entries that were last saved to the file.
     saved: Mutex<u64>,
     /// The file in which the entries are saved. `None` in a process that only follows the ring.
     path: Option<PathBuf>,
@@ -96,7 +97,7 @@ impl SharedLimits {
         shared
     }
 
-    /// The tenant's entry and the default.
+    /// Returns the tenant's own entry and the default entry, in that order.
     pub(crate) fn of(&self, tenant: &Tenant) -> [Option<Arc<ExtendedLimits>>; 2] {
         let state = self.state.read();
         [tenant.as_str(), DEFAULT].map(|key| state.compiled.get(key).cloned())
@@ -114,7 +115,8 @@ impl SharedLimits {
         }
     }
 
-    /// Fails if there is no room to replace the entry `key`.
+    /// Fails if replacing the entry `key` with `spec` would exceed the total size limit. Clearing an entry is always
+    /// allowed.
     pub(crate) fn check_room(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
         let state = self.state.read();
         let others = state.entries.iter().filter(|(other, _)| *other != key);
@@ -154,7 +156,7 @@ impl SharedLimits {
         self.exchange(members, Entries::new()).await;
     }
 
-    /// Polls one member after another, for ever.
+    /// Polls the members for their entries in round-robin order. Never returns.
     pub(crate) async fn follow(&self, peers: &dyn Peers, own: Option<MemberId>, document: impl Fn() -> Arc<Document>) {
         for round in 0_usize.. {
             let document = document();
@@ -248,7 +250,7 @@ impl SharedLimits {
         }
     }
 
-    /// Writes the file if the entries changed, which only an operator causes.
+    /// Writes the file if the entries changed since the last save. That is rare, because only operators change limits.
     fn save(&self) -> anyhow::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let mut saved = self.saved.lock();
@@ -270,7 +272,7 @@ pub(crate) struct Members<'a> {
 }
 
 impl<'a> Members<'a> {
-    /// All members but `except`.
+    /// Returns all members of `document` that are not GONE, other than `except`.
     pub(crate) fn of(document: &Document, except: Option<MemberId>, peers: Option<&'a dyn Peers>) -> Self {
         let members = document.present().filter(|member| Some(member.id) != except);
         Self {

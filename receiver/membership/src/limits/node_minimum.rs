@@ -1,8 +1,8 @@
 //! Tracks the recent minimum node count, so that a node's share of a series limit does not shrink as soon as another
-//! joins.
+//! node joins.
 //!
-//! The existing nodes hold the new node's series until their next block cut. Heads survive restarts, so this history
-//! does too: one line per node count, with the time until which it held.
+//! The existing nodes hold the new node's series until their next block cut. Heads survive restarts, so this history is
+//! saved too: one line per node count, with the time at which that count was last seen.
 
 use model::time::Timestamp;
 use std::{collections::VecDeque, time::Duration};
@@ -88,7 +88,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn minimum_rises_after_the_window_and_drops_immediately() {
+    fn node_minimum_drops_immediately_but_rises_only_after_the_window() {
         let mut fewest = NodeMinimum::default();
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
         assert_eq!(fewest.observe(3, hours(0)), 3);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn minimum_from_before_a_join_survives_restart() {
+    fn node_count_from_before_a_join_survives_restart() {
         let mut after = restarted(HOUR / 60);
         assert_eq!(after.observe(4, minutes(1)), 3);
         assert_eq!(after.observe(4, minutes(170)), 3);
@@ -167,7 +167,7 @@ mod tests {
     proptest! {
         /// Compares with a linear scan of all observations.
         #[test]
-        fn matches_brute_force_window_minimum(entries in prop::collection::vec((1..9_usize, 0..9000_u64), 1..50)) {
+        fn node_minimum_matches_a_brute_force_scan_of_the_window(entries in prop::collection::vec((1..9_usize, 0..9000_u64), 1..50)) {
             let (mut fewest, mut now, mut all) = (NodeMinimum::default(), Duration::ZERO, Vec::new());
             for (nodes, passed) in entries {
                 now += Duration::from_secs(passed);

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 const FILE: &str = "ring-nodes";
 
 /// Sampling interval for the node count, which is also sampled on ring changes. If the process stops before saving a
-/// change, the next one treats it as having stopped before that change.
+/// change, the next process assumes that the old count held until the restart.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Restores the saved history, then tracks the ring until `stop` is cancelled. I/O errors are only logged; their effect

@@ -4,10 +4,10 @@ use super::node_minimum::WINDOW;
 use model::tenant::Tenant;
 use std::{collections::HashMap, time::Duration};
 
-/// The allowance for the error of a measured fraction.
+/// Factor by which a node's measured fraction of a tenant's series is raised, to allow for measurement error.
 const FRACTION_MARGIN: f64 = 1.03;
 
-/// The allowance for uneven hashing, in standard deviations.
+/// Number of standard deviations added to a node's expected series count, to allow for uneven hashing.
 const DEVIATIONS: f64 = 4.0;
 
 /// Returns a node's part of a cluster-wide series `limit`, given that it stores `fraction` of the tenant's series.
@@ -34,7 +34,8 @@ struct Peak {
 }
 
 impl PeakFractions {
-    /// Notes the current fraction of a tenant that is in the head, and returns the peak.
+    /// Records `fraction`, the part of the tenant's series that this node currently stores, and returns the recent
+    /// peak.
     pub(super) fn note(&mut self, tenant: &Tenant, fraction: f64, now: Duration) -> f64 {
         let lower_since = None;
         let peak = self.0.entry(tenant.clone()).or_insert(Peak { fraction, lower_since });
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_allows_for_uneven_hashing_and_never_exceeds_the_limit() {
+    fn node_share_of_a_limit_allows_for_uneven_hashing_and_never_exceeds_the_limit() {
         let parts = [
             (6000, 1.0),
             (6000, 0.0),

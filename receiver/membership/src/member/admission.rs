@@ -26,24 +26,25 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Peers' disk progress is saved only once per this many rounds, since saving takes an fsync.
+/// Peers' WAL positions are saved only once per this many heartbeat rounds, since saving takes an fsync.
 const ROUNDS_PER_PROGRESS: u32 = 2;
 
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long startup waits for this run's id to be saved.
+/// Maximum time that startup waits for the id of this process run to be saved to disk.
 const SAVE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long startup or shutdown waits for peers to receive its report.
+/// Maximum time that startup or shutdown waits for peers to receive the state of this data directory.
 const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The not-ready messages of a refused process, one for each reason.
+/// Readiness error messages for a process that is refused admission, one for each reason.
 const DUPLICATE: &str = "another process runs as this ring member, on a copy or the original of this data directory; \
      see the log";
 const OUTDATED: &str = "this data directory is an outdated copy of a ring member's; see the log";
 
-/// Starts the background task.
+/// Starts the background task that repeatedly checks whether this process may act as its member, and saves the
+/// directory's history.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let mut check = Check {
         node: Arc::clone(membership),
@@ -54,7 +55,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         seen: Vec::new(),
     };
     let node = Arc::clone(membership);
-    // A separate loop, so that heartbeats continue while the disk hangs.
+    // Save in a separate loop, so that heartbeats continue while the disk hangs.
     let save = async move {
         let mut has_failed = false;
         for round in (0..ROUNDS_PER_PROGRESS).cycle() {
@@ -83,7 +84,7 @@ struct Check {
     home: String,
     /// The last epoch at which peers confirmed that the ring lists this process.
     listed_at: Option<u64>,
-    /// States of this disk reported by peers, not yet compared with the WAL.
+    /// Histories of this data directory that peers reported and that are not yet compared with the local WAL.
     seen: Vec<Lineage>,
 }
 
@@ -158,7 +159,8 @@ impl Check {
         }
     }
 
-    /// Begins this process's run. Returns false if it had already begun.
+    /// Admits this process and records a new run in the data directory's history. Returns false if it was already
+    /// admitted or the WAL is not replayed yet.
     fn admit(&mut self) -> bool {
         let node = &self.node;
         {
@@ -218,7 +220,7 @@ impl Check {
         let later = self.seen.iter().find(|seen| !own.covers(seen));
         let twin = findings.twin.as_ref();
         let other = twin.and_then(|twin| twin.lineage.as_ref()).or(later);
-        // If the other process runs on a new disk, the ring counts this disk as missing.
+        // If the other process runs as this member on a different disk, the ring already counts this disk as missing.
         let is_missed =
             later.is_none() && twin.is_some_and(|twin| twin.disk != node.gossip.id() && node.gossip.own().is_some());
         if is_missed || other.map_or(was_admitted, |other| !other.covers(&own)) {

@@ -1,4 +1,4 @@
-//! Checks that the remaining members read the bucket of a draining member.
+//! Checks whether the other members use the same bucket as a draining member, so that they can read its uploads.
 //!
 //! The member writes a random marker to its bucket and its peers report whether they see it. Comparing bucket names
 //! would not do: one directory can have several names, and one name can mean a different directory on each machine.
@@ -38,9 +38,9 @@ enum BucketRequest {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Shared {
     Yes,
-    /// All members checked and none does. Holds advice for the operator.
+    /// Every other member looked for the marker, and none found it. Holds advice for the operator.
     No(String),
-    /// Some members could not check. Holds the reason.
+    /// The check could not be completed, for example because a member did not respond. Holds the reason.
     Unknown(String),
 }
 
@@ -68,7 +68,8 @@ impl OwnBucket {
     ) -> Self {
         let is_named = settings.has_bucket;
         Self {
-            // Without a group, the id only names the marker object.
+            // Without a Raft group there is no member id. A random one suffices, because it only names the marker
+            // object.
             id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
             document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),

@@ -25,15 +25,16 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Holds the last polled document that excludes this node, so that a restart does not undo the removal.
+/// Name of the file that stores the last polled document without this node as a member, so that a restart does not undo
+/// the removal.
 const FILE: &str = "removed.json";
 
-/// Holds the ring's query and selector limits.
+/// Name of the file that stores the ring's query and selector limits.
 const LIMITS_FILE: &str = "limits.json";
 
 pub(super) struct Current {
     pub(super) limits: Arc<SharedLimits>,
-    /// Set by [`Membership::share_limits`].
+    /// The transport to other members. Set by [`Membership::share_limits`].
     peers: OnceLock<Arc<dyn Peers>>,
     group: Group,
     polled: watch::Sender<Arc<Document>>,
@@ -43,7 +44,7 @@ pub(super) struct Current {
 }
 
 impl Current {
-    /// `dir` is the group's directory.
+    /// Loads the saved removal document and extended limits, if any, from the Raft group's directory `dir`.
     pub(super) fn open(group: Group, dir: &Path, env: &Env) -> anyhow::Result<Self> {
         let path = dir.join(FILE);
         let context = || format!("read {}", path.display());
@@ -91,8 +92,8 @@ impl Current {
         Members::of(&self.document(), Some(self.group.id()), peers)
     }
 
-    /// Fetches the newest extended limits from the other members, so that a change gets a higher version, and checks
-    /// that `spec` fits.
+    /// Prepares a change of extended limits: fetches the newest entries from the other members, so that the change gets
+    /// a higher version, and checks that `spec` fits within the size limit.
     pub(super) async fn prepare_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
         self.limits.fetch(self.other_members()).await;
         self.limits.check_room(key, spec)

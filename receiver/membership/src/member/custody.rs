@@ -16,16 +16,17 @@ use tokio_util::sync::CancellationToken;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after a failed handover.
+/// Pause before retrying a failed upload of this node's samples after it has left the ring.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Published times are rounded down to this, so that the saved records rarely change.
+/// The oldest-sample time in a published disk record is rounded down to a whole hour, so that the saved records rarely
+/// change.
 const HOUR_MS: i64 = 3_600_000;
 
-/// Starts the background task.
+/// Starts the background task that publishes this disk's record, and uploads its samples if the node leaves the ring.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let has_bucket = settings.has_bucket;
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
@@ -51,8 +52,9 @@ impl Membership {
         self.ingester.newest()
     }
 
-    /// Gossips with a few peers every [`INTERVAL`], and with all when this node's part in the ring changes. `at_start` is
-    /// the newest sample that the disk held when the process started.
+    /// Publishes this disk's record and gossips with a few peers every [`INTERVAL`], or with all peers when this node's
+    /// membership or ring file changes. `at_start` is the time of the newest sample that the disk held when the process
+    /// started.
     async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>) {
         let brought = at_start.filter(|_| self.is_new);
         let mut changes = self.changes();
@@ -61,8 +63,9 @@ impl Membership {
             changes.mark_unchanged();
             let member = self.storing_as();
             if let Some(member) = member.clone() {
-                // Count uploaded samples as safe only in a shared external bucket. The default bucket is lost with the
-                // data directory, and one that others do not read leaves the ring with this node.
+                // Count uploaded samples as safe only in a shared external bucket. The default local bucket is lost
+                // with the data directory, and a bucket that other members do not read becomes unreachable when this
+                // node leaves.
                 let oldest = self
                     .ingester
                     .uploaded_until()
@@ -109,8 +112,8 @@ impl Membership {
         }
     }
 
-    /// Reports this disk as one that readers do not reach, because another process runs as this member. It is then
-    /// handed over like that of a removed member.
+    /// Reports that readers cannot reach this disk, because another process runs as this member. The disk's samples are
+    /// then uploaded like those of a removed member.
     pub(super) async fn report_displaced(&self, has_bucket: bool) {
         let oldest = self.ingester.uploaded_until().filter(|_| has_bucket);
         let copies = self.document().map(|document| document.replication_factor as usize);
@@ -139,7 +142,8 @@ impl Membership {
             return file::own_name(self);
         };
         let member = document.member(self.id()?)?;
-        // After a restart, the removal that a drained member proposed may commit at any moment.
+        // A drained LEAVING member does not count as storing, even after a restart, because the removal that it
+        // proposed may commit at any moment.
         let is_storing = member.state == State::Active || (member.state == State::Leaving && !self.is_drained());
         is_storing.then(|| member.id.to_string())
     }
@@ -186,12 +190,12 @@ impl Membership {
         }
     }
 
-    /// Hands this disk's samples over whenever the node is out of the ring without having been drained.
+    /// Uploads this disk's samples whenever the node finds itself outside the ring without having been drained.
     async fn hand_over_when_out(&self, sync_interval: Duration) {
         let mut logged = None;
         loop {
             self.env.clock.sleep(INTERVAL).await;
-            // A copy must not report the original's disk as drained.
+            // A process that runs on a copy of a data directory must not report the original's disk as drained.
             let is_own = self.admission() == Admission::Admitted || self.is_displaced.load(Ordering::Acquire);
             let is_due = is_own && self.gossip.own().is_some_and(|disk| !disk.drained);
             if !is_due || !self.has_gossiped.load(Ordering::Acquire) || !self.is_out() {
@@ -231,7 +235,8 @@ impl Membership {
     /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies. The node must
     /// already be refusing writes.
     pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
-        // The second cut catches writes that had already passed the gate.
+        // Cut blocks twice: the second cut catches writes that were already in progress when the node began refusing
+        // them.
         for pause in [INTERVAL, sync_interval] {
             let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
             tracing::info!(blocks = blocks.len(), "uploaded blocks before leaving the ring");

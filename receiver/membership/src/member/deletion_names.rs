@@ -1,7 +1,8 @@
 //! The names by which a deletion request addresses ring members.
 //!
-//! A member of a consensus ring is named by its id, and one of a ring file by its disk, or by its address while its disk
-//! is not known. So a request reaches a member at a new address, and no node of another ring in the same bucket.
+//! A member of a consensus ring is named by its member id. A member of a ring file is named by its disk id, or by its
+//! address while its disk is unknown. A request therefore still applies to a member that changes address, and never to
+//! a node of another ring that shares the bucket.
 
 use super::Membership;
 use cluster::member::State;
@@ -15,7 +16,8 @@ impl Membership {
     /// a standalone node.
     pub(crate) fn deletion_names(&self, others: &BTreeSet<String>) -> BTreeSet<String> {
         if let Some(document) = self.document() {
-            // A member that was removed while it was down uploads its samples when it returns.
+            // Include GONE members listed in `others`: a member that was removed while it was down uploads its samples
+            // when it returns.
             let members = document.members.iter();
             let members = members.filter(|member| member.state != State::Gone || others.contains(&member.address));
             return members.map(|member| format!("{MEMBER}{}", member.id)).collect();
@@ -29,7 +31,7 @@ impl Membership {
         others.iter().map(name).chain(own).collect()
     }
 
-    /// The names of this node.
+    /// Returns the names by which a deletion request may address this node.
     pub(crate) fn own_deletion_names(&self) -> Vec<String> {
         match self.id() {
             Some(id) => vec![format!("{MEMBER}{id}")],
@@ -40,7 +42,7 @@ impl Membership {
         }
     }
 
-    /// Those of `names` that are no longer in the ring.
+    /// Returns the entries of `names` that refer to nodes which are no longer in the ring.
     pub(crate) fn departed_names<'a>(
         &self,
         names: impl Iterator<Item = &'a str>,

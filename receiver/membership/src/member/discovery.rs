@@ -23,7 +23,7 @@ type Replies = BTreeMap<String, Result<Reply, PeerError>>;
 /// How many peers a round contacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// A few.
+    /// A small random sample of peers.
     Some,
     /// A larger sample of peers, plus the seeds.
     Search,
@@ -31,19 +31,19 @@ pub(super) enum Reach {
     All,
 }
 
-/// What a round found out about this node.
+/// The results of one heartbeat round that concern this node's own identity.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// Where the ring expects this node's data directory.
+    /// The address at which the ring expects this node's data directory.
     pub(super) listed: Option<String>,
-    /// The epoch of the newest ring document that lists that address; 0 with a ring file.
+    /// The epoch of the newest ring document that contains the `listed` address; 0 with a ring file.
     pub(super) epoch: u64,
-    /// Whether that address leads to this process.
+    /// Whether the `listed` address leads to this process.
     pub(super) is_here: bool,
-    /// The heartbeat of another process that runs at that address with the same data directory. It has only the disk id
-    /// if that process is an older version.
+    /// The heartbeat of another process that runs at the `listed` address with the same data directory. It has only the
+    /// disk id if that process is an older version.
     pub(super) twin: Option<Heartbeat>,
-    /// The states of this disk that peers have seen.
+    /// The histories of this data directory that peers have recorded.
     pub(super) seen: Vec<Lineage>,
     /// Whether another node of the ring responded.
     pub(super) has_peers: bool,
@@ -137,7 +137,7 @@ impl Membership {
         others.map(|member| member.address.clone()).collect()
     }
 
-    /// The listed and the advertised address of each member for which they differ.
+    /// Returns both the listed and the advertised address of each member whose two addresses differ.
     pub(super) fn addresses_of_moved(&self) -> Vec<String> {
         let Some(group) = &self.group else { return Vec::new() };
         let (document, mut addresses) = (group.document(), Vec::new());

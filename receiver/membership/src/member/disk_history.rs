@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Time within which every writer is assumed to have applied a ring change.
 const SETTLE_MS: i64 = 120_000;
 
-/// What a disk reports about its own samples. Earlier releases do not publish this.
+/// A disk's zone and drain history, as published in its record. Earlier releases do not publish this.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
     pub(super) zone: String,
@@ -61,9 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zoned_since_restarts_after_existing_samples_whenever_the_zones_change() {
+    fn zoned_since_moves_past_existing_samples_when_the_zone_changes_or_zoning_resumes() {
         let mut before = None;
-        // The zone, whether the ring is zoned, the newest sample, the time, and the result.
+        // Each step holds: the zone, whether the ring is zoned, the newest sample's time, the current time, and the
+        // expected `zoned_since`.
         let steps = [
             ("a", false, None, 0, None),
             ("a", true, None, 10, Some(Timestamp::MIN)),

@@ -21,9 +21,9 @@ const NAMED_MAX: usize = 5;
 /// The record of one data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Disk {
-    /// Raised by the owner with each update.
+    /// The record's version, which the disk's owner raises with each update.
     pub(super) version: i64,
-    /// How the ring names the owner: its member id, or its address in the ring file.
+    /// The name of the disk's owner in the ring: its member id, or its address in the ring file.
     pub(super) member: String,
     pub(super) address: String,
     /// The time of the oldest sample that may not be uploaded yet. Older samples are in a bucket that outlives the
@@ -37,14 +37,15 @@ pub(super) struct Disk {
     pub(super) drained: bool,
     /// When the disk was first found missing. Set by other nodes.
     pub(super) missing_since: Option<Timestamp>,
-    /// An operator accepted the loss.
+    /// Whether an operator has accepted the loss of this disk, which silences warnings about it.
     pub(super) accepted: bool,
     /// Whether the other members have uploaded their copies of this missing disk's samples. Set by other nodes.
     #[serde(default)]
     pub(super) repaired: bool,
     #[serde(default)]
     pub(super) repair: Progress,
-    /// The ring's record of under-replicated samples when the owner's last repair upload began. It outlasts restarts.
+    /// The ring's record of under-replicated samples at the time when the owner's last repair upload began. Kept across
+    /// restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,24 +57,25 @@ pub(super) struct Disk {
 pub(super) struct Progress {
     /// When the member last noticed that replicas may have missed writes.
     pub(super) missed_at: Option<Timestamp>,
-    /// The [damage](Disks::damage) that an operator wants repaired now.
+    /// The [damage](Disks::damage) hash at the time when an operator requested an immediate repair.
     pub(super) requested: Option<u64>,
-    /// The damage covered by the member's last completed upload, as known when that upload began.
+    /// The missed writes and lost disks that the member's last completed upload covers, as known when that upload
+    /// began.
     pub(super) uploaded: Uploaded,
     /// Whether the member's last upload attempt failed.
     pub(super) has_failed: bool,
 }
 
-/// The damage that a full upload of a member's samples repairs.
+/// The missed writes and lost disks that one full upload of a member's samples compensates for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Uploaded {
-    /// See [`Disks::damage`].
+    /// The hash of all reports of missed writes and lost disks; see [`Disks::damage`].
     pub(super) damage: u64,
     /// The missing disks, by id and version.
     pub(super) lost: Vec<(u64, i64)>,
 }
 
-/// Disks by their random id.
+/// Disk records, keyed by each disk's random id.
 pub(super) type Records = BTreeMap<u64, Disk>;
 
 /// Whether the samples that [`Document::thin`] describes are all in the bucket, so that it no longer applies.
@@ -210,7 +212,8 @@ impl Disks {
         current
     }
 
-    /// The version of each member's record, by its address or else its name.
+    /// Returns the version of each member's disk record, keyed by the disk's address. A member without a record maps
+    /// from its name to `None`.
     pub(super) fn versions(&self) -> BTreeMap<String, Option<i64>> {
         let version = |(name, disk): (&str, Option<&Disk>)| {
             (
@@ -230,7 +233,7 @@ impl Disks {
         self.records.iter().filter_map(report).fold(0, u64::wrapping_add)
     }
 
-    /// Returns the damage that an upload starting now would repair.
+    /// Returns the missed writes and lost disks that an upload starting now would compensate for.
     pub(super) fn to_upload(&self) -> Uploaded {
         let lost = self
             .records
@@ -273,7 +276,8 @@ impl Disks {
         disks.filter_map(|disk| Some((disk, TimeRange::new(disk.oldest, disk.missing_since?))))
     }
 
-    /// Stops warning about the disks that are missing now. They still count towards later losses.
+    /// Stops warning about the disks that are missing now. They still count towards the quorum of missing disks if more
+    /// are lost later.
     pub(super) fn accept_loss(&mut self) {
         for disk in self.records.values_mut() {
             disk.accepted |= disk.missing_since.is_some();
@@ -283,7 +287,7 @@ impl Disks {
     /// A warning if every copy of some sample in `range` may be missing.
     pub(super) fn gap(&self, range: TimeRange) -> Option<String> {
         let missing: Vec<_> = self.missing().filter(|(_, span)| span.overlaps(range)).collect();
-        // The number of overlapping spans only rises where one begins.
+        // It is enough to test the start of each span, because the number of overlapping spans rises only there.
         missing.iter().find_map(|(_, span)| {
             let at = span.min.max(range.min);
             let disks = missing.iter().filter(|(_, span)| span.min <= at && at <= span.max);
@@ -294,8 +298,8 @@ impl Disks {
                 .filter(|disk| !disk.accepted)
                 .map(|disk| copies(disk))
                 .min()?;
-            // Count distinct addresses and zones: successive disks at one address never held two copies of a quorum,
-            // nor did disks in one zone.
+            // Count distinct addresses and zones rather than disks: successive disks at one address, or disks in one
+            // zone, never held two copies of the same write quorum.
             let addresses: BTreeSet<&str> = disks.clone().map(|disk| disk.address.as_str()).collect();
             let zones = disks.map(|disk| disk.history.as_ref()?.zone_at(at));
             let zones = zones
@@ -336,7 +340,8 @@ mod tests {
         members.chars().map(String::from).collect()
     }
 
-    /// Members a, b and c on disks 0, 1 and 2, with samples from time 100 on.
+    /// Returns the disk records of a ring with members a, b and c on disks 0, 1 and 2, holding samples from time 100
+    /// on.
     fn ring(quorum: usize) -> Disks {
         let mut disks = Disks::default();
         disks.set_members(names("abc"), 100);
@@ -351,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn under_replication_ends_once_every_member_has_uploaded_after_its_last_cause() {
+    fn under_replication_is_repaired_once_every_member_has_uploaded_since_it_was_last_recorded() {
         let id = |number| MemberId::new(number).unwrap();
         let newcomer = |number, newest_ms| Newcomer {
             id: id(number),
@@ -423,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_disk_stops_counting_once_every_member_has_uploaded() {
+    fn lost_disk_stops_counting_towards_gaps_once_every_member_has_uploaded() {
         for (uploaders, is_repaired) in [(&[0, 2, 3][..], true), (&[0, 3], false)] {
             let mut disks = ring(2);
             assert_eq!(disks.unrepaired(), [""; 0]);
@@ -432,14 +437,14 @@ mod tests {
             assert_eq!(disks.unrepaired().is_empty(), is_repaired);
             disks.publish(4, disk("c", 100, 2), 300);
             assert_eq!(warns(&disks, 150), !is_repaired);
-            // What was only on the two lost disks stays lost, whoever uploads.
+            // Samples that were only on the two lost disks stay lost, even after all members upload.
             [0, 3, 4].iter().for_each(|id| upload(&mut disks, *id, 310));
             assert_eq!(warns(&disks, 150), !is_repaired);
         }
     }
 
     #[test]
-    fn an_upload_does_not_cover_copies_that_are_missed_later() {
+    fn writes_missed_after_an_upload_require_another_upload() {
         let mut disks = ring(2);
         for missed_at in [200, 300] {
             let mut reporter = disks.records[&1].clone();
@@ -452,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_returns_or_is_drained_closes_its_gap() {
+    fn gap_warning_ends_when_the_missing_disk_returns_or_is_drained() {
         let mut disks = ring(1);
         for (members, expected) in [("ab", true), ("abc", false), ("ab", true)] {
             disks.set_members(names(members), 200);
@@ -470,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn new_member_computes_the_same_damage_hash_including_drained_disks() {
+    fn new_member_computes_the_same_hash_of_missed_writes_including_drained_disks() {
         let (mut old, mut new) = (ring(2), Disks::default());
         let mut drained = disk("c", 100, 2);
         (drained.drained, drained.repair.missed_at) = (true, Some(150));
@@ -483,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn raising_the_quorum_does_not_protect_older_samples() {
+    fn samples_from_before_a_quorum_increase_are_reported_lost_with_a_single_disk() {
         let mut disks = ring(1);
         disks.publish(2, disk("c", 100, 2), 200);
         disks.set_members(names("ab"), 300);
@@ -498,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn drained_disks_are_forgotten_before_missing_ones() {
+    fn records_of_drained_disks_are_evicted_before_those_of_missing_disks() {
         let mut disks = ring(1);
         let drained = Disk {
             drained: true,
@@ -515,7 +520,7 @@ mod tests {
 
         /// Disks are replaced one at a time, under skewed clocks. Each new disk learns the history from one peer.
         #[test]
-        fn every_node_warns_once_two_members_lost_a_disk(steps in prop::collection::vec((0..3_usize, 1..3_usize, 100..900_i64), 0..8)) {
+        fn every_node_warns_of_a_gap_once_two_members_have_lost_a_disk(steps in prop::collection::vec((0..3_usize, 1..3_usize, 100..900_i64), 0..8)) {
             let (mut nodes, mut ids) = ([ring(2), ring(2), ring(2)], [0, 1, 2]);
             let mut replaced = BTreeSet::new();
             for (id, (node, offset, now)) in (10..).zip(steps) {

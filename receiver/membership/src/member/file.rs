@@ -53,8 +53,8 @@ impl Defaults {
     }
 }
 
-/// The hashrings' `external_labels`, which the ingester needs before it cuts its first block. `follow` reports an
-/// invalid file.
+/// Returns the hashrings' `external_labels`, which the ingester needs before it cuts its first block. An invalid file
+/// yields no labels here; `follow` reports the error.
 pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
     let rings = settings.ring_file.as_ref().and_then(|path| {
         let defaults = Defaults::of(settings).ok()?;
@@ -222,7 +222,7 @@ fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> 
 }
 
 /// Enables writes if the ring file lists this node and disables them otherwise, since readers query only listed nodes.
-/// `found` is another address that turned out to lead to this node.
+/// `found` is a newly discovered second address of this node, if any.
 pub(super) fn admit(membership: &Membership, found: Option<String>) {
     let mut alias = membership.alias.lock();
     if found.is_some() && membership.address != STATELESS_ADDRESS {
@@ -235,8 +235,8 @@ pub(super) fn admit(membership: &Membership, found: Option<String>) {
 }
 
 /// Returns the time before which samples may have fewer replicas than `ring` specifies, based on when this node first
-/// saw that ring. The time is read from `marker_path`, and rewritten there if the ring has changed. `unchanged` is the
-/// time to keep if the change removed no replica.
+/// saw that ring. The time is read from `marker_path`, and rewritten there if the ring has changed. If the change
+/// removed no replica, the caller passes the previous time as `unchanged`, and that time is kept.
 fn under_replicated_until(env: &Env, marker_path: &Path, ring: &str, unchanged: Option<Timestamp>) -> Timestamp {
     let recorded = reload::read(env, marker_path).unwrap_or_default();
     let (before, until) = recorded.trim().rsplit_once(' ').unwrap_or_default();
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_hashring_keeps_its_endpoints_while_others_update() {
+    fn hashring_with_too_few_endpoints_keeps_its_previous_ones_while_others_update() {
         let defaults = Defaults {
             algorithm: Algorithm::Ketama,
             copies: 2,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of other members that a node lists.
+/// Maximum number of other members' address hashes in a ring file summary.
 const NEIGHBOURS_MAX: usize = 8;
 
 /// A summary of a node's ring file: the hashes of its own address and of some other members' addresses.
@@ -31,7 +31,8 @@ impl FilePlace {
     }
 }
 
-/// Returns whether the node at `address` belongs to another ring or to none, judging by its `disk` and its `place`.
+/// Returns whether the node at `address` belongs to another ring or to none, judging by its disk id `disk` and its ring
+/// file summary `place`.
 ///
 /// The nodes behind a router may have their own ring. A process that is not a member therefore rejects a node only if
 /// it knows another disk at that address.

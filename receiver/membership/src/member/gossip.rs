@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-/// The file in the data directory.
+/// Name of the file in the data directory that stores this disk's id and all disk records.
 const FILE: &str = "ring-disks.json";
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,11 +36,11 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The JSON form of a gossip request, its response and the saved file.
 #[derive(Serialize, Deserialize)]
 struct Report {
-    /// The sender's disk.
+    /// The id of the sender's disk.
     disk: u64,
     /// The founder of the sender's consensus ring.
     founder: Option<MemberId>,
-    /// The sender's place in its ring file.
+    /// A summary of the sender's ring file, if it uses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<FilePlace>,
     disks: Records,
@@ -134,8 +134,8 @@ impl Gossip {
         self.disks.read().records.get(&self.id()).cloned()
     }
 
-    /// Updates the record of this node's disk. Does nothing unless the disk id is saved, because a restart would then
-    /// look like a lost disk.
+    /// Updates the record of this node's disk. Does nothing if the disk id cannot be saved first, because a restart
+    /// would draw a new id and the published disk would look lost.
     pub(super) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
@@ -143,13 +143,14 @@ impl Gossip {
         }
     }
 
-    /// Handles a peer's request; `None` if it is of another kind.
+    /// Handles a peer's gossip request. Returns `None` if `request` is not a gossip request.
     pub(super) fn respond(&self, request: &[u8], founder: Option<MemberId>) -> Option<Bytes> {
         self.merge(serde_json::from_slice(request).ok()?, founder);
         Some(self.encode(founder))
     }
 
-    /// Exchanges records with `addresses`. Returns one that leads back to this node, if there is one.
+    /// Exchanges disk records with the nodes at `addresses`. Returns an address that turned out to be this node's own,
+    /// if any.
     pub(super) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
         let request = self.encode(founder);
         let exchanges = addresses
@@ -221,12 +222,13 @@ async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> 
 #[derive(Default)]
 pub(crate) struct Fetched {
     records: Records,
-    /// The epoch of the ring when they were fetched.
+    /// The ring's epoch at the time when the records were fetched.
     epoch: u64,
 }
 
 impl Fetched {
-    /// See [`is_under_replication_repaired`].
+    /// Returns whether the records match the document's epoch and show that its under-replicated samples are all in the
+    /// bucket; see [`is_under_replication_repaired`].
     pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
         self.epoch == document.epoch && is_under_replication_repaired(&self.records, document)
     }
@@ -242,7 +244,8 @@ impl Fetched {
         restored_until(&self.records, document)
     }
 
-    /// See [`zones_of_document`].
+    /// Returns the members' zones by address, or nothing if the records do not match the document's epoch; see
+    /// [`zones_of_document`].
     pub(crate) fn zones(&self, document: &Document) -> BTreeMap<String, Zone> {
         match self.epoch == document.epoch {
             true => zones_of_document(&self.records, document),
@@ -251,7 +254,7 @@ impl Fetched {
     }
 }
 
-/// Fetches the records of a random member.
+/// Fetches the disk records from a random member.
 pub(crate) async fn fetch_history(peers: &dyn Peers, document: &Document, env: &Env) -> Option<Fetched> {
     let request = Report {
         disk: 0,

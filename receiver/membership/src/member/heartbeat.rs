@@ -22,12 +22,12 @@ use tokio::sync::watch;
 
 pub(super) const PREFIX: &[u8] = b"heartbeat:";
 
-/// The file in the data directory.
+/// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of disks, and of processes, that are remembered.
+/// Maximum number of peer disk histories kept, and also of peer heartbeats kept.
 const PEERS_MAX: usize = 2000;
 
 /// Whether a process may act as the member whose data directory it has.
@@ -46,7 +46,7 @@ pub(super) struct Heartbeat {
     /// The founder of the sender's consensus ring.
     ring: Option<MemberId>,
     pub(super) member: Option<MemberId>,
-    /// Its advertised address.
+    /// The sender's advertised address.
     pub(super) address: String,
     pub(super) process: u64,
     pub(super) disk: u64,
@@ -70,11 +70,11 @@ impl Heartbeat {
 #[serde(default)]
 pub(super) struct Reply {
     pub(super) sender: Heartbeat,
-    /// The latest known state of the caller's disk.
+    /// The latest history of the caller's data directory that the responder has seen.
     pub(super) seen: Option<Lineage>,
-    /// The epoch of the sender's ring, and the address at which it lists the caller.
+    /// The epoch of the responder's ring document, and the address at which that document lists the caller.
     pub(super) listed: Option<(u64, String)>,
-    /// Members that the sender has found at other addresses than the listed ones.
+    /// Members that the responder has found at addresses other than the listed ones.
     moved: Vec<(MemberId, String)>,
 }
 
@@ -82,10 +82,10 @@ pub(super) struct Reply {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Saved {
-    /// Where this directory was last admitted.
+    /// The address at which this data directory was last admitted to the ring.
     pub(super) address: Option<String>,
     pub(super) own: Lineage,
-    /// The latest state of each peer's disk.
+    /// The latest known history of each peer's data directory, by disk id.
     seen: BTreeMap<u64, Lineage>,
 }
 
@@ -100,11 +100,11 @@ pub(super) struct PeerReport {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) saved: Saved,
-    /// Whether `saved` has runs that the file lacks.
+    /// Whether `saved` has changes that must be written to the file.
     pub(super) is_dirty: bool,
-    /// Whether a peer's WAL reaches further than the file says.
+    /// Whether a peer's WAL position has advanced beyond the position saved in the file.
     has_advanced: bool,
-    /// The last run of this directory that is in the file.
+    /// The id of this directory's latest process run that has been saved to the file.
     saved_run: Option<u64>,
     /// The id of this process's run.
     pub(super) run: Option<u64>,
@@ -151,7 +151,7 @@ impl Heartbeats {
         state.is_dirty |= std::mem::take(&mut state.has_advanced);
     }
 
-    /// Writes the file if a run was added.
+    /// Writes the file if the state is marked as changed.
     pub(super) async fn save(&self) -> std::io::Result<()> {
         let _saving = self.saving.lock().await;
         let (bytes, run) = {
@@ -245,7 +245,7 @@ impl Membership {
         }
     }
 
-    /// Handles a peer's heartbeat. The response to another ring's is empty.
+    /// Handles a peer's heartbeat. Returns an empty response if the heartbeat is invalid or comes from another ring.
     pub(super) fn respond_to_heartbeat(&self, request: &[u8]) -> Bytes {
         let caller = serde_json::from_slice(request).ok();
         let Some(caller) = caller.filter(|caller| self.is_same_ring(caller)) else {
@@ -268,7 +268,8 @@ impl Membership {
             .into()
     }
 
-    /// Sends a heartbeat. [`PeerError::Refused`] means an older version, or a standalone node.
+    /// Sends a heartbeat to `address`. [`PeerError::Refused`] means that the node there is an older version or
+    /// standalone.
     pub(super) async fn send_heartbeat(&self, peers: &dyn Peers, address: &str) -> Result<Reply, PeerError> {
         let heartbeat = serde_json::to_vec(&self.heartbeat()).expect("a heartbeat holds only plain values");
         let response = self.send(peers, address, [PREFIX, &heartbeat].concat().into()).await?;

@@ -1,4 +1,4 @@
-//! What the [disk records](super::disks) say about samples that were written under an earlier ring.
+//! Derives from the [disk records](super::disks) where samples written under an earlier ring layout are stored.
 //!
 //! Two facts matter to readers: since when a member's samples have a copy in another zone, and up to when samples may
 //! be on no current member's disk.
@@ -34,7 +34,8 @@ fn zones<'a>(records: &Records, members: impl Iterator<Item = (String, &'a str, 
     members.filter_map(zone).collect()
 }
 
-/// The zones of a consensus ring's members, by address; none while two copies may share a zone.
+/// Returns the zones of a consensus ring's members, by address. The map is empty if there are fewer zones than the
+/// replication factor, because two copies may then share a zone.
 pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTreeMap<String, Zone> {
     let names = document.active().map(|member| &member.zone);
     let is_zoned = names.collect::<std::collections::BTreeSet<_>>().len() >= document.replication_factor as usize;
@@ -59,8 +60,8 @@ pub(super) fn restored_until(records: &Records, document: &Document) -> Option<T
     Some(since.saturating_add(CLOCK_MARGIN_MS))
 }
 
-/// Returns the zone of the missing disks, if they are all in one. The zone applies to samples from the time when
-/// nothing else, including `other_under_replicated_until`, reduced their copies.
+/// Returns the zone of the missing disks, if they are all in the same one. The result is valid only for samples newer
+/// than `other_under_replicated_until` and than any other cause of under-replication in the records.
 pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timestamp) -> Option<Zone> {
     let (mut zone, mut since) = (None, other_under_replicated_until);
     for disk in records.values().filter(|disk| !disk.repaired && !disk.drained) {
@@ -83,7 +84,7 @@ pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timesta
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
         Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(CLOCK_MARGIN_MS)),
-        // Its later samples are on other members, or are reported as a gap.
+        // The disk's samples from `oldest` on are either on other members or reported as a gap.
         Some(_) => disk.oldest.checked_sub(1),
         None if disk.drained => {
             let own = disk.history.as_ref().and_then(|history| history.drained_until);
@@ -95,8 +96,9 @@ fn departed_until(records: &Records) -> Option<Timestamp> {
 }
 
 impl Membership {
-    /// Returns the history to publish for this disk under `placement`, in which it is called `member`. Before its first
-    /// record, only samples up to `at_start` can have been stored under another placement.
+    /// Returns the history to publish for this disk, whose owner is named `member` in `placement`. `at_start` is the
+    /// time of the disk's newest sample at startup. If the disk has no record yet, only samples up to that time can
+    /// have been stored under another placement.
     pub(super) fn history(&self, placement: &Placement, member: &str, at_start: Option<Timestamp>) -> History {
         let document = self.document();
         let in_document = document.as_ref().and_then(|document| document.find(member));
@@ -119,7 +121,8 @@ impl Membership {
         }
     }
 
-    /// The zones of the members by address, as far as readers may rely on them.
+    /// Returns the members' zones by address, omitting members whose samples are not known to be replicated across
+    /// zones.
     pub(crate) fn zones(&self) -> BTreeMap<String, Zone> {
         let (document, placement) = (self.document(), self.replicator.placement());
         let records = &self.gossip.disks.read().records;
@@ -158,8 +161,8 @@ impl Membership {
         restored_until(&self.gossip.disks.read().records, document)
     }
 
-    /// The time from which the current members hold all copies that the ring acknowledged, apart from those that
-    /// they have uploaded and deleted themselves. Older samples may need the bucket.
+    /// Returns the time from which the current members hold every acknowledged copy, except copies that they have
+    /// uploaded and then deleted locally. Queries for older samples may need the bucket.
     pub fn held_since(&self) -> Timestamp {
         let document = self
             .document()
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn departed_until_covers_the_samples_of_drained_repaired_and_lost_disks() {
+    fn time_up_to_which_the_bucket_is_needed_covers_drained_repaired_and_lost_disks() {
         let until = |disk: Disk| departed_until(&[(1, disk)].into());
         let drained = |history| Disk {
             version: 9,

@@ -32,24 +32,25 @@ pub(super) const PREFIX: &[u8] = b"holes:";
 const INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A pass begins once no new missed write has been reported for this long.
+/// A hole-filling pass begins once no new missed write has been reported for this long.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// A pass that filled nothing is followed by a pause of this many times its duration.
+/// A pass that failed or filled nothing is followed by a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 4;
 
-/// The least pause while a member is unreachable, since every write then reports a missed copy.
+/// Minimum pause between passes while a member is unreachable, because every write then reports a missed replica.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// Delays after failed passes.
+/// Delays before retrying a failed pass.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
-/// Number of times that a pass which filled something is repeated. A router may still be skipping this member, and does
-/// not report that.
+/// Maximum number of repeats after a pass that filled holes. Repeats are needed because a router may still be skipping
+/// this member without reporting it.
 const REPEATS: u32 = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
-/// Responds with the number of this process and the differing chunks.
+/// Handles a peer's comparison request. The response holds this process's id, followed by the chunks that differ from
+/// the peer's.
 pub(super) async fn respond(gate: Arc<Gate>, process: u64, request: Bytes) -> Result<Bytes, String> {
     if let Some(reason) = gate.refusal() {
         return Err(reason.to_owned());
@@ -58,13 +59,14 @@ pub(super) async fn respond(gate: Arc<Gate>, process: u64, request: Bytes) -> Re
     Ok([&process.to_le_bytes()[..], &chunks].concat().into())
 }
 
-/// When the next pass is due, by the monotonic clock.
+/// Decides when the next hole-filling pass is due. All times are monotonic.
 #[derive(Default)]
 struct Schedule {
-    /// The digest of the reports of missed copies, and the number of unreachable members.
+    /// The last observed hash of the reports of missed writes, and number of unreachable members. A change in either
+    /// schedules a pass.
     seen: Option<(u64, usize)>,
     due: Option<Duration>,
-    /// The end of the last pass, and of the pause that its cost requires.
+    /// The time at which the last pass ended.
     ended: Option<Duration>,
     not_before: Duration,
     failures: u32,
@@ -101,7 +103,7 @@ impl Schedule {
     }
 }
 
-/// The other members during one pass.
+/// A client for the other members that own this node's series, used for one hole-filling pass.
 struct Owners {
     placement: Arc<Placement>,
     own: NodeIndex,
@@ -252,7 +254,8 @@ mod tests {
     use model::env::testing::TestClock;
     use receiver::ring::thanos::{Algorithm, Rings};
 
-    /// The seconds at which passes begin, given the reports at each second and the outcome of each one-second pass.
+    /// Simulates 130 seconds and returns the seconds at which passes begin. `reports` gives the missed-write hash and
+    /// the unreachable count at each second. Each pass takes one second and has the outcome `filled`.
     fn passes(reports: impl Fn(u64) -> (u64, usize), filled: Option<u64>) -> Vec<u64> {
         let mut schedule = Schedule::default();
         let is_run = |second: &u64| {
@@ -266,7 +269,7 @@ mod tests {
         (0..130).filter(is_run).collect()
     }
 
-    /// Responds as process 7, except at `d:1`, where it never does.
+    /// Fake peers that respond with process id 7 at every address except `d:1`, which never responds.
     struct OneProcess;
 
     impl Peers for OneProcess {
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_other_owners_are_asked_and_a_process_counts_once() {
+    async fn only_other_owners_of_a_series_are_queried_and_one_process_at_two_addresses_counts_once() {
         let rings = Rings::from_json(
             r#"[{"endpoints": ["a:1", "b:1", "c:1", "d:1"]}]"#,
             Algorithm::Hashmod,
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn passes_start_after_reports_settle_and_back_off_on_failures_and_outages() {
+    fn hole_filling_starts_after_reports_settle_and_backs_off_on_failures_and_outages() {
         assert_eq!(passes(|_| (0, 0), Some(0)), [1]);
         assert_eq!(passes(|_| (0, 0), Some(9)), [1, 7, 13]);
         assert_eq!(passes(|_| (0, 0), None), [1, 6, 11, 20, 37, 70]);

@@ -45,7 +45,7 @@ struct ChangeRequest {
 
 async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension<BoundTenant>>) -> Json<Value> {
     let mut shown = shown(&membership).await;
-    // Per-tenant limits would reveal other tenants.
+    // If credentials bind the caller to one tenant, omit the per-tenant limits, which would reveal other tenants.
     if let (Some(_), Some(fields)) = (bound, shown.as_object_mut()) {
         fields.remove("tenants");
     }
@@ -194,7 +194,7 @@ pub fn text(shown: &Value) -> String {
     text
 }
 
-/// The paragraphs about disks that the ring no longer reads.
+/// Formats the status page's paragraphs about missing disks, under-replication and possible data loss.
 fn missing_disks(shown: &Value) -> String {
     let time = |value: &Value| {
         let time = value.as_i64().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
@@ -220,8 +220,8 @@ fn missing_disks(shown: &Value) -> String {
 }
 
 async fn accept_loss(membership: &Membership) -> Response {
-    // Fetch the latest records first, because an acceptance applies to one version of a record. A failed save is
-    // retried by the second exchange.
+    // Fetch the latest disk records first, because accepting a loss applies only to one version of a record. An error
+    // is ignored here, because the second exchange below retries the save.
     let _ = membership.share_disks(usize::MAX).await;
     membership.gossip.disks.write().accept_loss();
     match membership.share_disks(usize::MAX).await {
@@ -230,7 +230,8 @@ async fn accept_loss(membership: &Membership) -> Response {
     }
 }
 
-/// Responds with the ring, whose `under_replicated` is empty only if every member has confirmed it.
+/// Requests a repair and responds with the ring's status. Its `under_replicated` list is empty only if every member has
+/// confirmed full replication.
 async fn repair(membership: &Membership) -> Response {
     if membership.is_placed() && membership.is_out() {
         return refused(
@@ -325,7 +326,7 @@ fn not_stored(address: &str) -> String {
     )
 }
 
-/// Warnings about keys that belong to another kind of change.
+/// Returns a warning for each key in the request body that this kind of change does not use.
 fn unused_keys(change: &str, body: &Node) -> Vec<String> {
     let used: &[&str] = match change {
         "remove" => &["member", "force"],
@@ -344,7 +345,8 @@ fn unused_keys(change: &str, body: &Node) -> Vec<String> {
         .collect()
 }
 
-/// Fails if the change would evidently and avoidably make samples unavailable.
+/// Fails if the change is known to make samples unavailable and the operator can avoid that, as when draining a member
+/// whose bucket no other member reads.
 async fn check_no_data_loss(membership: &Membership, group: &Group, command: &Command) -> Result<(), String> {
     let document = membership.document().unwrap_or_default();
     match command {

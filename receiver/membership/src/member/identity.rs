@@ -38,11 +38,11 @@ const READ_SERVICES: [&str; 5] = [
     "/thanos.Metadata/",
 ];
 
-/// The value of the header, as JSON.
+/// A node's identity, sent as JSON in a header of each gRPC response.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Identity {
-    /// The founder of its consensus ring.
+    /// The id of the member that bootstrapped the node's consensus ring.
     #[serde(skip_serializing_if = "Option::is_none")]
     ring: Option<MemberId>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -103,13 +103,13 @@ impl Membership {
         }
     }
 
-    /// Checks that responses come from the members of this node's ring.
+    /// Returns a verifier that checks that responses come from members of this node's ring.
     pub fn verifier(&self) -> Arc<dyn Verifier> {
         self.verifier.clone()
     }
 }
 
-/// Checks that responses come from the members of the ring that `follower` follows.
+/// Returns a verifier that checks that responses come from members of the ring that `follower` follows.
 pub fn follower_verifier(follower: Follower) -> Arc<dyn Verifier> {
     let verifier = MemberVerifier::new(&mut Registry::default());
     verifier.ring.get_or_init(|| Ring::Followed(follower));
@@ -127,12 +127,13 @@ pub(super) struct MemberVerifier {
     rejections: Counter,
 }
 
-/// The members of a ring file that have sent an identity. From then on it is required of them, unless their disk record
-/// shows a rollback to an older version.
+/// The members of a ring file that have sent an identity at least once. Their later responses must include one too,
+/// unless their disk record shows a rollback to an older version.
 #[derive(Default)]
 struct Identified {
     addresses: BTreeSet<String>,
-    /// The ring file that `addresses` refer to. A new one may give an address to a Thanos receiver.
+    /// The hash of the ring file that `addresses` refer to. A new file may assign one of the addresses to a Thanos
+    /// receiver, which sends no identity.
     file_hash: i64,
 }
 
@@ -224,7 +225,8 @@ impl Identified {
         if is_foreign(disks, is_member, address, identity.disk, identity.file.as_ref()) {
             return reject("a node of another ring, or a standalone one");
         }
-        // Reject a new disk until it has been reported, because only then does the previous one count as lost.
+        // Reject a member's new disk until its record has arrived by gossip, because only then does the previous disk
+        // count as lost.
         if disks.disk_of(address).is_some_and(|known| known != identity.disk) {
             return reject("a node with another data directory, which has not reported it yet");
         }

@@ -139,7 +139,8 @@ impl Lifecycle {
                 Some(_) => None,
                 None => self.membership.newest_sample().await,
             };
-            // Announcing would undo a removal, so a member first makes sure that there was none.
+            // Announcing would re-add a removed member, so an existing member first confirms that its ring document is
+            // current.
             let is_current = self.current.is_confirmed() || self.group.status().leader == Some(self.group.id());
             if !self.is_cleared(&document) || (known.is_some() && !is_current) {
                 tokio::select! { () = self.pause() => {}, _ = cleared.changed() => {} }
@@ -159,7 +160,8 @@ impl Lifecycle {
                     self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
                     return;
                 }
-                // This node's document is outdated; the next one shows which spelling is free.
+                // This node's ring document is outdated. Retry with a newer one, which shows which spelling of the
+                // address is unused.
                 Err(ProposeError::Refused(DocumentError::AddressTaken { .. })) if known.is_some() => {}
                 // Log each error only once. Retries continue, since an operator may be removing the lost member that
                 // blocks the join.
@@ -268,8 +270,8 @@ impl Lifecycle {
             return true;
         }
         self.membership.gate.shut.store(false, Ordering::Release);
-        // Give readers time to learn of this node, or they would have to warn. Skip the delay if the ring needs this
-        // node for its replicas.
+        // Wait until readers have learned of this node; otherwise their responses would warn of an unqueried member.
+        // Skip the delay if the ring needs this node to reach its replication factor.
         let (copies, nodes) = self.membership.copies_and_nodes();
         if nodes >= copies || Rule::new(copies).accept_at() == 1 {
             self.membership

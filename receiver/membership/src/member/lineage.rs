@@ -5,19 +5,19 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of runs that are remembered.
+/// Maximum number of process runs kept in a data directory's history.
 const RUNS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Run {
     id: u64,
-    /// The sequence number of the last WAL record before it.
+    /// The sequence number of the last WAL record written before this run began.
     start: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lineage {
-    /// The number of runs before those in `runs`.
+    /// The number of older runs that have been dropped from `runs`.
     forgotten: u64,
     runs: Vec<Run>,
     /// The sequence number of the last WAL record.
@@ -45,7 +45,7 @@ impl Lineage {
         }
     }
 
-    /// This history up to WAL record `end`.
+    /// Returns a copy of this history that ends at WAL record `end`.
     pub(super) fn until(&self, end: u64) -> Self {
         Self { end, ..self.clone() }
     }
@@ -54,7 +54,8 @@ impl Lineage {
         self.runs.last().map_or(0, |run| run.id)
     }
 
-    /// Whether this directory has everything that `other` had. True if `other` is too old to tell.
+    /// Returns whether this history includes the last run and all WAL records of `other`. Also returns true if that run
+    /// is so old that it was dropped from this history.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let last = other
             .forgotten
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_does_not_cover_later_runs_or_later_records_of_the_original() {
+    fn history_of_a_copied_directory_lacks_later_runs_and_wal_records_of_the_original() {
         let original = restarted(&Lineage::default(), 1, 100);
         assert!(original.covers(&original) && original.covers(&Lineage::default()));
         assert!(!original.covers(&restarted(&original, 2, 0)), "copied before a restart");
@@ -95,7 +96,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn lineage_covers_its_earlier_states_but_not_later_ones(writes in prop::collection::vec(0..3_u64, 1..40)) {
+        fn directory_history_includes_its_earlier_states_but_not_later_ones(writes in prop::collection::vec(0..3_u64, 1..40)) {
             let mut states = vec![Lineage::default()];
             for (id, written) in (1..).zip(writes) {
                 states.push(restarted(&states[states.len() - 1], id, written));

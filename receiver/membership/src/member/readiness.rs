@@ -1,7 +1,7 @@
-//! Whether senders should write to this node: its disk responds, and it reaches a write quorum.
+//! Decides whether this node reports ready for writes: its disk must respond, and it must reach a write quorum.
 //!
-//! Orchestrators start a node, or publish its name, only once others are ready. So the lack of a quorum does not count
-//! while waiting for one could keep the missing members from ever starting.
+//! Orchestrators start a node, or publish its name, only once others are ready. So a node without a quorum still
+//! reports ready when being unready could keep the missing members from ever starting.
 
 use super::Membership;
 use cluster::member::is_same_address;
@@ -16,11 +16,11 @@ const LOSS_TOLERATED: Duration = Duration::from_secs(2);
 /// How long a newly started node is ready without a quorum, so that an orchestrator starts the next one.
 const START_GRACE: Duration = Duration::from_secs(30);
 
-/// A node becomes ready again once the missing members have not been running for this long, because their start may be
-/// waiting for its readiness.
+/// A node without a quorum becomes ready again once the missing members have been stopped for this long, because their
+/// start may be waiting for its readiness.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 
-/// How long a peer's report of a hanging disk applies.
+/// How long a peer counts as unusable after it reported that its disk is hanging.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 
 const DISK_HANGS: &str = "its disk does not respond";
@@ -32,11 +32,11 @@ struct Reach {
     /// Number of members or zones in the ring.
     total: usize,
     connected: usize,
-    /// Whether no process runs at the address of any member that is not connected.
+    /// Whether every unconnected member appears to be stopped, meaning that no process runs at its address.
     are_others_absent: bool,
 }
 
-/// The history of [`Reach`] in this process.
+/// Tracks [`Reach`] over time, to decide whether a node without a write quorum still reports ready.
 #[derive(Debug, Default)]
 struct Quorum {
     was_reached: bool,
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_off_node_is_not_ready_until_it_reaches_a_quorum_again() {
+    fn partitioned_node_is_not_ready_until_it_reaches_a_quorum_again() {
         check(
             3,
             &[

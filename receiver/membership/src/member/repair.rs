@@ -27,19 +27,20 @@ const DELAY: Duration = Duration::from_secs(60);
 /// Minimum time between automatic repairs for missed copies, because each repair creates small blocks.
 const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
 
-/// The pause after a failed repair.
+/// Pause before retrying a failed repair upload.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Time within which every writer is assumed to have learned of a ring change.
 const PROPAGATION: Duration = Duration::from_secs(2);
 
-/// Time within which every live member publishes its disk record again.
+/// Time within which every live member is expected to publish its disk record again.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// The repair state of this process.
 pub(super) struct Repair {
     pub(super) progress: Mutex<Progress>,
-    /// See [`Disk::uploaded_thin`](super::disks::Disk::uploaded_thin).
+    /// The ring's record of under-replicated samples when this node's last repair upload began; see
+    /// [`Disk::uploaded_thin`](super::disks::Disk::uploaded_thin).
     pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
     under_replicated: Gauge,
 }
@@ -57,7 +58,7 @@ impl Repair {
     }
 }
 
-/// Starts the background task.
+/// Starts the background task that watches for missed copies and uploads the head when a repair is due.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     // A member that restarts has missed writes, and may have lost copies that it was still sending.
@@ -151,12 +152,13 @@ impl Membership {
         Ok(())
     }
 
-    /// See [`is_under_replication_repaired`].
+    /// Returns whether the under-replicated samples recorded in `document` are all in the bucket; see
+    /// [`is_under_replication_repaired`].
     pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
         is_under_replication_repaired(&self.gossip.disks.read().records, document)
     }
 
-    /// Why redundancy is not whole, as far as this node knows.
+    /// Returns the known reasons why some samples may have fewer copies than the replication factor.
     pub(super) fn under_replicated(&self) -> Vec<String> {
         let mut reasons = self.gossip.disks.read().unrepaired();
         reasons.extend(self.gap(TimeRange::ALL));
@@ -195,8 +197,8 @@ impl Membership {
             self.repair.progress.lock().requested = Some(damage);
         }
         reasons.extend(self.under_replicated());
-        // Report success only if the repair had already finished before the wait. Members save it with their next
-        // heartbeat, and until then a power loss would lose it.
+        // Report success only if the repair had already finished before the wait above. Members persist the repair's
+        // result with their next heartbeat, and a power loss before then would lose that result.
         Ok(if reasons.is_empty() { earlier } else { reasons })
     }
 }

@@ -13,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A member's bucket is checked when its process is new, and again after this time.
+/// Interval between checks of whether a member reads this node's bucket. A member is also checked whenever it restarts.
 const RECHECK_AFTER: Duration = Duration::from_secs(3600);
 
-/// The pause after a check without a result.
+/// Pause before repeating a bucket check that a member did not respond to.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// Maximum number of addresses named in one warning.
 const NAMED_MAX: usize = 5;
 
 pub(super) struct Sharing {
-    /// The members that do not read this node's bucket.
+    /// Addresses of the members that do not read this node's bucket.
     separate: Mutex<BTreeSet<String>>,
     /// Nodes of other rings that write to this bucket with the same tenant and external labels, each with the affected
     /// tenants.
@@ -48,7 +48,7 @@ impl Sharing {
     }
 }
 
-/// Starts the background task.
+/// Starts the background task that checks whether all members share this bucket and whether other rings write to it.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let node = Arc::clone(membership);
     let writers = settings
@@ -72,7 +72,7 @@ impl Membership {
         self.sharing.separate.lock().is_empty()
     }
 
-    /// What is wrong with the ring's use of its bucket.
+    /// Returns warnings if members use different buckets or another ring writes to this one.
     pub(super) fn bucket_warnings(&self) -> Vec<String> {
         self.separate_warning()
             .into_iter()
@@ -104,7 +104,8 @@ impl Membership {
         ))
     }
 
-    /// Those of `addresses` that do not confirm now that they read this node's bucket.
+    /// Checks the nodes at `addresses` now, and returns the addresses of those that do not confirm that they read this
+    /// node's bucket.
     pub(crate) async fn with_other_bucket(&self, mut addresses: BTreeSet<String>) -> BTreeSet<String> {
         let readers = self.bucket.readers(Vec::from_iter(addresses.iter().cloned())).await;
         addresses.retain(|address| readers.get(address) != Some(&true));
@@ -112,7 +113,7 @@ impl Membership {
     }
 
     async fn watch_buckets(&self) {
-        // By address: the process that was checked, and when the next check is due.
+        // For each member address: the id of the process that was last checked there, and when the next check is due.
         let mut checked = BTreeMap::<String, (Option<u64>, Duration)>::new();
         loop {
             self.env.clock.sleep(INTERVAL).await;

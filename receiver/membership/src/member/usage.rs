@@ -24,7 +24,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of tenants tracked at once.
 const TENANTS_MAX: usize = 10_000;
 
-/// Marks requests for rates on the ring's gRPC method. Older versions refuse them.
+/// Prefix that identifies requests for tenants' sample rates on the ring's gRPC method. Older versions refuse them.
 const PREFIX: &[u8] = b"rates:";
 
 /// Interval between rate requests to an owner, and the timeout of each.
@@ -60,7 +60,8 @@ pub(super) struct Usage {
     replicated: Rates,
     /// Rates of the samples that this node accepts from tenants with a rate limit.
     accepted: Rates,
-    /// For tenants without series here: when they last wrote, and the rate of other nodes as an owner reports it.
+    /// For each tenant that has no series on this node: the time of its last write to this node, and its sample rate on
+    /// other nodes as reported by an owner of its series.
     polled: Mutex<BTreeMap<Tenant, (Duration, f64)>>,
 }
 
@@ -114,7 +115,7 @@ impl Membership {
         self.usage.accepted.count(tenant, samples, self.monotonic());
     }
 
-    /// The samples per second of a tenant that other nodes accept.
+    /// Estimates the rate, in samples per second, at which other nodes accept the tenant's samples.
     pub(crate) fn rate_elsewhere(&self, tenant: &Tenant) -> f64 {
         let (share, now) = (self.replicator.share_of(tenant), self.monotonic());
         if share > 0.0 {
@@ -129,7 +130,7 @@ impl Membership {
         *rate
     }
 
-    /// Reports rates to other nodes and polls them, until `stop` is cancelled.
+    /// Serves tenants' sample rates to other nodes and polls those nodes for rates, until `stop` is cancelled.
     pub(super) fn share_rates(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
         let weak = Arc::downgrade(self);
         self.serve(PREFIX, move |request| {
@@ -148,7 +149,8 @@ impl Membership {
         self.env.spawn.task("ring-rates", Box::pin(async { _ = poll.await }));
     }
 
-    /// The cluster-wide rate of each tenant in the request.
+    /// Handles a request of space-separated tenant ids, and returns each tenant's cluster-wide sample rate as a JSON
+    /// array.
     fn report_rates(&self, request: &[u8]) -> Bytes {
         let now = self.monotonic();
         let rate = |id: &str| {
@@ -161,7 +163,8 @@ impl Membership {
         serde_json::to_vec(&rates).unwrap_or_default().into()
     }
 
-    /// The tenants to ask about, by the address of a reachable owner.
+    /// Returns the tenants whose rates must be polled, grouped by the address of a reachable node that owns their
+    /// series.
     fn polled_by_owner(&self) -> BTreeMap<String, Vec<Tenant>> {
         let (now, mut by_owner) = (self.monotonic(), BTreeMap::<_, Vec<_>>::new());
         let mut polled = self.usage.polled.lock();
@@ -207,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steady_rate_is_accurate_and_decays_after_two_windows() {
+    fn steady_sample_rate_is_estimated_accurately_and_drops_to_zero_after_two_idle_windows() {
         let usage = Rates::default();
         let [acme, other] = ["acme", "other"].map(|id| Tenant::new(id).unwrap());
         let at = Duration::from_millis;

@@ -15,15 +15,16 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Holds the claims, named `RING-DISK-TIME.json`. Readers of blocks ignore it.
+/// The bucket directory in which each member lists the streams that it writes, in a claim file named
+/// `RING-DISK-TIME.json`. Block readers ignore it.
 const DIR: &str = "narthex-writers";
 
 const RENEW_MS: i64 = 10 * 60_000;
 
-/// Claims older than this are ignored.
+/// Claim files older than this are ignored, because their writer has stopped renewing them.
 const EXPIRY_MS: i64 = 3 * RENEW_MS;
 
-/// Claims older than this are deleted.
+/// Claim files older than this are deleted from the bucket.
 const DELETE_MS: i64 = 86_400_000;
 
 const CLAIM_BYTES_MAX: u64 = 4 << 20;
@@ -36,7 +37,7 @@ struct Claim {
     streams: BTreeSet<u64>,
 }
 
-/// The name of a claim.
+/// The parts of a claim file's name, `RING-DISK-TIME.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
     /// The id of the ring's founder; 0 with a ring file.
@@ -60,7 +61,7 @@ impl Name {
     }
 }
 
-/// Nodes of other rings by address, with the tenants whose streams they write too.
+/// Maps the address of each node of another ring to the tenants for which it writes the same streams as this node.
 type Rivals = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) struct Writers {
@@ -93,9 +94,11 @@ impl Writers {
         }
     }
 
-    /// Returns the rivals of `node`, or `None` if no check was due or the bucket failed.
+    /// Returns the nodes of other rings that write the same streams as `node`, or `None` if no check was due or a
+    /// bucket request failed.
     pub(super) async fn update(&mut self, node: &Membership) -> Option<Rivals> {
-        // The ingesters behind a router each have a ring of their own, and are meant to write the same streams.
+        // Skip the check on an ingester behind a router: each such ingester has its own ring, and they are meant to
+        // write the same streams.
         let is_routed = node.gate.has_remote_writes.load(Ordering::Relaxed) && node.peer_addresses().is_empty();
         let mut streams = BTreeMap::new();
         if node.is_storing() && !is_routed {
@@ -220,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_rings_that_write_the_same_stream_at_the_same_time_are_rivals() {
+    async fn only_other_rings_that_write_the_same_stream_concurrently_are_reported() {
         let env = Env {
             clock: TestClock::new(0),
             rng: Arc::new(Zero),

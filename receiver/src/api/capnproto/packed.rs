@@ -30,7 +30,7 @@ impl<R: AsyncRead + Unpin> Unpacker<R> {
         }
     }
 
-    /// Waits for more input; false if the stream ends between two words.
+    /// Waits for more input. Returns false if the stream ends cleanly between two words.
     pub(super) async fn has_more(&mut self) -> io::Result<bool> {
         Ok(self.zeros > 0 || self.unpacked > 0 || self.start < self.end || self.refill().await?)
     }

@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 /// Upper bound of the encoded size of a protobuf field's tags, lengths and numbers.
 const FIELD_BYTES: usize = 32;
 
-/// The budget is charged in steps of at least this size.
+/// Memory is reserved from the budget in steps of at least this many bytes.
 const STEP_BYTES: usize = 16 << 10;
 
 pub(super) struct Error(pub(super) WriteRefusal);

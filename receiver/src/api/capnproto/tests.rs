@@ -56,7 +56,7 @@ fn write(symbol: &str, value: u32, labels: u32) -> Vec<u8> {
     bytes
 }
 
-/// The error code of the write in `responses`, once it has arrived.
+/// Returns the error code of the write call in `responses`, or `None` if its response has not arrived.
 fn code(mut responses: &[u8]) -> Option<u16> {
     loop {
         let response = capnp::serialize_packed::read_message(&mut responses, Default::default()).ok()?;
@@ -69,7 +69,8 @@ fn code(mut responses: &[u8]) -> Option<u16> {
     }
 }
 
-/// Sends `bytes` to a server with 8 MiB of memory. Returns the code or why the connection ended, and what was stored.
+/// Sends `bytes` to a server with an 8 MiB memory budget. Returns the write's error code (or the reason why the
+/// connection ended) and the writes that were stored.
 async fn exchange(bytes: &[u8]) -> (Result<u16, String>, Vec<RemoteWrite>) {
     let (stored, budget) = (Arc::new(Mutex::new(Vec::new())), Budget::new(8 << 20));
     let sink = stored.clone();
@@ -118,7 +119,7 @@ async fn write_call_is_converted_to_an_already_replicated_remote_write_request()
 #[tokio::test(start_paused = true)]
 async fn bad_and_oversized_messages_store_nothing() {
     assert_eq!(exchange(&write("up", 2, 1)).await, (Ok(3), Vec::new()));
-    // 60 kB that expand to 10 MB.
+    // 1,000 labels share one 10 kB symbol, so a small message expands to 10 MB, beyond the 8 MiB budget.
     assert_eq!(
         exchange(&write(&"x".repeat(10_000), 1, 1000)).await,
         (Ok(1), Vec::new())
@@ -137,7 +138,7 @@ async fn bad_and_oversized_messages_store_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_message_never_panics_or_keeps_memory() {
+async fn message_with_any_flipped_bit_causes_no_panic_and_leaks_no_memory() {
     let (whole, mut refused) = (write("up", 1, 2), 0);
     for bit in 0..whole.len() * 8 {
         let mut damaged = whole.clone();
@@ -150,7 +151,8 @@ async fn a_damaged_message_never_panics_or_keeps_memory() {
 #[tokio::test]
 async fn packed_words_are_decoded_wherever_the_stream_is_split() {
     for seed in 0..200u64 {
-        // Runs of zeros, of dense words and of sparse words.
+        // Generate data with runs of zero words, of words without zero bytes and of mixed words, to cover each packing
+        // form.
         let hash = |index: usize| xxhash_rust::xxh64::xxh64(&index.to_le_bytes(), seed);
         let byte = |index| hash(index) as u8 * u8::from(hash(index / 40) % 3 > (hash(index) >> 8) % 2);
         let mut message = Builder::new_default();

@@ -39,13 +39,15 @@ const CALLS_MAX: usize = 10_000;
 /// Memory that the library keeps for a call until the peer finishes it.
 const CALL_BYTES: usize = 4 << 10;
 
-/// How long the rest of a message may take after its first byte.
+/// Timeout for sending a message, or for receiving the rest of one after its first byte.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// A packed message with its charge, or the end of the connection.
+/// An item in the send queue: a packed message with its memory reservation, or `Ok(None)` or an error to end the
+/// connection.
 type Outgoing = capnp::Result<Option<(Vec<u8>, Charge)>>;
 
-/// The network to give to the library, and the future that sends its messages until the connection ends.
+/// Returns the network object for the RPC library, and a future that sends the library's outgoing messages until the
+/// connection ends.
 pub(super) fn open<R: AsyncRead + Unpin + 'static>(
     input: R,
     mut output: impl AsyncWrite + Unpin,
@@ -145,7 +147,8 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Link<R> {
 
 struct Source<R> {
     input: Unpacker<R>,
-    /// The question IDs of unfinished calls, which `charge` covers, and whether each is a bootstrap.
+    /// Maps the question ID of each unfinished call to whether it is a bootstrap call. `charge` accounts for these
+    /// calls' memory.
     calls: HashMap<u32, bool>,
     charge: Charge,
     env: Env,
@@ -260,7 +263,7 @@ impl OutgoingMessage for Response {
         let mut bytes = Vec::new();
         let packed = capnp::serialize_packed::write_message(&mut bytes, &self.message);
         self.charge.grow(bytes.capacity());
-        // The connection may have ended.
+        // Ignore a send error: the connection may have ended.
         let _ = self.queue.unbounded_send(packed.and(Ok(Some((bytes, self.charge)))));
         (Promise::ok(()), Rc::new(self.message))
     }

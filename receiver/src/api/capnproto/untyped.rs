@@ -10,7 +10,7 @@ use capnp::{
     },
 };
 
-/// The element type of lists of such structs.
+/// The list element type for structs whose fields are addressed by position.
 pub(super) struct Untyped;
 
 /// A struct being read. Data fields are addressed by byte offset. Fields beyond the struct's end read as zero, and

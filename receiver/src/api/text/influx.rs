@@ -9,10 +9,11 @@ use axum::{
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde_json::{Value, json};
 
-/// The InfluxDB version to report. It has both write APIs, and clients choose their behaviour by this number.
+/// The InfluxDB version to report. Clients choose their behaviour by this number, and this version has both the v1 and
+/// v2 write APIs.
 const VERSION: &str = "1.8.10";
 
-/// The size limit of a form with statements.
+/// Maximum size of a form body with InfluxQL statements, in bytes.
 const FORM_BYTES_MAX: usize = 16 << 10;
 
 /// Whether a route belongs to the InfluxDB API.

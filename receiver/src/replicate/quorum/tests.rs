@@ -151,8 +151,8 @@ fn acceptance_requires_a_quorum_of_disks() {
     }
 }
 
-/// In Thanos, two failures out of four leave a series without an error cause: HTTP returns 500 and gRPC reports
-/// success.
+/// Guards against a Thanos bug: there, two failures out of four leave a series without an error cause, so HTTP returns
+/// 500 and gRPC reports success.
 #[test]
 fn two_failed_replicas_of_four_give_unavailable_or_rejected() {
     use Replica::*;
@@ -163,7 +163,8 @@ fn two_failed_replicas_of_four_give_unavailable_or_rejected() {
     );
 }
 
-/// In Thanos, a retry of a partly stored request conflicts with itself, and gets 503 for as long as one node is down.
+/// Differs from Thanos, where a retry of a partly stored request conflicts with itself and gets 503 for as long as one
+/// node is down.
 #[test]
 fn retry_of_a_partly_stored_sample_is_accepted() {
     use Replica::*;
@@ -179,7 +180,7 @@ fn retry_of_a_partly_stored_sample_is_accepted() {
 
 /// One replica accepts, one rejects and one is down. A substitute for the third casts the deciding vote.
 #[test]
-fn substitute_breaks_a_split_vote() {
+fn substitute_node_casts_the_deciding_vote_after_a_split() {
     use Replica::*;
     assert_eq!(decide(3, &[Written, Refused, Silent]), Decision::Unavailable);
     assert_eq!(decide(3, &[Written, Refused, Silent, Pending]), Decision::Open);
@@ -189,7 +190,7 @@ fn substitute_breaks_a_split_vote() {
     );
 }
 
-/// Thanos keeps waiting after plain failures, until its timeout.
+/// Differs from Thanos, which keeps waiting until its timeout even after failures have decided the outcome.
 #[test]
 fn decision_does_not_wait_for_votes_that_cannot_change_it() {
     use Replica::*;

@@ -188,7 +188,7 @@ fn only_active_members_own_series() {
 }
 
 #[test]
-fn ring_smaller_than_the_factor_returns_all_members() {
+fn ring_smaller_than_the_replication_factor_makes_every_member_an_owner() {
     let ring = Ring::new(document(3, &members(1, 1, &[""])));
     assert_eq!(&*everyone(&ring).owners(7), &[0]);
     let nobody = Ring::new(Document::default());
@@ -212,7 +212,7 @@ fn series_are_distributed_in_proportion_to_member_weights() {
 }
 
 #[test]
-fn dead_owner_is_replaced_in_position_from_its_own_zone() {
+fn dead_owner_is_replaced_at_the_same_list_position_by_a_member_of_its_zone() {
     let ring = Ring::new(document(3, &members(1, 9, &["a", "b", "c"])));
     for hash in hashes().take(2000) {
         let owners = everyone(&ring).owners(hash);
@@ -371,7 +371,7 @@ fn shards_are_stable_when_resized_or_when_a_member_joins() {
         assert!(shard(&small).is_subset(&shard(&large)));
         changed += shard(&small).difference(&shard(&newcomer)).count();
     }
-    // An even share of the 2,000 shard slots is 65.
+    // 500 tenants with shards of 4 give 2,000 shard slots. An even share for the 31st member is about 65.
     assert!(changed > 20 && changed < 130, "{changed} of 2000 shard places changed");
 }
 
@@ -419,7 +419,7 @@ proptest! {
 
     /// With random members down, live owners keep their positions and dead ones are replaced while live members remain.
     #[test]
-    fn dead_owners_are_replaced(members in any_members(), factor in 1..5_u32, dead in prop::collection::vec(any::<bool>(), 40), shard in 0..6_u32) {
+    fn dead_owners_are_replaced_while_live_owners_keep_their_positions(members in any_members(), factor in 1..5_u32, dead in prop::collection::vec(any::<bool>(), 40), shard in 0..6_u32) {
         let limits = Limits { shard_size: Some(shard), ..Limits::default() };
         let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits }).unwrap());
         let usable = |node: NodeIndex| !dead[node as usize];

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_every_field() {
+    fn every_hashring_field_is_parsed_and_unknown_keys_are_ignored() {
         let text = r#"[{"hashring": "r", "tenants": ["a", "b"], "tenant_matcher_type": "glob", "algorithm": "ketama",
             "endpoints": ["x:1", {"address": "y:1", "az": "z", "capnproto_address": "y:2"}],
             "external_labels": {"n": "v"}, "unknown": [{}],

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jump_ahead_matches_single_steps() {
+    fn jumping_the_generator_ahead_gives_the_same_state_as_single_steps() {
         for steps in [0_u64, 1, 2, 272, 273, 606, 607, 608, 5000] {
             let mut walked = GoRandom {
                 words: seed_words(7, [20, 10]),

@@ -248,7 +248,8 @@ fn node_and_replica_counts_that_fail_in_thanos_are_rejected() {
         let endpoints: Vec<String> = (0..nodes).map(|node| format!("rcv-{node}:10901")).collect();
         let file = serde_json::json!([{"endpoints": endpoints, "algorithm": line["algorithm"]}]).to_string();
         let built = Rings::from_json(&file, Algorithm::Hashmod, copies);
-        // Thanos's result for each replica up to the replication factor. A working ring is never asked for more.
+        // The recorded Thanos result for each replica index. Only indices below the replication factor matter, because
+        // writes never use higher ones.
         let results: Vec<&str> = texts(&line["get"]).into_iter().take(copies).collect();
         let works =
             text(line, "build").is_empty() && copies > 0 && results.iter().all(|result| result.starts_with("ok "));
@@ -324,7 +325,7 @@ fn random_numbers_and_shard_seeds_match_thanos() {
 }
 
 #[test]
-fn shuffle_shards_match_thanos() {
+fn shuffle_shard_members_and_placements_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("shuffle sharding", 0);
     let hashes = lines(&folder, "series.jsonl");

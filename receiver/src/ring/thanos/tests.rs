@@ -61,7 +61,7 @@ fn first_matching_hashring_serves_the_tenant() {
 }
 
 #[test]
-fn dead_owner_is_replaced_in_position() {
+fn dead_owner_is_replaced_at_the_same_position_in_the_owner_list() {
     for (text, zoned) in [
         (format!("{ZONED}}}]"), true),
         (

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn spread_is_evenly_distributed() {
+    fn mixed_64_bit_hashes_of_keys_are_evenly_distributed() {
         let hasher = hasher();
         let mut buckets = [0u32; 256];
         for number in 0..25_600u32 {
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_key_depends_on_table_references_and_metadata() {
+    fn series_key_from_raw_references_depends_on_symbol_table_references_and_metadata() {
         let hasher = hasher();
         let tables = [hasher.key(b"one"), hasher.key(b"other")];
         let mut keys = HashSet::new();

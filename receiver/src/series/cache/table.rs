@@ -92,7 +92,8 @@ impl Generation {
 struct Generations {
     young: Generation,
     old: Generation,
-    /// Whether a rotation happened since [`TenantCache::age`]. Two in quick succession would evict live entries.
+    /// Whether the generations were rotated since the last [`TenantCache::age`] call. Two rotations in quick succession
+    /// would evict entries that are still in use.
     has_rotated: bool,
 }
 
@@ -135,7 +136,8 @@ impl TenantCache {
         std::mem::replace(&mut generations.old, young)
     }
 
-    /// Starts a new generation and returns the evicted one, unless that has already happened since the last call.
+    /// Rotates the generations and returns the evicted one. Does nothing if they were already rotated since the last
+    /// call.
     pub(super) fn age(&self) -> Option<Generation> {
         let has_rotated = self.generations.read().has_rotated;
         let forgotten = (!has_rotated).then(|| self.rotate());

@@ -8,10 +8,10 @@ use super::Key;
 use hashbrown::HashSet;
 use parking_lot::Mutex;
 
-/// Minimum tables per generation. Two full generations take about 1 MiB.
+/// Minimum capacity of a generation, in symbol tables. Two full generations take about 1 MiB.
 const TABLES_MAX: usize = 16_384;
 
-/// A larger cache remembers one table per this many entries.
+/// For a large series cache, a generation holds one symbol table per this many cache entries.
 const ENTRIES_PER_TABLE: usize = 512;
 
 pub(super) struct Tables {

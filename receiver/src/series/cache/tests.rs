@@ -110,7 +110,7 @@ fn cache_is_bounded_and_keeps_entries_in_use() {
 }
 
 #[test]
-fn churning_tenants_evict_only_their_own_entries_and_are_charged() {
+fn churning_tenants_evict_only_their_own_entries_and_memory_is_accounted_for() {
     let memory = Budget::new(1 << 30);
     let series_cache = series_cache(1_000, 10).charged_to(&memory);
     learn(&series_cache, &series_cache.tenant(&tenant("quiet")), 0..100);
@@ -187,7 +187,7 @@ fn unused_entries_expire_after_two_rotations() {
         [1, 2].map(find),
         [1, 2].map(|number| Found::Expiring(SeriesRef(number)))
     );
-    // One of them is still in use.
+    // Reinsert series 1, as a request that still uses it would.
     series_cache.learn(&cache, &all[..1]);
     age(131);
     assert_eq!(series_cache.entries(), 3);
@@ -234,7 +234,7 @@ fn distinct_key_lists_have_distinct_keys() {
 
 /// Hash indexes rely on the low bits of `spread` being evenly distributed.
 #[test]
-fn list_keys_are_evenly_spread_in_their_low_bits() {
+fn hashes_of_key_lists_are_evenly_distributed_in_their_low_bits() {
     let series_cache = series_cache(10, 10);
     let mut buckets = [0u32; 256];
     for number in 0..25_600 {

@@ -15,7 +15,7 @@ fn histogram(schema: i32) -> Histogram {
 }
 
 #[test]
-fn start_timestamps_are_carried_and_never_an_error() {
+fn start_timestamps_are_stored_and_no_value_is_rejected() {
     for start in [0, NOW - 1_000, NOW, NOW + 1_000_000, -5] {
         let fixture = Fixture::default();
         let sample = FloatSample {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn first_seed_bootstraps_only_if_all_others_confirm_no_ring() {
+async fn first_seed_bootstraps_only_if_all_other_seeds_confirm_they_have_no_ring() {
     let network = Arc::default();
     let nodes = [1, 2, 3].map(|seed| Node::new(&network, seed));
     let list: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
@@ -30,7 +30,7 @@ async fn first_seed_bootstraps_only_if_all_others_confirm_no_ring() {
 }
 
 #[tokio::test]
-async fn node_bootstrapped_at_another_rings_address_rejects_requests() {
+async fn node_that_bootstrapped_at_the_address_of_another_rings_member_rejects_requests() {
     let network = Arc::default();
     let (nodes, groups) = ring(&network, 1).await;
     let group = &groups[0];
@@ -57,7 +57,7 @@ async fn node_bootstrapped_at_another_rings_address_rejects_requests() {
 }
 
 #[tokio::test]
-async fn write_from_another_ring_is_rejected_and_marks_node_misplaced() {
+async fn write_from_another_ring_is_rejected_and_flags_a_single_node_ring_as_misplaced() {
     let network = Arc::default();
     let (nodes, groups) = ring(&network, 1).await;
     let own = groups[0].id().get();

@@ -234,7 +234,7 @@ fn positions_moved(rings: &[Rings; 2], hashes: &[u64]) -> f64 {
 }
 
 #[test]
-fn shard_balance_and_churn_match_thanos() {
+fn shuffle_shard_balance_and_membership_changes_match_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("shards of tenants", 0);
     for line in lines(&folder, "measured.jsonl")
@@ -287,7 +287,7 @@ fn shard_balance_and_churn_match_thanos() {
     tally.done(12);
 }
 
-/// Thanos crashes when sharded rings are built a second time, or when two share a name. Both must work here.
+/// Thanos crashes when sharded rings are built a second time, or when two share a name. Narthex must accept both cases.
 #[test]
 fn sharded_rings_can_be_rebuilt_and_share_a_name() {
     let Some(folder) = recordings() else { return };

@@ -109,7 +109,8 @@ fn tenant_splitting_matches_thanos() {
         let mut labels = pairs(&line["labels"]);
         let tenant = match split::split_tenant(text(&line, "split_label"), &mut labels) {
             Some(Err(_)) => {
-                // Thanos accepts tenant names that denote a directory.
+                // Narthex rejects tenant names that denote a directory, which Thanos accepts, so count those cases as
+                // matching too.
                 let theirs = line["error"].is_string() || [".", "..", "/"].contains(&text(&line, "tenant"));
                 tally.same(&what, theirs, true);
                 continue;
