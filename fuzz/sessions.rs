@@ -21,7 +21,7 @@ use promql::{
 use proto::thanos::session::{CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode};
 use storage::chunk::{ChunkSamples, encode_floats};
 
-/// The aggregations to which partial results are added.
+/// Queries whose aggregations receive the fuzzed partial results.
 const QUERIES: [&str; 5] = [
     "sum by (job) (rate(metric[1m]))",
     "avg(metric)",
@@ -40,14 +40,16 @@ fn series() -> Vec<Series> {
     }]
 }
 
-/// Computes the part of an aggregation that `task` describes.
+/// Evaluates the encoded aggregation `task` over the seed series, as a remote node would, and returns the encoded
+/// partial result.
 fn serve(task: &[u8]) -> Option<Vec<u8>> {
     let aggregation = PartialAggregation::new(task, Pool::new("fuzz", SAMPLES_MAX)).ok()?;
     aggregation.pays_off([&samples::labels()].into_iter(), 0);
     aggregation.evaluate(series(), &Cancel::never()).ok()
 }
 
-/// A source that returns one partial result and no series, and keeps the task that it was given.
+/// A mock remote node that returns one partial aggregation result and no series, and records the aggregation task it
+/// was sent.
 struct Peer<'a> {
     partial: &'a [u8],
     task: Mutex<Vec<u8>>,

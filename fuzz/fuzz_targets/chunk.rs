@@ -1,4 +1,4 @@
-//! A chunk of any encoding. The first byte is the encoding.
+//! Fuzzes the chunk decoders. The first byte of the input selects the chunk encoding.
 #![no_main]
 #[path = "../readers.rs"]
 mod readers;
@@ -10,7 +10,7 @@ mod seeds;
 use model::sample::SampleBuffer;
 use storage::chunk;
 
-/// Floats and histograms, with and without start timestamps.
+/// Returns valid float and histogram chunks, with and without start timestamps, for the initial corpus.
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (start, integer) in [(0, true), (0, false), (1, true), (1, false)] {

@@ -13,7 +13,7 @@ use model::{
 use std::path::Path;
 use storage::index::{ChunkRef, IndexWriter};
 
-/// Six offsets and their checksum.
+/// Size of the index's table of contents: six 8-byte offsets and a 4-byte checksum.
 const TOC_BYTES: usize = 52;
 
 fn seed(series: u64) -> Vec<u8> {

@@ -1,4 +1,5 @@
-//! The messages that nodes and Thanos exchange, and remote read requests. The first byte selects the decoder.
+//! Fuzzes the decoders for remote read requests and for messages exchanged with other nodes and with Thanos. The first
+//! byte selects the decoder.
 #![no_main]
 #[allow(dead_code, reason = "the server uses more of them")]
 #[path = "../../proto/src/thanos"]
@@ -59,9 +60,9 @@ fn seeds() -> Vec<Vec<u8>> {
         [&[0], &pushed.message[..]].concat(),
         outcome,
         [&[2], &write_request("tenant", 1, Vec::new())[..]].concat(),
-        // A label and a raw chunk.
+        // A Thanos series message with one label and one raw chunk.
         b"\x03\x0a\x06\x0a\x01a\x12\x01b\x12\x0a\x08\x01\x10\x02\x1a\x04\x12\x02\x00\x00".to_vec(),
-        // A query with a matcher.
+        // A remote read request with one query and one matcher.
         b"\x04\x0a\x0c\x08\x01\x10\x02\x1a\x06\x12\x01a\x1a\x01b".to_vec(),
     ];
     seeds.extend(sessions::seeds().iter().map(|seed| [&[5], &seed[..]].concat()));

@@ -1,5 +1,5 @@
-//! Checks that the repair of HTTP request lines does not depend on how the stream is split into reads. The first byte
-//! sets the read size.
+//! Checks that escaping invalid characters in HTTP request lines gives the same result however the stream is split into
+//! reads. The first byte sets the read size.
 #![no_main]
 #[allow(dead_code, reason = "the server uses more of it")]
 #[path = "../../deploy/node/src/server"]

@@ -97,7 +97,8 @@ fn write(bytes: &[u8]) {
     let fixture = Fixture::default();
     fixture.receiver.translate_otlp_by(options);
     let request = request(content_type, "identity", body.to_vec());
-    // The second time, series come from the cache. A retry must neither add anything nor change the kind of response.
+    // Send the request twice; the second time, its series come from the receiver's cache. The retry must neither store
+    // more data nor change whether the request is rejected.
     let [cold, warm] = [(); 2].map(|()| {
         let response = block_on(fixture.receiver.ingest(protocol, &request)).answer;
         assert_ne!(response.status, 503, "{}", response.body);

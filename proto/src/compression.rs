@@ -127,8 +127,8 @@ impl Decompressor {
             }
             Encoding::Unstated => match self.snappy(body, limit) {
                 Ok(len) => Ok(&self.buffer[..len]),
-                // An uncompressed request starts with a protobuf tag, which is far below any limit when read as a
-                // snappy length.
+                // These errors mean that the body is snappy. An uncompressed request cannot cause `TooLarge`: its
+                // leading protobuf tag reads as a very small snappy length.
                 Err(error @ (CompressionError::SnappyFramed | CompressionError::TooLarge { .. })) => Err(error),
                 Err(_) => check_limit(body, limit),
             },
@@ -332,7 +332,7 @@ mod tests {
     const LIMIT: usize = 1 << 20;
 
     #[test]
-    fn output_is_reserved_before_it_is_allocated() {
+    fn decompression_reserves_memory_before_allocating_its_output() {
         let plain = vec![7; 500_000];
         for (encoding, body) in [
             (Encoding::Gzip, gzip(&plain)),

@@ -30,7 +30,7 @@ pub struct MetricFamily {
     /// The metric type, a [`Kind`].
     #[prost(enumeration = "Kind", optional, tag = "3")]
     pub kind: Option<i32>,
-    /// One for each series.
+    /// The family's samples, one per series.
     #[prost(message, repeated, tag = "4")]
     pub metrics: Vec<Metric>,
 }
@@ -73,7 +73,7 @@ pub struct LabelPair {
 /// The value of an untyped metric.
 #[derive(Clone, PartialEq, Message)]
 pub struct Untyped {
-    /// The float.
+    /// The sample value.
     #[prost(double, optional, tag = "1")]
     pub value: Option<f64>,
 }
@@ -121,7 +121,7 @@ struct BucketSpan {
 }
 
 impl Kind {
-    /// The kind of a histogram.
+    /// Returns the metric type of a histogram: gauge histogram or counter histogram.
     pub fn of(histogram: &Sample) -> Self {
         match histogram.reset_hint {
             ResetHint::Gauge => Self::GaugeHistogram,

@@ -15,7 +15,7 @@ mod snappy;
 pub mod thanos_write;
 pub mod batch_pool;
 
-// Aliases for module paths in the released API.
+// Hidden aliases that keep the original public module paths working.
 #[doc(hidden)]
 pub use unary as ask;
 
@@ -75,7 +75,7 @@ pub async fn serve_wrapped(
     serve_connections(incoming, ready, services, stop).await
 }
 
-/// [`serve`] on a [replacement network](network).
+/// Like [`serve`], but accepts connections from a [simulated network](network) instead of TCP.
 pub async fn serve_sockets(
     incoming: impl Stream<Item = io::Result<Box<dyn network::Socket>>> + Send + 'static,
     ready: tokio::sync::watch::Receiver<bool>,
@@ -180,7 +180,7 @@ mod tests {
     use unary::{Topic, UnaryClient, UnaryError};
 
     #[tokio::test]
-    async fn connection_errors_are_explained_without_repetition() {
+    async fn connection_errors_hint_at_a_wrong_port_and_state_their_cause_once() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (_ready, ready) = tokio::sync::watch::channel(true);

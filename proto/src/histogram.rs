@@ -70,7 +70,7 @@ impl Count {
     }
 }
 
-/// The buckets of one side.
+/// The raw fields of a histogram's positive or negative buckets.
 #[derive(Default)]
 struct Side {
     spans: Vec<Span>,
@@ -178,8 +178,8 @@ impl Message {
         }
     }
 
-    /// As in Prometheus, the type of the count decides between integer and float, and fields of the other type are
-    /// ignored.
+    /// Converts the raw fields to a histogram. As in Prometheus, the type of the count field decides between an integer
+    /// and a float histogram, and fields of the other type are ignored.
     fn into_histogram(self) -> Result<Histogram, HistogramError> {
         let mut histogram = self.histogram;
         histogram.integer = matches!(self.count, Count::Integer(_));
@@ -302,8 +302,8 @@ fn reduce(histogram: &mut Histogram) -> Result<(), HistogramFault> {
     Ok(())
 }
 
-/// Spans and buckets after `steps` halvings. Bucket `i` covers `(base^(i-1), base^i]`, so its target is `ceil(i /
-/// 2^steps)`.
+/// Returns the spans and bucket counts after halving the resolution `steps` times. Bucket `i` covers `(base^(i-1),
+/// base^i]`, so it merges into bucket `ceil(i / 2^steps)`.
 fn merged(spans: &[Span], buckets: &[f64], steps: u32) -> (Vec<Span>, Vec<f64>) {
     let (mut merged_spans, mut merged_buckets) = (Vec::<Span>::new(), Vec::<f64>::new());
     let mut last_target = None;
@@ -320,7 +320,7 @@ fn merged(spans: &[Span], buckets: &[f64], steps: u32) -> (Vec<Span>, Vec<f64>) 
                     merged_buckets.push(*count);
                 }
                 (last, ..) => {
-                    // The gap to the end of the span before; the first offset counts from bucket 0.
+                    // A span's offset is the gap after the previous span; the first span's offset counts from bucket 0.
                     let offset = target - last.map_or(0, |last| last + 1);
                     merged_spans.push(Span {
                         offset: offset as i32,
@@ -377,7 +377,8 @@ pub fn encode(out: &mut Vec<u8>, sample: &HistogramSample) {
     }
 }
 
-/// Spans at `field`, then the buckets as deltas at `field + 1` or as floats at `field + 2`.
+/// Encodes the positive or negative buckets: the spans as field number `field`, then the counts as integer deltas in
+/// `field + 1` or as floats in `field + 2`.
 fn encode_side(out: &mut Vec<u8>, field: u32, spans: &[Span], buckets: &[f64], integer: bool) {
     let mut message = Vec::new();
     for span in spans {

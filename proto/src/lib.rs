@@ -21,7 +21,7 @@ pub mod grpc;
 #[cfg(feature = "grpc")]
 pub mod thanos;
 
-// Aliases for module paths in the released API.
+// Hidden aliases that keep the original public module paths working.
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub use grpc::batch_pool as spare;

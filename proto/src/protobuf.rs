@@ -166,7 +166,7 @@ impl<'a> Reader<'a> {
                 self.rest = rest;
                 Ok(u64::from(*byte))
             }
-            // Lengths of series and symbol numbers mostly have two bytes.
+            // Fast path for two-byte varints, which most series lengths and symbol references are.
             [low, high, rest @ ..] if *high < 0x80 => {
                 self.rest = rest;
                 Ok(u64::from(*low & 0x7f) | u64::from(*high) << 7)
@@ -405,13 +405,14 @@ mod tests {
         }
 
         #[test]
-        fn the_last_varint_is_read_from_the_end(before in prop::collection::vec(any::<u8>(), 8..12), value: u64, shift in 0u32..64) {
+        fn trailing_varint_of_known_length_is_decoded_from_the_end_of_a_buffer(before in prop::collection::vec(any::<u8>(), 8..12), value: u64, shift in 0u32..64) {
             let mut bytes = before.clone();
             put_varint(&mut bytes, value >> shift);
             let len = bytes.len() - before.len();
             let expected = (len <= 8).then_some(value >> shift);
             prop_assert_eq!(last_varint(&bytes, len), expected);
-            // Including the preceding byte is valid only if it has the continuation bit.
+            // With a length one byte too long, the bytes are a single varint only if the extra leading byte has its
+            // continuation bit set.
             prop_assert_eq!(last_varint(&bytes, len + 1).is_some(), len < 8 && before.last().unwrap() >= &0x80);
         }
 

@@ -125,10 +125,11 @@ pub enum MessageError {
     Histogram(#[from] HistogramError),
 }
 
-/// Added to the length of a value whose first byte is omitted, which gives the codes 9 to 15.
+/// Added to a float's byte length in the `lengths` column when its first byte is omitted because it repeats the
+/// previous value's. This gives the codes 9 to 15.
 const SAME_FIRST: u8 = 7;
 
-/// Field numbers of both messages.
+/// Protobuf field numbers of client messages and server messages.
 mod field {
     pub(super) const ID: u32 = 1;
     pub(super) const KIND: u32 = 2;
@@ -151,7 +152,7 @@ mod field {
     pub(super) const REFS: u32 = 7;
     pub(super) const UNKNOWN: u32 = 8;
     pub(super) const PROCESS: u32 = 9;
-    /// Why series were refused. Older versions skip it.
+    /// A text that explains why new series were refused. Older clients skip this field.
     pub(super) const NOTE: u32 = 10;
 }
 
@@ -165,7 +166,7 @@ mod kind {
     pub(super) const HELLO: u64 = 2;
 }
 
-/// Flags in the varint of a series.
+/// Flag bits in each varint of the `series` column: whether labels, and whether sample counts, are sent for the series.
 const WITH_LABELS: u64 = 1;
 const WITH_COUNTS: u64 = 2;
 

@@ -21,15 +21,17 @@ const TAG_MAX: usize = 5;
 struct Element {
     /// Masks the offset out of the four bytes after the tag.
     offset_mask: u32,
-    /// The part of the offset stored in the tag. Literals use `STRIDE`, which passes the overlap check.
+    /// The part of a copy's offset that is stored in the tag. Literals have no offset and use `STRIDE`, so that the
+    /// fast path does not mistake them for overlapping copies.
     offset_base: u16,
-    /// Bytes of output.
+    /// Number of output bytes that the element produces.
     len: u8,
-    /// Bytes of input.
+    /// Number of input bytes that the element occupies, including its tag.
     size: u8,
 }
 
-/// Indexed by tag. Elements that always need the slow path have an offset below their length.
+/// Lookup table from a tag byte to its decoded form. Tags that always need the slow path get an offset below their
+/// length, so that they fail the fast path's overlap check.
 static ELEMENTS: [Element; 256] = {
     let mut elements = [Element {
         offset_mask: 0,

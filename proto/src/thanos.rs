@@ -47,8 +47,8 @@ struct SessionFrame {
     payload: bytes::Bytes,
 }
 
-/// Announced in place of an empty label set. Thanos discards empty sets, and would then skip a store whose other sets
-/// do not match a query, although the unlabelled data may.
+/// The label that the Info API announces in place of an empty label set. Thanos discards empty sets, and would then
+/// skip a store whose other sets do not match a query, although the unlabelled data may match.
 const PLACEHOLDER_LABEL: (&str, &str) = ("__store__", "narthex");
 
 /// Maximum size of a received message. Thanos's store gateway puts all chunks of a series into one message, which can

@@ -37,7 +37,8 @@ macro_rules! forward {
 impl<'de> Deserializer<'de> for Decoder<'_> {
     type Error = Error;
 
-    /// Without a target type, a scalar is a boolean or number only if it would print as it was written.
+    /// Infers the type when the target does not specify one. An unquoted scalar becomes a boolean or number only if
+    /// that value prints as the original text.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match &self.0.value {
             _ if self.0.is_blank() => visitor.visit_unit(),

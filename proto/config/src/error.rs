@@ -48,7 +48,7 @@ impl Error {
         self
     }
 
-    /// Sets the line, unless a nested value already did.
+    /// Sets the error's line number, unless the error already has one from a nested value.
     pub(super) fn at(mut self, line: usize) -> Self {
         self.line.get_or_insert(line);
         self

@@ -33,7 +33,8 @@ pub fn read_stream(path: &Path) -> anyhow::Result<String> {
     decode_text(&bytes)
 }
 
-/// Whether `path` is a document or key given in place of a file name, which errors must not quote.
+/// Whether `path` looks like file content, such as a document or private key, given by mistake in place of a file name.
+/// Errors must not quote such a path.
 pub fn is_document(path: &Path) -> bool {
     let text = path.to_string_lossy();
     (text.contains('\n') || text.starts_with('{') && text.contains(':')) && !path.exists()

@@ -16,7 +16,7 @@ pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
 const NODE_BYTES: usize = 32;
 
-/// Nesting limit, aliases included.
+/// Maximum nesting depth of a document after aliases are expanded.
 const DEPTH_MAX: usize = 64;
 
 const PASTED_SPACE: &str = "a non-breaking space where YAML needs a plain one";
@@ -35,13 +35,13 @@ pub struct Node {
 
 #[derive(Clone)]
 pub(super) enum Value {
-    /// `plain` means neither quoted nor tagged as a string.
+    /// A single value. `plain` is set if it is neither quoted nor tagged as a string.
     Scalar {
         text: Arc<str>,
         plain: bool,
     },
     List(Arc<[Node]>),
-    /// Keys are distinct scalars.
+    /// Key-value pairs, whose keys are distinct scalars.
     Map(Arc<[(Node, Node)]>),
 }
 
@@ -185,7 +185,7 @@ struct Builder<'t> {
     events: Parser<'t, StrInput<'t>>,
     /// Anchored values and their expanded sizes.
     anchors: HashMap<usize, (Node, usize)>,
-    /// Expanded size so far.
+    /// Size of the document read so far, with aliases expanded.
     bytes: usize,
     /// Warnings about ignored input. `None` in strict mode, where such input is an error.
     warnings: Option<Vec<Error>>,
@@ -273,7 +273,8 @@ impl Builder<'_> {
         Err(Error::new(message).at(line))
     }
 
-    /// A map's own keys override merged ones, and earlier merged maps override later ones.
+    /// Reads a map and resolves its merge keys (`<<`). The map's own keys override merged ones, and earlier merged maps
+    /// override later ones.
     fn map(&mut self, depth: usize) -> Result<Value, Error> {
         let (mut entries, mut merged, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
         while let Some(key) = self.next(depth)? {

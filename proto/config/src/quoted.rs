@@ -9,7 +9,8 @@ use std::{collections::VecDeque, iter::repeat_n};
 /// inside quotes.
 pub(super) fn indented(text: &str, bytes_max: usize) -> Option<String> {
     let (mut output, mut changed) = (String::with_capacity(text.len()), VecDeque::new());
-    // The column of the last key or dash; its open quote; whether its value is a block scalar or plain text.
+    // `column` is the column of the last key or dash. `quote` is the unclosed quote of its value, if any, and `in_text`
+    // is set if that value is a block scalar or unquoted text.
     let (mut column, mut quote, mut in_text) = (0, None, false);
     for (line, number) in text.split_inclusive('\n').zip(1..) {
         let content = line.trim_start_matches(' ');
@@ -39,7 +40,7 @@ pub(super) fn indented(text: &str, bytes_max: usize) -> Option<String> {
                 while changed.pop_front_if(|line| lines.contains(line)).is_some() {}
             }
             Ok(_) => {}
-            // A later mistake is reported when the output is parsed.
+            // Ignore a syntax error after the last indented line; it is reported when the caller parses the output.
             Err(error) if error.marker().line() > last => break,
             Err(_) => return None,
         }

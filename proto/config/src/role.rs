@@ -1,8 +1,9 @@
-//! The released form of [`crate::Role`]. Programs may match it exhaustively, so it cannot gain variants.
+//! The original `Role` enum, kept for API compatibility; new code uses [`crate::Role`]. Dependent crates may match this
+//! enum exhaustively, so it cannot gain variants.
 
 use std::fmt;
 
-/// Four of the roles of [`crate::Role`].
+/// The four variants of [`crate::Role`] that the original API offered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     All,

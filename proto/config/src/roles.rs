@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What a process runs as. Every role but [`Role::All`] is a subcommand.
+/// The role of a process, which selects the components it runs. Every role but [`Role::All`] is a subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
@@ -12,13 +12,13 @@ pub enum Role {
     Receive,
     /// Serves the blocks of a bucket to queriers.
     Store,
-    /// Evaluates PromQL over other processes.
+    /// Evaluates PromQL queries on data read from other processes.
     Query,
     /// Splits, caches and queues the queries for another server.
     QueryFrontend,
     /// Compacts, downsamples and expires the blocks of a bucket.
     Compact,
-    /// Evaluates rules on other processes, and stores or forwards the results.
+    /// Evaluates rules by querying other processes, and stores or forwards the results.
     Rule,
     /// Serves a Prometheus server over StoreAPI and uploads its blocks.
     Sidecar,
@@ -60,8 +60,8 @@ impl Role {
         matches!(self, Role::All | Role::Receive | Role::Rule)
     }
 
-    /// Whether the role runs a store gateway. A querier does so only if a bucket is `configured`; the others fall back
-    /// to the bucket in their data directory.
+    /// Whether the role runs a store gateway. A querier does so only if a bucket is `configured`. Store gateways and
+    /// roles that ingest always do, and default to a bucket in their data directory.
     pub fn reads_bucket(self, configured: bool) -> bool {
         self.ingests() || self == Role::Store || (self == Role::Query && configured)
     }

@@ -57,7 +57,7 @@ fn the_target_type_decides_what_a_scalar_means() {
 }
 
 #[test]
-fn blank_values_are_zero_values() {
+fn blank_values_parse_as_the_default_of_their_type() {
     for text in [
         "",
         "# none\n",
@@ -70,7 +70,7 @@ fn blank_values_are_zero_values() {
 }
 
 #[test]
-fn own_keys_override_merged_ones() {
+fn keys_of_a_map_override_keys_from_yaml_merges() {
     let parsed = example("children: [&a {zone: a, count: 1}, &b {zone: b, size: 2}, {count: 3, <<: [*a, *b]}]");
     assert_eq!(parsed.children[2], example("{zone: a, count: 3, size: 2}"));
     let many = format!("children: [&a {{zone: a}}{}]", ", *a".repeat(5000));
@@ -78,7 +78,7 @@ fn own_keys_override_merged_ones() {
 }
 
 #[test]
-fn errors_locate_the_mistake() {
+fn errors_report_the_line_path_and_cause() {
     for (text, expected) in [
         (
             "children:\n- {}\n- tokn: x",
@@ -103,7 +103,7 @@ fn errors_locate_the_mistake() {
 }
 
 #[test]
-fn size_and_depth_are_bounded() {
+fn oversized_or_too_deeply_nested_documents_are_rejected() {
     let chain = |links: usize, width: usize| {
         let link = |n: usize| format!("- &a{} [{}]\n", n + 1, format!("*a{n}, ").repeat(width));
         format!("- &a0 x\n{}", (0..links).map(link).collect::<String>())
@@ -115,7 +115,7 @@ fn size_and_depth_are_bounded() {
 }
 
 #[test]
-fn sizes_take_binary_units() {
+fn size_units_are_powers_of_1024_and_invalid_sizes_are_rejected() {
     for (text, bytes) in [
         ("0", 0),
         ("0B", 0),

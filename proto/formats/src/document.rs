@@ -34,7 +34,8 @@ impl Document<'_> {
         self
     }
 
-    /// Gives samples to `sink` until it is full, and returns whether more follow. An error concerns the whole body.
+    /// Passes samples to `sink` until it is full, and returns whether more remain. An error means that the whole body
+    /// is invalid.
     pub fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, String> {
         match self {
             Self::Prometheus(document) => Ok(document.fill(&mut cursor.prometheus, sink)),
@@ -43,7 +44,8 @@ impl Document<'_> {
         }
     }
 
-    /// Decodes the series at `locator` and passes it to `read`. An error concerns this series only.
+    /// Decodes the labels and metadata of the series at `locator` and passes them to `read`. An error means that only
+    /// this series is invalid.
     pub fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
         match self {
             Self::Prometheus(document) => document.series(locator, read),
@@ -52,7 +54,7 @@ impl Document<'_> {
         }
     }
 
-    /// The line of a series in a text format, counted from 1. Takes time in proportion to its offset.
+    /// Returns the 1-based line number of the series at `locator`, or `None` for OTLP. Scans the body up to that line.
     pub fn line(&self, locator: Locator) -> Option<usize> {
         let body = match self {
             Self::Prometheus(document) => document.body,

@@ -23,13 +23,13 @@ pub enum Value<'a> {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Sample<'a> {
-    /// Its family, if the body declares one.
+    /// The metadata of the sample's metric family, if the body declares any.
     pub metadata: Option<&'a Metadata>,
-    /// Its labels with the metric name, not validated.
+    /// The sample's labels, including the metric name. They are not validated.
     pub labels: &'a [Pair<'a>],
     /// The sample value.
     pub value: Value<'a>,
-    /// Whether the body gives it a timestamp.
+    /// Whether the sample has an explicit timestamp in the body.
     pub has_timestamp: bool,
 }
 
@@ -49,7 +49,8 @@ pub fn read_text<E: From<String>>(
     })
 }
 
-/// The memory that [`read_text`] needs for the metadata of `body`, besides a copy of its text.
+/// Estimates the bytes that [`read_text`] allocates for the metadata of `body`, excluding copies of the metadata
+/// strings.
 pub fn metadata_bytes(body: &[u8]) -> usize {
     256 * memchr::memchr_iter(b'#', body).take(FAMILIES_MAX).count()
 }
@@ -245,7 +246,7 @@ fn native(message: &[u8], own: &[f64; 9], kind: MetricType) -> Result<Option<Vec
     Ok(Some(out))
 }
 
-/// The value of `le` or `quantile` as Prometheus 3 stores it.
+/// Formats a bucket bound or quantile as Prometheus 3 writes it in the `le` or `quantile` label.
 fn bound_text(value: f64) -> String {
     let scientific = format!("{value:e}");
     let parts = scientific

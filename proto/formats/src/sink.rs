@@ -15,7 +15,7 @@ pub type Pair<'a> = (&'a [u8], &'a [u8]);
 /// The position of a series in the request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Locator {
-    /// The offset of its line or data point.
+    /// The byte offset of the series' line or data point in the body.
     pub offset: u32,
     /// A decoder-specific value that is needed to find the labels.
     pub detail: u32,
@@ -24,16 +24,16 @@ pub struct Locator {
 /// The decoded identity of a series.
 #[derive(Debug, Clone, Copy)]
 pub struct Series<'a> {
-    /// Its labels, in any order.
+    /// The labels of the series, in any order.
     pub labels: &'a [Pair<'a>],
-    /// The metadata of its family.
+    /// The metadata of the series' metric family, if known.
     pub metadata: Option<&'a Metadata>,
     /// Whether the metadata may become the labels `__type__` and `__unit__`.
     pub is_typed: bool,
 }
 
 impl Series<'_> {
-    /// The size of its label names and values.
+    /// Returns the total length in bytes of the label names and values.
     pub fn label_bytes(&self) -> usize {
         self.labels.iter().map(|(name, value)| name.len() + value.len()).sum()
     }
@@ -65,8 +65,8 @@ pub trait Sink {
     /// Reports an Influx string field, which has no numeric value to store.
     fn skip_string(&mut self);
 
-    /// Counts label bytes that the decoder built for its own use. An error means that the request has reached its
-    /// limit.
+    /// Counts the bytes of labels that the decoder built internally towards the request's limit on label bytes. Fails
+    /// once that limit is reached.
     fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
         let _ = bytes;
         Ok(())

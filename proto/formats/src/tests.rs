@@ -18,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const NOW: Timestamp = 1_700_000_000_000;
 
-/// `NARTHEX_SEEDS` multiplies the number of cases.
+/// Returns a proptest configuration with a fixed seed. The environment variable `NARTHEX_SEEDS` multiplies the number
+/// of cases.
 fn config() -> ProptestConfig {
     let seeds: u32 = std::env::var("NARTHEX_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     ProptestConfig {
@@ -31,7 +32,7 @@ fn config() -> ProptestConfig {
 
 #[derive(Default)]
 struct Recorder {
-    /// Samples with their series, and errors without one.
+    /// The samples and errors as text, in order. A sample also has the key and locator of its series.
     events: Vec<(Option<(Key, Locator)>, String)>,
     exemplars: String,
     starts: Vec<Timestamp>,
@@ -85,7 +86,7 @@ impl Sink for Recorder {
     fn skip_string(&mut self) {}
 }
 
-/// `name{label="value",…}`, sorted and without empty values.
+/// Formats labels as `name{label="value",…}`, sorted and without empty values.
 fn show(labels: &[Pair<'_>]) -> String {
     let text = String::from_utf8_lossy;
     let mut labels: Vec<_> = labels.iter().filter(|(_, value)| !value.is_empty()).collect();

@@ -13,7 +13,7 @@ struct ExtraLabels(Vec<(String, String)>);
 impl ExtraLabels {
     const MAX: usize = 64;
 
-    /// Adds the value of an `extra_label` parameter.
+    /// Parses the `NAME=VALUE` of one `extra_label` query parameter and adds that label.
     fn add(&mut self, parameter: &str) -> Result<(), String> {
         let shown = quoted(parameter.as_bytes());
         let (name, value) = parameter
@@ -36,7 +36,8 @@ impl ExtraLabels {
         self.0.iter().any(|(own, _)| own.as_bytes() == name)
     }
 
-    /// The key that all series of a request in `format` start from.
+    /// Hashes the format name and the extra labels into the base key, from which the keys of all series in the request
+    /// are derived.
     fn key(&self, format: &str, sink: &impl Sink) -> Key {
         let texts = self.0.iter().flat_map(|(name, value)| [name, value]);
         let first = sink.combine(sink.hash(format.as_bytes()), self.0.len() as Key);
@@ -50,7 +51,8 @@ impl ExtraLabels {
     }
 }
 
-/// The body without a UTF-8 byte-order mark. Refuses bodies that would be misread as a whole.
+/// Returns the body without a UTF-8 byte-order mark. Rejects UTF-16, other protocols, and bodies whose line feeds are
+/// missing.
 fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err("the body is UTF-16 text; convert it to UTF-8".to_owned());
@@ -138,7 +140,7 @@ fn word(text: &[u8]) -> (&[u8], &[u8]) {
 /// A decimal float, `Inf` or `NaN`. A finite number beyond the range of a float is an error.
 #[inline]
 fn float(text: &[u8]) -> Option<f64> {
-    // Most values are counts, which are exact up to 15 digits.
+    // Fast path for the common case, an unsigned integer. Up to 15 digits convert to a float exactly.
     if (1..=15).contains(&text.len()) {
         let digit = |sum: i64, byte: &u8| byte.is_ascii_digit().then(|| sum * 10 + i64::from(byte - b'0'));
         if let Some(count) = text.iter().try_fold(0, digit) {

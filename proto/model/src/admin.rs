@@ -26,15 +26,15 @@ pub struct Deleted {
 /// A deletion request that is stored in the bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeletionStatus {
-    /// Its id.
+    /// The id of the deletion request.
     pub id: String,
-    /// When it was made.
+    /// The time at which the deletion was requested.
     pub created: Timestamp,
-    /// Its selectors in PromQL syntax.
+    /// The selectors of the series to delete, in PromQL syntax.
     pub selectors: Vec<String>,
-    /// The time range that it deletes.
+    /// The time range of the samples to delete.
     pub range: TimeRange,
-    /// Blocks that may still contain the deleted samples. Queries do not return them.
+    /// Number of blocks that may still contain the deleted samples. Queries do not return those samples.
     pub pending_blocks: usize,
 }
 
@@ -42,13 +42,13 @@ pub struct DeletionStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeletionReport {
-    /// What it deletes.
+    /// The deletion request and its progress.
     pub status: DeletionStatus,
-    /// Set while it can be cancelled.
+    /// The deadline for cancelling the deletion, or `None` if it cannot be cancelled.
     pub cancellable_until: Option<Timestamp>,
-    /// Whether it was cancelled.
+    /// Whether the deletion was cancelled.
     pub is_cancelled: bool,
-    /// Whether it erases the samples without any delay.
+    /// Whether the deletion is a purge, which erases the samples without a grace period.
     pub is_purge: bool,
 }
 
@@ -69,7 +69,7 @@ impl From<DeletionStatus> for DeletionReport {
 pub struct DeletionReceipt {
     /// The id by which the deletion is listed and cancelled.
     pub id: Option<String>,
-    /// What was deleted.
+    /// The number of affected series, and any copies that the deletion could not reach.
     pub deleted: Deleted,
 }
 
@@ -88,7 +88,7 @@ pub enum Cancellation {
     Done(Vec<String>),
     /// The tenant has no such deletion.
     Unknown,
-    /// The deletion is final, for this reason.
+    /// The deletion can no longer be cancelled. The string gives the reason.
     Refused(String),
 }
 
@@ -120,8 +120,8 @@ pub trait Administer: Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Like [`Self::delete_series`], but it can be cancelled for a while where that is supported. With `purge`, the
-    /// samples are erased from all files at once instead.
+    /// Like [`Self::delete_series`], but the deletion can be cancelled during a grace period if the storage supports
+    /// that. With `purge`, the samples are instead erased from all files immediately.
     fn delete<'a>(
         &'a self,
         tenant: &'a Tenant,

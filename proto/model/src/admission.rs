@@ -39,7 +39,7 @@ struct Shared {
 struct State {
     running: usize,
     waiting: usize,
-    /// Slots that only a tenant without a running request may take.
+    /// Number of slots reserved for tenants that have no running request.
     reserved: usize,
     /// A logical clock that advances when a request is queued or a slot is released. It orders tenants for round-robin.
     turns: u64,
@@ -51,7 +51,7 @@ struct State {
 #[derive(Default)]
 struct TenantQueue {
     running: usize,
-    /// When the tenant began to wait or last released a slot.
+    /// The value of the logical clock `State::turns` when the tenant began to wait or last released a slot.
     turn: u64,
     waiting: VecDeque<oneshot::Sender<Result<Permit, Full>>>,
 }
@@ -105,7 +105,8 @@ impl Gate {
     pub async fn enter(&self, tenant: &Tenant) -> Result<Permit, Full> {
         let receiver = {
             let (shared, mut state) = (&self.shared, self.shared.state.lock());
-            // While slots are free, only tenants at their own limit wait.
+            // Taking a free slot does not jump the queue: any request still queued belongs to a tenant that may not use
+            // that slot.
             let own = state.tenants.get(tenant).map_or(0, |queue| queue.running);
             if state.has_slot(own, &shared.bounds) {
                 return Ok(shared.admit(&mut state, tenant));

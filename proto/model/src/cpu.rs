@@ -78,7 +78,7 @@ fn run_with_avx2<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use with_cpu_features as on_this;
 #[doc(hidden)]

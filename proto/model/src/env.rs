@@ -26,7 +26,7 @@ impl Env {
         self.spawn.memory()
     }
 
-    /// This environment with another memory budget.
+    /// Returns this environment with its memory budget replaced by `budget`.
     #[must_use]
     pub fn with_memory(self, budget: Arc<Budget>) -> Self {
         let spawn = Arc::new(Budgeted(self.spawn, budget));

@@ -15,10 +15,12 @@ use crate::{label::Labels, matcher::Matcher};
 /// The external label that names the tenant, as in Thanos.
 pub const TENANT_LABEL: &str = "tenant_id";
 
-/// The copy label that every Narthex receiver sets on its blocks.
+/// The external label that every Narthex receiver sets on its blocks, to distinguish its copy of the samples from those
+/// of other receivers.
 pub const COPY_LABEL: &str = "replica";
 
-/// Names that are copy labels in a receiver's stream. The second is the convention of Thanos Receive.
+/// The external labels that only distinguish receivers holding copies of the same samples. `receive_replica` is the
+/// convention of Thanos Receive.
 pub const COPY_LABELS: [&str; 2] = [COPY_LABEL, "receive_replica"];
 
 /// Whether an external label of a receiver's stream is hidden from queries.

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_as_a_shell_would() {
+    fn wildcards_classes_and_escapes_match_like_go_path_match() {
         for (pattern, matching, other) in [
             (
                 "team-*",

@@ -35,7 +35,7 @@ impl Identity {
         identity
     }
 
-    /// The identity after adding the labels that `other` identifies.
+    /// Returns the identity of this label set with the labels of `other` added.
     #[inline]
     pub fn with(self, other: Self) -> Self {
         Self {
@@ -44,7 +44,7 @@ impl Identity {
         }
     }
 
-    /// The identity after removing the labels that `other` identifies.
+    /// Returns the identity of this label set with the labels of `other` removed.
     #[inline]
     pub fn without(self, other: Self) -> Self {
         Self {
@@ -87,7 +87,7 @@ fn hash(text: &str, key: u64) -> [u64; 2] {
 /// The number of labels in the cache of an [`Identifier`]. Most labels repeat from series to series.
 const CACHED_LABELS: usize = 1 << 10;
 
-/// What one label adds to a [`Description`].
+/// The cached contribution of one label to a series' [`Description`].
 #[derive(Debug, Clone, Copy)]
 struct Term {
     pair: (u32, u32),
@@ -99,9 +99,9 @@ struct Term {
 /// A summary of a series' labels, from which a distributed read matches series without transferring the labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Description {
-    /// The identity of all its labels.
+    /// The hash of all labels of the series.
     pub identity: Identity,
-    /// The identity of its replica labels.
+    /// The hash of only those labels that distinguish HA replicas.
     pub replica: Identity,
     /// Total length of the label names and values that the response includes.
     pub shown_bytes: usize,
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn forget_allows_a_new_symbol_table() {
+    fn clearing_the_caches_lets_symbol_ids_resolve_to_new_strings() {
         let (mut identifier, mut shared) = (Identifier::new(1), SharedLabels::default());
         let before = |_| Ok::<_, Infallible>("x");
         let later = |_| Ok::<_, Infallible>("y");

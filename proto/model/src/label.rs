@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn with_replaces_adds_and_removes() {
+    fn setting_a_label_replaces_or_adds_it_and_an_empty_value_removes_it() {
         let labels = Labels::new([("b", "1"), ("d", "2")]).unwrap();
         assert_eq!(labels.with("a", "0").to_string(), r#"{a="0", b="1", d="2"}"#);
         assert_eq!(labels.with("b", "9").to_string(), r#"{b="9", d="2"}"#);

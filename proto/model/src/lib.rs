@@ -34,7 +34,7 @@ pub mod slots;
 pub mod limits;
 pub mod admission;
 
-// Aliases for module paths in the released API.
+// Hidden aliases that keep the original public module paths working.
 #[doc(hidden)]
 pub use cpu as processor;
 #[doc(hidden)]

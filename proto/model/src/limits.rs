@@ -3,7 +3,7 @@
 use crate::tenant::Tenant;
 use std::{sync::Arc, time::Duration};
 
-/// What one read of a tenant may use. `None` leaves only the limits of the process.
+/// Per-tenant limits on a single read request. Where a limit is `None`, only the process-wide limit applies.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct QueryLimits {
@@ -25,7 +25,7 @@ pub struct QueryLimits {
 pub struct BlockedQuery {
     /// The unanchored pattern that is searched for in the query text.
     pub pattern: regex::Regex,
-    /// The operator's explanation, which the error repeats. It may be empty.
+    /// The operator's reason for blocking the query, included in the error message. It may be empty.
     pub reason: String,
 }
 
@@ -38,7 +38,7 @@ impl BlockedQuery {
     }
 }
 
-/// Knows the current query limits of every tenant.
+/// Provides the current query limits of every tenant.
 pub trait QueryLimitSource: Send + Sync {
     /// Returns the tenant's limits. It is called for each read, so it must be fast.
     fn query_limits(&self, tenant: &Tenant) -> QueryLimits;

@@ -50,7 +50,7 @@ pub struct Matcher {
     expression: Option<Expression>,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
 impl std::panic::UnwindSafe for Matcher {}
 impl std::panic::RefUnwindSafe for Matcher {}
 
@@ -64,7 +64,8 @@ pub enum RegexError {
 }
 
 impl RegexError {
-    /// Whether the expression was refused for lack of memory, temporarily or not, and may well be valid.
+    /// Whether compiling failed because of a memory limit, temporary or permanent, rather than because of invalid
+    /// syntax.
     pub fn is_refusal(&self) -> bool {
         match self {
             Self::Invalid(text) => quota::is_refusal(text),
@@ -107,7 +108,7 @@ impl Matcher {
         })
     }
 
-    /// `name="value"`, which cannot fail.
+    /// Creates the matcher `name="value"`.
     pub fn equal(name: &str, value: &str) -> Self {
         Self {
             op: MatchOp::Equal,
@@ -117,7 +118,7 @@ impl Matcher {
         }
     }
 
-    /// `name!="value"`, which cannot fail.
+    /// Creates the matcher `name!="value"`.
     pub fn not_equal(name: &str, value: &str) -> Self {
         Self {
             op: MatchOp::NotEqual,

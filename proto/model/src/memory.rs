@@ -12,7 +12,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// An amount in use, usually bytes, and its limit.
+/// A shared counter of resource usage, usually in bytes, with a limit.
 #[derive(Debug)]
 pub struct Pool {
     used: AtomicUsize,

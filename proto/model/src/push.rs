@@ -48,11 +48,11 @@ const _: () = assert!(
 pub struct BatchSeries {
     /// The ref or labels of the series.
     pub id: SeriesId,
-    /// End of its floats in [`WriteBatch::floats`].
+    /// The end offset of this series' samples in [`WriteBatch::floats`].
     pub floats_end: u32,
-    /// End of its histograms in [`WriteBatch::histograms`].
+    /// The end offset of this series' samples in [`WriteBatch::histograms`].
     pub histograms_end: u32,
-    /// End of its exemplars in [`WriteBatch::exemplars`].
+    /// The end offset of this series' exemplars in [`WriteBatch::exemplars`].
     pub exemplars_end: u32,
 }
 
@@ -100,7 +100,7 @@ impl WriteBatch {
 pub struct Exception {
     /// Index of its series in the batch.
     pub series: u32,
-    /// Index in the column of its kind.
+    /// Index of the sample in the batch column that `kind` selects.
     pub sample: u32,
     /// The column that contains the sample.
     pub kind: SampleKind,
@@ -166,7 +166,8 @@ pub trait Push: Send + Sync {
     fn push<'a>(&'a self, batch: &'a WriteBatch, received: Timestamp)
     -> BoxFuture<'a, Result<WriteOutcome, PushError>>;
 
-    /// Explains the tenant's latest [`Reason::SeriesLimit`]: the limit, and the metric and label that grow fastest.
+    /// Returns an explanation of the tenant's latest [`Reason::SeriesLimit`] rejection, which names the limit and the
+    /// fastest-growing metric and label.
     fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<str>> {
         None
     }

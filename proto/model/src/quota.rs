@@ -26,7 +26,7 @@ pub fn is_refusal(text: &str) -> bool {
     text.starts_with("memory limit reached")
 }
 
-/// A lease keeps this much more than it needs, so that most charges take no lock.
+/// Bytes that a lease reserves beyond its current usage, so that most charges need not lock the quota.
 const SLACK_BYTES: usize = 4 << 10;
 
 /// Amounts are capped at this value, so that sums cannot overflow.
@@ -34,11 +34,13 @@ const AMOUNT_MAX: usize = usize::MAX >> 16;
 
 tokio::task_local! {
     static CURRENT: Arc<Lease>;
-    /// Can no longer be upgraded once the caller of [`offload`] has stopped waiting.
+    /// Tells offloaded work whether the caller of [`offload`] is still waiting: the reference dies when the caller
+    /// stops.
     static WAITER: Weak<()>;
 }
 
-/// The memory that all leases of one consumer may hold.
+/// Limits the total memory that the requests of one consumer hold through their leases. A lease is small if it holds at
+/// most `Budget::small_bytes`.
 ///
 /// Large leases share `bytes_max`. One tenant's large leases may take three quarters of it, or all of it if there is
 /// only one. Small leases may exceed `bytes_max` by an eighth, and are also limited to three quarters per tenant. A
@@ -60,7 +62,7 @@ struct Reserved {
 #[derive(Debug, Default, Clone, Copy)]
 struct OfTenant {
     total: usize,
-    /// The part in small leases.
+    /// The bytes of `total` that the tenant's small leases hold.
     small: usize,
 }
 
@@ -70,7 +72,7 @@ struct OfTenant {
 pub struct Refusal(String);
 
 impl Refusal {
-    /// Whether the request may fit once others have ended.
+    /// Whether a retry may succeed after other requests have released their memory.
     pub fn is_temporary(&self) -> bool {
         self.0.ends_with(TRY_AGAIN)
     }
@@ -87,7 +89,7 @@ impl Quota {
         })
     }
 
-    /// An empty lease of a tenant.
+    /// Creates a lease, initially of zero bytes, for one request of `tenant`.
     pub fn lease(self: &Arc<Self>, tenant: &Tenant) -> Arc<Lease> {
         Arc::new(Lease {
             quota: self.clone(),
@@ -104,7 +106,7 @@ pub struct Lease {
     quota: Arc<Quota>,
     tenant: Tenant,
     used: AtomicUsize,
-    /// Changes only under the lock of the quota.
+    /// The bytes reserved from the quota and charged to the budget. Changed only while the quota's lock is held.
     reserved: Charge,
 }
 
@@ -119,7 +121,7 @@ impl Lease {
         &self.tenant
     }
 
-    /// The most that a lease can hold.
+    /// Returns the maximum bytes that one lease can hold.
     pub fn bytes_max(&self) -> usize {
         self.quota.bytes_max
     }
@@ -129,7 +131,8 @@ impl Lease {
         self.add(bytes).inspect_err(|_| self.release(bytes))
     }
 
-    /// Like [`Self::hold`], but the bytes must be released after a refusal too.
+    /// Like [`Self::hold`], but the bytes stay charged even if the call fails, so the caller must release them in
+    /// either case.
     #[inline]
     pub fn add(&self, bytes: usize) -> Result<(), Refusal> {
         let bytes = bytes.min(AMOUNT_MAX);
@@ -167,8 +170,9 @@ impl Lease {
         let of_tenant = all.by_tenant.get(&self.tenant).copied().unwrap_or_default();
         let (others, small_others) = (of_tenant.total - own, of_tenant.small - self.if_small(own));
         let (extra, small, most) = (bytes_max / 8, budget.small_bytes(), bytes_max / 4 * 3);
-        // Use the smaller of quota and share: an explicit quota may be far larger, and large reads must still be
-        // refused before small ones.
+        // `little` is how much this lease may hold while its tenant still counts as holding little. It is based on the
+        // smaller of the quota and the default share: an explicit quota may be far larger, and large reads must still
+        // be refused before small ones.
         let little = extra.min(budget.share(self.quota.consumer) / 8).saturating_sub(others);
         let demand = match used <= little {
             true => Demand::SmallRead,
@@ -202,7 +206,8 @@ impl Lease {
         }
         let checked = budget.check(demand, used - own);
         checked.map_err(|exhausted| Refusal(format!("{exhausted}; {TRY_AGAIN}")))?;
-        // A small lease must pass the stricter checks when it becomes large.
+        // Keep a small lease's reservation within the small size, so that growing beyond it triggers the stricter
+        // checks for large leases.
         let class_max = if used <= small { small } else { usize::MAX };
         let wanted = with_slack(used).min(class_max).min(total_room).min(tenant_room);
         self.set_reserved(&mut all, wanted);
@@ -245,12 +250,12 @@ impl Drop for Lease {
     }
 }
 
-/// The lease in whose [scope](Lease::scope) this runs.
+/// Returns the lease of the enclosing [scope](Lease::scope), or `None` outside any scope.
 pub fn current() -> Option<Arc<Lease>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
-/// Charges the current lease until it ends.
+/// Charges `bytes` to the current lease for the rest of its lifetime. Does nothing if there is no current lease.
 pub fn hold(bytes: usize) -> Result<(), Refusal> {
     CURRENT.try_with(|lease| lease.hold(bytes)).unwrap_or(Ok(()))
 }
@@ -273,8 +278,8 @@ pub fn inherit_blocking<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> 
     }
 }
 
-/// Runs `work` with the current lease on a thread that may block. `None` if it panicked. If the caller stops waiting,
-/// the work compiles no further regular expression.
+/// Runs `work` on a blocking thread, with the current lease. Returns `None` if `work` panicked. If the caller stops
+/// waiting, further regex compilations in `work` fail, so that it ends early.
 pub async fn offload<T: Send + 'static>(
     spawn: &dyn Spawn,
     name: &str,
@@ -289,7 +294,7 @@ pub async fn offload<T: Send + 'static>(
     output
 }
 
-/// Whether this runs in an [`offload`] whose caller has stopped waiting.
+/// Whether the calling code runs inside an [`offload`] whose caller has stopped waiting for the result.
 pub(crate) fn is_abandoned() -> bool {
     WAITER.try_with(|waiter| waiter.strong_count() == 0).unwrap_or(false)
 }

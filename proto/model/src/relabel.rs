@@ -214,7 +214,7 @@ fn hash(text: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_hash_is_the_second_half_of_the_md5_sum() {
+    fn hashmod_hash_is_the_second_half_of_the_md5_sum() {
         assert_eq!(
             ["", "foo"].map(super::hash),
             [0xe980_0998_ecf8_427e, 0xedef_654f_ccc4_a4d8]

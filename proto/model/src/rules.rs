@@ -35,7 +35,7 @@ impl AlertState {
 /// One alert of a rule.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Alert {
-    /// Its identity, with `alertname`.
+    /// The labels that identify the alert, including `alertname`.
     pub labels: Labels,
     /// Expanded annotations.
     pub annotations: Labels,
@@ -75,30 +75,30 @@ pub struct RuleStatus {
     pub last_error: Option<String>,
     /// When the last evaluation began; `None` before the first, when health is unknown.
     pub last_evaluation: Option<Timestamp>,
-    /// How long it took.
+    /// The duration of the rule's last evaluation.
     pub evaluation_time: Duration,
-    /// `None` for a recording rule.
+    /// The status specific to an alerting rule; `None` for a recording rule.
     pub alerting: Option<AlertingStatus>,
 }
 
 /// A group and the outcome of its last evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GroupStatus {
-    /// Unique within its file.
+    /// The group's name, which is unique within its file.
     pub name: String,
-    /// The file, or the namespace in the rules API.
+    /// The rule file that defines the group, or its namespace if it was created through the rules API.
     pub file: String,
     /// The time between evaluations.
     pub interval: Duration,
-    /// The most series or alerts per rule; 0 for no limit.
+    /// Maximum number of series or alerts that one rule may produce; 0 for no limit.
     pub limit: usize,
     /// Whether rules are evaluated on partial responses.
     pub partial_response: bool,
     /// When the last evaluation began.
     pub last_evaluation: Option<Timestamp>,
-    /// How long it took.
+    /// The duration of the group's last evaluation.
     pub evaluation_time: Duration,
-    /// In evaluation order.
+    /// The group's rules, in evaluation order.
     pub rules: Vec<RuleStatus>,
 }
 

@@ -143,7 +143,7 @@ pub trait Samples: Send + Sync {
     /// Returns the chunks, sorted by start time. They may overlap and extend beyond the requested range.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError>;
 
-    /// Visits what [`Self::chunks`] returns, without copying it where that is possible.
+    /// Calls `visit` for each chunk that [`Self::chunks`] would return, avoiding copies where possible.
     fn for_each_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
         self.chunks().map(|chunks| chunks.iter().for_each(visit))
     }
@@ -168,7 +168,7 @@ pub trait Samples: Send + Sync {
         0
     }
 
-    /// If each sample is the sum of several raw samples, returns the number of those at the same timestamps.
+    /// If each sample is a downsampled sum, returns a parallel series that gives the number of raw samples in each sum.
     fn counts(&self) -> Option<Box<dyn Samples>> {
         None
     }
@@ -222,8 +222,9 @@ pub trait IdentifiedSet: Send {
     /// Returns an upper bound on the remaining series.
     fn series_max(&self) -> usize;
 
-    /// Before the first batch, hands over all series as inventories, or none. They then do not come from
-    /// [`Self::next`]. A series may have a part in each inventory. Where parts conflict, the earlier one wins.
+    /// Takes all series out of this set as inventories, which list series first and load them on demand. Must be called
+    /// before the first batch. If the result is empty, the series come from [`Self::next`] as usual. A series may
+    /// appear in several inventories; where their samples conflict, the earlier inventory wins.
     fn inventories(&mut self, _listing: &Listing) -> Vec<Box<dyn Inventory>> {
         Vec::new()
     }
@@ -292,7 +293,7 @@ pub enum SelectError {
 }
 
 impl SelectError {
-    /// Whether this is a limit that concurrent requests share, so that repeating the request may succeed.
+    /// Whether the error comes from a limit shared by concurrent requests, so that a retry may succeed.
     pub fn is_overload(&self) -> bool {
         matches!(self, Self::Limit(text) if text.contains(TRY_AGAIN))
     }
@@ -351,8 +352,8 @@ pub trait Select: Send + Sync {
         None
     }
 
-    /// Returns the catalog part of [`DistributedSource::offer`]. A source that needs no other part of that trait may
-    /// implement only this.
+    /// Returns only the catalog from [`DistributedSource::offer`]: the local data and bucket blocks that `request`
+    /// would read. A source that needs nothing else from that trait may override this method instead.
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         let offer = self.distributed().map(|source| source.offer(request));
         Box::pin(async { Ok(OptionFuture::from(offer).await.transpose()?.and_then(|offer| offer.0)) })
@@ -469,7 +470,7 @@ impl SeriesSet for ReadySet {
     }
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

@@ -79,8 +79,8 @@ impl fmt::Display for Tenant {
 /// The tenant headers: that of Thanos, and that of Mimir, Cortex and Loki.
 pub const TENANT_HEADERS: [&str; 2] = ["thanos-tenant", "x-scope-orgid"];
 
-/// What Thanos's query frontend puts in `X-Scope-OrgID` when its client sent no tenant. Beside `THANOS-TENANT` it is a
-/// placeholder; alone it is an ordinary tenant (Mimir's default).
+/// The value that Thanos's query frontend puts in `X-Scope-OrgID` when its client sent no tenant. It is ignored if
+/// `THANOS-TENANT` is also present; otherwise it is an ordinary tenant (Mimir's default).
 pub const PLACEHOLDER_ORG_ID: &str = "anonymous";
 
 /// The reason the tenant of a request cannot be determined.

@@ -31,7 +31,7 @@ impl BucketUsage {
     }
 }
 
-/// Adds requests and their bytes to the current read.
+/// Adds bucket requests and the bytes they fetched to the counters of the current read, if it has any.
 pub fn bucket_read(requests: u64, bytes: u64) {
     if let Some(usage) = current() {
         usage.requests.fetch_add(requests, Relaxed);
@@ -39,7 +39,7 @@ pub fn bucket_read(requests: u64, bytes: u64) {
     }
 }
 
-/// Whether the current read counts its requests.
+/// Whether bucket requests are being counted for the current read.
 pub fn is_counted() -> bool {
     current().is_some()
 }

@@ -26,7 +26,7 @@ pub enum Reason {
     TooFarInFuture,
     /// No `__name__`.
     MissingMetricName,
-    /// Not UTF-8, empty name, or beyond a length limit.
+    /// A label is not UTF-8, has an empty name, or exceeds a length limit.
     InvalidLabel,
     /// A label name occurs twice.
     DuplicateLabel,

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 /// Maximum number of batches in a pool.
 const BATCHES_MAX: usize = 4;
 
-/// Batches with a larger column are not pooled. Four batches of this size take about 4 MB.
+/// Maximum capacity, in items, of any column of a pooled batch. Larger batches are dropped; four batches at this limit
+/// take about 4 MB.
 const ITEMS_MAX: usize = 1 << 14;
 
 /// A pool of reusable batches.
@@ -40,7 +41,7 @@ impl BatchPool {
     }
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use BatchPool as Spares;
 

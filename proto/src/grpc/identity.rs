@@ -21,7 +21,7 @@ pub const IDENTITY_KEY: &str = "narthex-identity";
 /// serve reads responds with `UNAVAILABLE`.
 pub const PING_PATH: &str = "/narthex.v1.Reads/Ping";
 
-/// What to do with a response.
+/// The result of checking which process sent a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Check {
@@ -29,18 +29,18 @@ pub enum Check {
     Accept,
     /// The response comes from another process; holds the reason.
     Reject(String),
-    /// The response has no identity, as in older versions. It is accepted if the process also accepts this
-    /// [`Topic::Ring`] request.
+    /// The response has no identity header, because the peer runs an older version. Accept the response only if the
+    /// peer also accepts the enclosed [`Topic::Ring`] request.
     Confirm(Bytes),
 }
 
-/// Knows which process is expected at each address.
+/// Checks that a response comes from the process expected at its address.
 pub trait Verifier: fmt::Debug + Send + Sync {
     /// Checks a response from `address` by the value of its [`IDENTITY_KEY`] header.
     fn verify(&self, address: &str, identity: Option<&[u8]>) -> Check;
 }
 
-/// A channel whose responses are verified, if it has a verifier.
+/// A gRPC channel that checks the sender's identity in each response, if it has a verifier.
 #[derive(Debug, Clone)]
 pub(crate) struct Verified {
     channel: Channel,
@@ -60,8 +60,8 @@ impl Verified {
         Self { expected, ..self }
     }
 
-    /// Makes a call without effect. The outer error means that no response came, the inner one that the process is
-    /// not the expected one or cannot serve reads.
+    /// Pings the peer. The outer error means that no response came. The inner error means that the peer is not the
+    /// expected process or cannot serve reads.
     pub(crate) async fn ping(mut self) -> Result<Result<(), String>, String> {
         let mut request = http::Request::new(Body::empty());
         *request.method_mut() = http::Method::POST;
@@ -118,7 +118,7 @@ async fn confirm(channel: Channel, request: Bytes) -> Result<(), String> {
     })
 }
 
-/// The response of a process that cannot serve a call now.
+/// Builds a gRPC `UNAVAILABLE` response with `reason` as its message.
 pub fn unavailable<B: Default>(reason: &str) -> http::Response<B> {
     Status::unavailable(reason).into_http()
 }

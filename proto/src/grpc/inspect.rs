@@ -15,7 +15,7 @@ const PATH: &str = "/narthex.v1.Inspect/Call";
 
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Why a process gave no response.
+/// The reason an inspect call to another process failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InspectError {
     /// The process is a Thanos component or an older Narthex.
@@ -26,7 +26,7 @@ pub enum InspectError {
     Failed(String),
 }
 
-/// The route that passes each payload to `handler`.
+/// Returns a router that serves the inspect method by passing each payload to `handler`.
 pub fn routes(handler: UnaryHandler) -> Router {
     route(PATH, handler)
 }
@@ -48,7 +48,8 @@ pub(crate) async fn call(channel: Verified, payload: Bytes) -> Result<Bytes, Ins
 }
 
 impl UnaryClient {
-    /// Calls a method of [`route`] at `address`. The caller sets the timeout by dropping the future.
+    /// Calls the method at `path`, which the process at `address` serves with [`route`]. There is no timeout; drop the
+    /// future to cancel.
     pub async fn call(&self, address: &str, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
         let channel = self.channel(address);
         call_path(

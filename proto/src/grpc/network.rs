@@ -1,4 +1,4 @@
-//! A replacement for TCP below all gRPC clients of a process, for simulations.
+//! Lets a simulation replace TCP with its own network for all gRPC clients of a process.
 
 use futures::future::BoxFuture;
 use std::{io, sync::OnceLock};

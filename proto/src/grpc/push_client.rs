@@ -45,8 +45,8 @@ pub struct PushClientSettings {
     pub security: Security,
     /// The id of this node's ring. A node of another ring rejects the session.
     pub ring: Option<u64>,
-    /// Maximum bytes of messages without a response, including those whose caller has given up. Further pushes fail
-    /// immediately. A small memory budget lowers this limit.
+    /// Maximum total bytes of pushes awaiting a response, including those whose caller has given up. Further pushes
+    /// fail immediately. A small memory budget lowers this limit.
     pub queue_bytes_max: usize,
     /// Timeout for opening a session.
     pub open_time_max: Duration,
@@ -60,7 +60,7 @@ pub struct PushClientSettings {
     pub pause_last: Duration,
     /// The minimum and maximum push timeout. Within these bounds it adapts to the peer's latency.
     pub answer_time: (Duration, Duration),
-    /// The minimum and maximum delay before a push is hedged to another node.
+    /// The minimum and maximum time to wait for a response before the push is also sent to another node.
     pub patience: (Duration, Duration),
     /// The minimum and maximum age of an outstanding push at which the peer counts as slow. Within these bounds it is a
     /// multiple of the peer's usual latency.
@@ -137,7 +137,7 @@ struct Shared {
     /// Whether the peer is reachable but does not implement push sessions.
     foreign: AtomicBool,
     queue: Mutex<Queue>,
-    /// Why the peer refused series.
+    /// The peer's latest explanation, per tenant, of why it refused new series.
     notes: RefusalNotes,
     next_id: AtomicU64,
     latency: Mutex<Latency>,
@@ -161,7 +161,7 @@ struct Session {
     send: UnboundedSender<Bytes>,
 }
 
-/// A pending response, with the positions of the series in its request.
+/// The receiver for the response to one message, and the batch positions of the series that the message contains.
 struct PendingResponse {
     response: oneshot::Receiver<Result<WriteOutcome, PushError>>,
     sent: Vec<u32>,
@@ -222,8 +222,8 @@ impl PushClient {
         self.shared.foreign.load(Ordering::Relaxed)
     }
 
-    /// Whether the network works but no process runs at the address: the connection is refused, or the name has no
-    /// address.
+    /// Whether the last connection attempt showed that no process runs at the peer's address: the connection was
+    /// refused, or the host name did not resolve.
     pub fn is_absent(&self) -> bool {
         matches!(&*self.shared.state.borrow(), State::Down(reason) if session::means_absent(reason))
     }
@@ -579,7 +579,7 @@ impl Shared {
     }
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use SessionEpochs as Lives;
 

@@ -50,7 +50,8 @@ pub(super) const PATH: &str = "/narthex.v1.Push/Session";
 /// The metadata key that carries the client's ring id.
 pub(super) const RING: &str = "narthex-ring";
 
-/// Maximum number of concurrent pushes per session; they share fsyncs. One tenant may have half as many.
+/// Maximum number of concurrent pushes per session, high enough for many pushes to share one fsync. A single tenant may
+/// have half as many in progress.
 const MESSAGES_MAX: usize = 4096;
 
 /// The gRPC service for push sessions.
@@ -83,8 +84,8 @@ impl PushService {
         Self { intake, ..self }
     }
 
-    /// Accepts only sessions whose ring id passes `ring_check`. Addresses get reused, so a client may have meant
-    /// another node.
+    /// Accepts only sessions whose ring id passes `ring_check`. Addresses get reused, so a client may be trying to
+    /// reach a member of another ring that had this address before.
     pub fn for_rings(self, ring_check: impl Fn(Option<u64>) -> Result<(), String> + Send + Sync + 'static) -> Self {
         let ring_check = Arc::new(ring_check);
         Self { ring_check, ..self }

@@ -71,12 +71,13 @@ pub struct ClientKeys {
     pub server_name: Option<String>,
 }
 
-/// Settings for reaching the gRPC listener of peers whose configured address is that of another, unencrypted protocol.
+/// Settings for reaching a peer's gRPC listener when its configured address has the port of another, unencrypted
+/// protocol.
 struct Substitution {
-    /// Ports of that protocol.
+    /// The ports of the other protocol. Connections to them go to `grpc_port` instead.
     ports: Vec<u16>,
     grpc_port: u16,
-    /// Tried before plain text, if there are no client keys.
+    /// The TLS configuration to try before falling back to plaintext, used only if no client keys are configured.
     tls: Arc<ClientConfig>,
 }
 
@@ -153,7 +154,8 @@ impl Security {
     pub(super) fn accept(&self, listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + use<> {
         let security = self.clone();
         let accepted = TcpIncoming::from(listener).with_nodelay(Some(true));
-        // The likely cause is a lack of file descriptors, so wait for connections to close.
+        // Pause after a failed `accept`: the likely cause is a lack of file descriptors, so other connections must
+        // close first.
         let accepted = accepted.then(async |stream| {
             if stream.is_err() {
                 sleep(ACCEPT_PAUSE).await;
@@ -265,7 +267,8 @@ impl AsyncRead for Connection {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_read(context, into),
             Connection::Other(stream) => Pin::new(stream).poll_read(context, into),
-            // In TLS 1.3, the server may reject the client certificate after the client has completed its handshake.
+            // Add advice to read errors too: in TLS 1.3, the server may reject the client certificate after the client
+            // has completed its handshake.
             Connection::Tls(stream) => Pin::new(stream).poll_read(context, into).map_err(advise),
         }
     }

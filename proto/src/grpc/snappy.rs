@@ -24,7 +24,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Shorter response messages are sent uncompressed, because the framing would cancel the gain.
 const COMPRESSED_BYTES_MIN: usize = 256;
 
-/// Converts one message, prefix included.
+/// A function that compresses or decompresses one gRPC message, including its prefix.
 type Convert = fn(Bytes) -> Result<Bytes, Status>;
 
 pub(super) async fn middleware(mut request: Request, next: Next) -> Response {
@@ -83,7 +83,7 @@ fn split_message(pending: &mut BytesMut, bytes_max: usize) -> Result<Option<Byte
 }
 
 fn decompress(message: Bytes) -> Result<Bytes, Status> {
-    // tonic rejects flags other than 0 and 1.
+    // Only flag 1 means compressed. Pass other messages through; tonic rejects flags other than 0 and 1.
     if message[0] != 1 {
         return Ok(message);
     }
@@ -112,7 +112,7 @@ fn compress(message: Bytes) -> Result<Bytes, Status> {
     })
 }
 
-/// Fills in the length of the prefix.
+/// Writes the payload length into the gRPC prefix at the start of `message`.
 fn with_length(mut message: Vec<u8>) -> Bytes {
     let length = (message.len() - PREFIX_BYTES) as u32;
     message[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
@@ -175,7 +175,8 @@ mod tests {
             converted(&[0, 255, 255, 255, 255], 5, decompress),
             Err(Code::OutOfRange)
         );
-        // Concatenated snappy streams are one stream.
+        // Build an oversized message by repeating a compressed megabyte, since concatenated snappy streams decode as
+        // one.
         let megabyte = compress(message(&vec![0; 1 << 20])).unwrap();
         let large = with_length([&megabyte, &megabyte[PREFIX_BYTES..].repeat(REQUEST_BYTES_MAX >> 20)[..]].concat());
         assert_eq!(converted(&large, 1 << 20, decompress), Err(Code::OutOfRange));

@@ -127,7 +127,7 @@ fn read(message: &[u8]) -> Result<RemoteWrite, Fault> {
     Ok(RemoteWrite { replica, parts })
 }
 
-/// The tenant of one element of field 4, and its series as a body of remote write 1.0.
+/// Decodes a `TimeSeriesTenantTuple` into its tenant and a remote write 1.0 body with its series.
 fn tuple(message: &[u8]) -> Result<(&[u8], Vec<u8>), Fault> {
     let (mut tenant, mut series) = (&[][..], Vec::new());
     let mut reader = Reader::new(message);
@@ -253,7 +253,8 @@ impl Service<http::Request<Body>> for WriteableStore {
     }
 }
 
-/// A body that charges each frame as it arrives.
+/// Wraps `body` so that the size of each frame is added to `charge` as it arrives. The body fails if the memory budget
+/// is exhausted.
 fn charged(body: Body, charge: Arc<Charge>) -> Body {
     let frames = BodyStream::new(body).map(move |frame| {
         let frame = frame?;
@@ -290,7 +291,7 @@ fn handle(handler: &WriteHandler, message: &[u8]) -> RawResponse {
     })
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use WriteHandler as TakeWrite;
 

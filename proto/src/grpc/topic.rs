@@ -1,6 +1,6 @@
 //! The unary methods that ring members serve for each other.
 
-/// What a request is about.
+/// Selects the unary method that a request between ring members calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
     /// The Raft group that replicates the ring.

@@ -150,7 +150,7 @@ impl Service<http::Request<Body>> for MembersService {
     }
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use MembersService as AskService;
 #[doc(hidden)]

@@ -97,9 +97,9 @@ proptest! {
         let _ = decode(&bytes);
     }
 
-    /// Each observation stays in the bucket that covers its old one.
+    /// Each coarse bucket must hold the total of the fine buckets that it covers.
     #[test]
-    fn merging_keeps_every_observation_in_its_range((spans, buckets) in side(true), schema in 9..=20) {
+    fn schema_reduction_moves_each_count_to_the_coarse_bucket_that_covers_it((spans, buckets) in side(true), schema in 9..=20) {
         let decoded = decode(&wire_of(integer(schema, spans.clone(), buckets.clone()))).unwrap();
         let coarse = &decoded.histogram;
         prop_assert_eq!(coarse.schema, 8);
@@ -184,7 +184,7 @@ fn custom_buckets_round_trip() {
 }
 
 #[test]
-fn lists_may_be_packed_or_not() {
+fn unpacked_repeated_bucket_fields_are_decoded() {
     let mut bytes = Vec::new();
     put_integer(&mut bytes, 1, 6);
     put_bytes(&mut bytes, 11, &[0x10, 0x03]);

@@ -128,7 +128,8 @@ impl Columns<'_> {
     fn series(&self, batch: &mut WriteBatch) -> Result<(usize, usize, usize), MessageError> {
         let mut series = Reader::new(self.series);
         let mut labels = Reader::new(self.labels);
-        // Count the varints by their final bytes. Most series are a single varint.
+        // Bound the number of series by counting the varints, each of which ends in a byte below 0x80. Most series are
+        // a single varint.
         let most = self.series.iter().filter(|byte| **byte < 0x80).count();
         batch.series.reserve_exact(most.min(MESSAGE_ITEMS_MAX));
         let mut number: i64 = 0;
@@ -312,7 +313,8 @@ pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize)> {
                     tenant = Tenant::new(text(value).ok()?).ok();
                     0
                 }
-                // A series takes at least a byte, and a float half of one. Each may also get an entry in the outcome.
+                // Estimate the decoded size from the encoded size: a series takes at least one byte of `SERIES`, and a
+                // float half a byte of `LENGTHS`. Each may also get an entry in the outcome.
                 field::SERIES => 48 * value.len(),
                 field::LENGTHS => 64 * value.len(),
                 field::LABELS => 2 * value.len(),

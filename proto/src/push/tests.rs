@@ -169,7 +169,7 @@ fn large_batch_is_split_into_several_messages() {
 }
 
 #[test]
-fn a_series_without_a_number_is_left_out() {
+fn series_with_neither_number_nor_labels_is_omitted_from_the_message() {
     let mut batch = WriteBatch::default();
     for number in 0..3 {
         batch.floats.push(FloatSample {
@@ -260,7 +260,7 @@ fn unknown_fields_are_skipped() {
 }
 
 #[test]
-fn inconsistent_messages_are_errors() {
+fn messages_with_inconsistent_columns_are_rejected() {
     use crate::protobuf::{put_bytes, put_integer};
     let error_for = |fields: &[(u32, &[u8])]| {
         let mut bytes = Vec::new();

@@ -18,7 +18,8 @@ pub trait Sent {
     /// Returns the number of selected series.
     fn count(&self) -> usize;
 
-    /// Returns the batch index and the name of the selected series at `position`. A series without a name is omitted.
+    /// Returns the batch index of the selected series at `position`, and how to identify it in the message. A series
+    /// identified as `None` is omitted.
     fn series(&self, position: usize) -> (usize, Option<Name>);
 }
 
@@ -62,7 +63,8 @@ pub struct Written {
     pub sent: Vec<u32>,
     /// Number of floats and histograms in the message.
     pub samples: usize,
-    /// The position at which the next message starts. It equals the number of series after the last message.
+    /// The position of the first series that was left for the next message. It equals the number of series if none are
+    /// left.
     pub next: usize,
 }
 
@@ -228,7 +230,7 @@ impl PushWriter {
     fn start(&mut self, sample: &FloatSample) {
         if sample.start != 0 && !self.has_starts {
             self.has_starts = true;
-            // 0 means that the start is unknown.
+            // Fill in 0, meaning unknown, for all earlier floats.
             self.starts.resize(self.floats - 1, 0);
         }
         if self.has_starts {

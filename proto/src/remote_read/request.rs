@@ -23,7 +23,7 @@ pub struct ReadRequest {
 pub struct Query {
     /// The time range, inclusive.
     pub range: TimeRange,
-    /// All must match.
+    /// The matchers, all of which a series must satisfy.
     pub matchers: Vec<LabelMatcher>,
     /// How the samples will be used, if the client says.
     pub hints: Option<Hints>,
@@ -360,7 +360,7 @@ mod tests {
             };
             assert_eq!(request.response_type(), expected, "{accepted:?}");
         }
-        // The same list, unpacked.
+        // The response types are also decoded when the repeated field is not packed.
         assert_eq!(ReadRequest::decode(&[0x10, 1, 0x10, 0]).unwrap().accepted, [1, 0]);
     }
 

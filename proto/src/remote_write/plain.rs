@@ -6,8 +6,9 @@
 use crate::protobuf::{decode_varint_word, is_single_varint};
 use model::{sample::FloatSample, time::Timestamp};
 
-/// The tag and length of the `samples` field, and the tag of the value. They are followed by the 8-byte value, the
-/// timestamp's tag and a 6-byte timestamp, which covers the years 1971 to 2109.
+/// The first bytes of a sample with a non-zero value: the tag and length of the `samples` field, and the tag of the
+/// value. They are followed by the 8-byte value, the timestamp's tag and a 6-byte timestamp, which covers the years
+/// 1971 to 2109.
 const VALUE: [u8; 3] = [0x12, 16, 0x09];
 const VALUE_FIELD: usize = 18;
 
@@ -62,8 +63,8 @@ impl PlainSamples {
         Some((sample, remaining))
     }
 
-    /// Splits a series into its labels and an apparent single trailing sample. The same bytes could be part of a label
-    /// value, so the caller must verify that the returned labels are whole fields.
+    /// Splits an encoded series into its labels and what looks like a single sample at its end. Those last bytes could
+    /// instead be part of a label value, so the caller must verify that the returned labels consist of whole fields.
     #[inline(always)]
     pub fn read_last<'a>(&mut self, series: &'a [u8]) -> Option<(&'a [u8], FloatSample)> {
         [VALUE_FIELD, ZERO_FIELD].into_iter().find_map(|len| {
@@ -125,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_fall_back_or_decode_correctly(head in prop_oneof![Just(VALUE), Just(ZERO), any::<[u8; 3]>()], tail in prop::collection::vec(any::<u8>(), 0..20), tag in prop_oneof![Just(0x10), any::<u8>()]) {
+        fn arbitrary_bytes_are_declined_by_the_fast_path_or_match_the_general_decoder(head in prop_oneof![Just(VALUE), Just(ZERO), any::<[u8; 3]>()], tail in prop::collection::vec(any::<u8>(), 0..20), tag in prop_oneof![Just(0x10), any::<u8>()]) {
             let mut bytes = [&head[..], &tail].concat();
             if let Some(byte) = bytes.get_mut(11) {
                 *byte = tag;
@@ -135,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn sample_without_a_timestamp_falls_back() {
+    fn fast_path_declines_a_sample_without_a_timestamp() {
         let bytes = [&VALUE[..], &[0; 15]].concat();
         assert!(PlainSamples::default().read(&bytes).is_none());
     }
 
     #[test]
-    fn timestamps_of_other_lengths_fall_back() {
+    fn fast_path_accepts_only_timestamps_encoded_in_six_bytes() {
         let mut samples = PlainSamples::default();
         for (at, is_plain) in [
             (0, false),

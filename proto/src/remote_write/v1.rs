@@ -28,7 +28,7 @@ const METADATA: &str = "MetricMetadata";
 pub enum Entry<'a, S = Series<'a>> {
     /// A series with its samples.
     Series(S),
-    /// Metadata of a metric family, for [`metadata`].
+    /// An encoded metadata message of a metric family. Decode it with [`metadata`].
     Metadata(&'a [u8]),
     /// A field of remote write 2.0. It is legal as an unknown field, but suggests a wrong content type.
     Version2,
@@ -40,7 +40,7 @@ pub struct Entries<'a> {
     reader: Reader<'a>,
 }
 
-/// Walks a decompressed request.
+/// Returns a reader over the series and metadata of a decompressed request.
 #[inline]
 pub fn entries(body: &[u8]) -> Entries<'_> {
     Entries {
@@ -122,7 +122,7 @@ impl<'a> Series<'a> {
     #[inline]
     pub fn divided(bytes: &'a [u8], labels_end: usize) -> Option<Self> {
         let rest = bytes.get(labels_end..)?;
-        // A following label would be part of the leading labels.
+        // If another label field follows, `labels_end` is not the end of the leading labels.
         (rest.first() != Some(&0x0a)).then_some(Self { bytes, labels_end })
     }
 
@@ -177,9 +177,9 @@ impl<'a> Series<'a> {
 pub enum Point<'a> {
     /// A float sample.
     Sample(FloatSample),
-    /// A native histogram, for [`crate::histogram::decode`].
+    /// An encoded native histogram. Decode it with [`crate::histogram::decode`].
     Histogram(&'a [u8]),
-    /// An exemplar, for [`exemplar`].
+    /// An encoded exemplar. Decode it with [`exemplar`].
     Exemplar(&'a [u8]),
     /// A label that follows another kind of field; rare.
     Label(&'a [u8]),

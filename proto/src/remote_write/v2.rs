@@ -70,7 +70,7 @@ pub struct Entries<'a> {
     reader: Reader<'a>,
 }
 
-/// Walks a decompressed request.
+/// Returns a reader over the series of a decompressed request.
 #[inline]
 pub fn entries(body: &[u8]) -> Entries<'_> {
     Entries {
@@ -179,9 +179,9 @@ pub enum Field<'a> {
     LabelRefs(Refs<'a>),
     /// A float sample.
     Sample(FloatSample),
-    /// A native histogram, for [`crate::histogram::decode`].
+    /// An encoded native histogram. Decode it with [`crate::histogram::decode`].
     Histogram(&'a [u8]),
-    /// An exemplar, for [`exemplar`].
+    /// An encoded exemplar. Decode it with [`exemplar`].
     Exemplar(&'a [u8]),
     /// Type, help and unit, merged with earlier occurrences of the field.
     Metadata(MetadataRefs),
@@ -301,9 +301,9 @@ fn reference(value: u64) -> u32 {
 pub struct MetadataRefs {
     /// Type of the metric.
     pub kind: MetricType,
-    /// Help text.
+    /// The symbol reference of the help text.
     pub help: u32,
-    /// Unit.
+    /// The symbol reference of the unit.
     pub unit: u32,
 }
 

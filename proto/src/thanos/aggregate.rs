@@ -11,7 +11,8 @@ use model::select::Chunk;
 /// The encoding byte of an aggregate chunk.
 pub(super) const ENCODING: u8 = 0xff;
 
-/// The `AggrChunk` fields of the count and the counter. The others lie between them, in stored order.
+/// The `AggrChunk` field numbers of the first aggregate (count) and the last (counter). The other aggregates lie
+/// between them, in the order of the block format.
 pub(super) const FIRST_FIELD: u32 = 4;
 pub(super) const LAST_FIELD: u32 = 8;
 
@@ -44,7 +45,7 @@ pub(super) fn function_for(aggregates: &[i32]) -> Option<&'static str> {
     requested.next().map(|(_, function)| function)
 }
 
-/// Builds the stored form.
+/// Joins separate aggregates into one aggregate chunk of the block format.
 pub(super) fn join(parts: Parts<'_>) -> Bytes {
     let mut out = Vec::with_capacity(parts.iter().flatten().map(|(_, data)| data.len() + 4).sum());
     for part in parts {
@@ -58,7 +59,7 @@ pub(super) fn join(parts: Parts<'_>) -> Bytes {
     out.into()
 }
 
-/// Splits the stored form; `None` if it is truncated.
+/// Splits an aggregate chunk of the block format into its aggregates. Returns `None` if it is truncated.
 fn split(mut data: &[u8]) -> Option<Parts<'_>> {
     let mut parts = Parts::default();
     for part in &mut parts {

@@ -165,7 +165,7 @@ impl StoreClient {
         served.map_err(SelectError::Unavailable)
     }
 
-    /// The value of [`ROSTER_KEY`] in the last response.
+    /// Returns the list of ring members that the endpoint sent in the [`ROSTER_KEY`] header of its last response.
     pub fn roster(&self) -> Option<Bytes> {
         self.roster.lock().clone()
     }
@@ -178,11 +178,12 @@ impl StoreClient {
 
     fn note_roster<A>(&self, response: &Response<A>) {
         let roster = response.metadata().get(ROSTER_KEY);
-        // A copy, since the header shares the connection's read buffer.
+        // Copy the value, because the header would keep the connection's whole read buffer alive.
         *self.roster.lock() = roster.map(|roster| Bytes::copy_from_slice(roster.as_bytes()));
     }
 
-    /// Stores the response's ring member list, and checks it with [`check_program`] unless the call was Info.
+    /// Stores the response's ring member list. For an Info call, also records whether the server is Narthex; for other
+    /// calls, uses [`check_program`] to check that the kind of server has not changed.
     fn verified<A>(&self, path: &str, expected: Program, response: Response<A>) -> Result<Response<A>, SelectError> {
         match path {
             INFO_PATH if response.metadata().contains_key(SERVER_KEY) => *self.program.lock() = Program::Narthex,
@@ -212,7 +213,8 @@ impl StoreClient {
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
             .map_err(|status| convert::error_of(&status))?;
-        // A marked set belongs to a Narthex process behind a Thanos querier, which may return series of any tenant.
+        // A label set that has the placeholder label besides others comes from a Narthex process behind a Thanos
+        // querier. That process may return series of any tenant, so add the empty set, which matches every query.
         let is_marked = |set: &Labels| set.len() > 1 && set.get(PLACEHOLDER_LABEL.0).is_some();
         if info.narthex.is_none() && label_sets.iter().any(is_marked) {
             label_sets.push(Labels::empty());
@@ -316,7 +318,8 @@ impl StoreClient {
         self.labels(tenant, &query, None).await
     }
 
-    /// Label names or values. A Narthex endpoint leaves them out if they have the [digest](LabelQuery::digest) `known`.
+    /// Returns the label names or values for `query`. If their [digest](LabelQuery::digest) equals `known`, a Narthex
+    /// endpoint omits them from its response.
     pub async fn labels(
         &self,
         tenant: &Tenant,
@@ -335,7 +338,8 @@ impl StoreClient {
         query: &LabelQuery,
         blocks: &Matcher,
     ) -> Result<LabelList, SelectError> {
-        // The hints of label calls have the first field of this message.
+        // `SeriesRequestHints` can stand in for the hints of label calls, because both have the block matchers as field
+        // 1.
         let hints = wire::SeriesRequestHints {
             block_matchers: vec![convert::matcher_to_wire(blocks)],
             enable_query_stats: false,
@@ -509,7 +513,7 @@ impl StoreClient {
 /// The kind of server that responded to the last Info call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Program {
-    /// Nothing yet, or a release of Narthex without [`SERVER_KEY`].
+    /// No Info call has succeeded yet, or the server is an older Narthex that does not send [`SERVER_KEY`].
     #[default]
     Unknown,
     Narthex,
@@ -677,7 +681,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn data_from_a_program_that_replaced_narthex_is_refused() {
+    async fn series_response_without_the_narthex_header_is_rejected_until_info_confirms_the_change() {
         let client = StoreClient::new("127.0.0.1:1", None).unwrap();
         let accepts = |path, is_marked: bool| {
             let mut response = Response::new(());

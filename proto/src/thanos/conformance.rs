@@ -153,7 +153,7 @@ impl Decoded {
 #[derive(Debug, Default, PartialEq)]
 struct Written<L> {
     labels: Vec<L>,
-    /// With start timestamps.
+    /// Each float sample as `((timestamp, value), start timestamp)`.
     samples: Vec<((i64, f64), i64)>,
     histograms: Vec<HistogramSample>,
     exemplars: Vec<(Vec<L>, (i64, f64))>,
@@ -415,7 +415,7 @@ fn store_series_codec_agrees_with_prost() {
 }
 
 #[test]
-fn derived_messages_keep_every_field() {
+fn prost_derived_messages_keep_every_schema_field_in_a_round_trip() {
     fn check<M: Message + Default>(name: &str) {
         for_messages(name, |bytes, decoded| {
             let again = decoded.sibling(&M::decode(bytes).unwrap().encode_to_vec());

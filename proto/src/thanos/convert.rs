@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_label_value_is_escaped() {
+    fn label_list_entry_that_is_not_utf8_is_escaped() {
         let list = label_list_from_wire(prost::Message::decode(&b"\x0a\x01\xff\x0a\x01a"[..]).unwrap());
         assert_eq!(list.items, [&*escape_invalid_utf8(b"\xff"), "a"]);
         assert!(list.warnings.is_empty());

@@ -30,41 +30,41 @@ pub trait Inventory: Send + Sync {
 /// Which targets to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetState {
-    /// Both kinds.
+    /// Both active and dropped targets.
     Any = 0,
-    /// Those that are scraped.
+    /// Only targets that are being scraped.
     Active = 1,
-    /// Those that relabelling dropped.
+    /// Only targets that relabelling dropped.
     Dropped = 2,
 }
 
 /// A discovered scrape target.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Target {
-    /// Its labels before relabelling.
+    /// The target's labels before relabelling.
     pub discovered_labels: Labels,
-    /// `None` if relabelling dropped it.
+    /// The target's scrape settings and status; `None` if relabelling dropped the target.
     pub scrape: Option<Scrape>,
 }
 
 /// How an active target is scraped, and the outcome of the last scrape.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scrape {
-    /// The labels that its series get.
+    /// The labels added to the series scraped from the target.
     pub labels: Labels,
-    /// The name of its scrape configuration.
+    /// The name of the scrape configuration that the target belongs to.
     pub pool: String,
     /// The URL that is scraped.
     pub url: String,
     /// The same URL as other machines would reach it.
     pub global_url: String,
-    /// Empty after a successful scrape.
+    /// The error of the last scrape; empty if it succeeded.
     pub last_error: String,
-    /// `None` before the first scrape.
+    /// The time of the last scrape; `None` before the first.
     pub last_scrape: Option<Timestamp>,
     /// How long the last scrape took.
     pub last_duration: Duration,
-    /// `None` before the first scrape.
+    /// Whether the last scrape succeeded; `None` before the first.
     pub is_up: Option<bool>,
 }
 

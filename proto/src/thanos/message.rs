@@ -71,7 +71,7 @@ impl Any {
         }
     }
 
-    /// Whether this hint says that the caller has exactly these labels.
+    /// Whether this hint carries the digest of exactly `labels`, meaning that the caller already has this list.
     pub(crate) fn knows(&self, labels: &[String]) -> bool {
         self.type_url == KNOWN_LABELS && self.value[..] == model::select::LabelQuery::digest(labels).to_le_bytes()
     }
@@ -108,7 +108,7 @@ pub(crate) struct SeriesResponseHints {
     pub(crate) query_stats: Option<QueryStats>,
 }
 
-/// The bucket requests of a call. Narthex counts all of them as fetches of chunks.
+/// Statistics on the bucket requests that a call caused. Narthex reports all of its requests as chunk fetches.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct QueryStats {
     #[prost(int64, tag = "9")]
@@ -332,7 +332,8 @@ pub(crate) struct LabelValuesResponse {
     pub(crate) hints: Option<Any>,
 }
 
-/// Either label response as the client reads it. Thanos does not check that its strings are UTF-8.
+/// A `LabelNames` or `LabelValues` response as the client decodes it. The items are bytes, because Thanos does not
+/// check that they are UTF-8.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RawLabelList {
     #[prost(bytes = "vec", repeated, tag = "1")]

@@ -7,7 +7,7 @@ use crate::protobuf::SCHEMAS;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
-/// The services of every process.
+/// The gRPC services that reflection lists for every process.
 const SERVICES: [&str; 7] = [
     "grpc.health.v1.Health",
     "thanos.Exemplars",

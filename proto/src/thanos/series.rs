@@ -186,7 +186,8 @@ fn read_aggregate(bytes: &[u8], whole: &Bytes) -> Result<Chunk, SeriesError> {
     })
 }
 
-/// The encoding byte of a chunk type. One that is too large becomes an encoding that the decoder reports as unknown.
+/// Converts a StoreAPI chunk type to the encoding byte of the block format. A type that is too large maps to an
+/// encoding that the chunk decoder reports as unknown.
 fn encoding_of(kind: u64) -> u8 {
     kind.saturating_add(1).min(u64::from(aggregate::ENCODING - 1)) as u8
 }

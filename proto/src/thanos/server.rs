@@ -68,7 +68,7 @@ pub struct StoreService {
     thanos_view: Option<Arc<dyn SelectTenants>>,
     /// Whether `thanos_view` returns the series of all tenants to the default tenant.
     shows_all_tenants: bool,
-    /// See [`Self::with_thanos_tenancy`].
+    /// Whether callers other than Narthex read the data of all tenants; see [`Self::with_thanos_tenancy`].
     is_thanos: bool,
     sessions: Option<session::OpenSession>,
     inventory: Option<Arc<dyn super::inventory::Inventory>>,
@@ -134,7 +134,7 @@ impl StoreService {
         thanos.map_or_else(|| Caller::of(metadata, &self.default_tenant), Ok)
     }
 
-    /// The caller of a request and the series that it may read.
+    /// Identifies the caller of a request, and returns it with the source of the series that it may read.
     fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
         self.resolve_at(request, Resolution::RAW)
     }
@@ -465,8 +465,8 @@ fn hints(hints: Option<&wire::QueryHints>) -> Hints {
     }
 }
 
-/// Starts the read. Removing a label that series have changes their order, so in that case all series are buffered and
-/// sorted again.
+/// Starts the read, removing the labels in `without`. If any matching series has such a label, removing it changes the
+/// sort order, so all series are buffered and sorted again.
 async fn open(
     select: Arc<dyn Select>,
     request: SelectRequest,

@@ -64,7 +64,7 @@ pub fn count_usage(response: &Bytes) {
     }
 }
 
-/// What a querier sends.
+/// A request that a querier sends in a read session.
 #[derive(Message)]
 pub struct Request {
     /// `None` if the command is from a later version.
@@ -75,16 +75,16 @@ pub struct Request {
 /// The kinds of requests.
 #[derive(Oneof)]
 pub enum Command {
-    /// Answered by a [`CatalogResponse`].
+    /// Asks which local data and bucket blocks the process would read. The response is a [`CatalogResponse`].
     #[prost(message, tag = "1")]
     Catalog(Read),
     /// Starts a scan. Answered by its first [`Page`].
     #[prost(message, tag = "2")]
     Open(Open),
-    /// Answered by the next [`Page`].
+    /// Continues the scan. The response is the next [`Page`].
     #[prost(message, tag = "3")]
     List(()),
-    /// Answered by [`Fetched`].
+    /// Fetches series that the scan has listed. The response is [`Fetched`].
     #[prost(message, tag = "4")]
     Fetch(Fetch),
 }
@@ -172,7 +172,7 @@ impl Read {
         model::matcher::compiles_quickly(&patterns.collect::<String>())
     }
 
-    /// The request, unsorted and without a limit.
+    /// Converts the wire form back to a select request, which is unsorted and has no limit, and its resolution.
     pub fn into_request(self) -> Result<(SelectRequest, Resolution), SelectError> {
         let matcher = |wire: &WireMatcher| {
             let op = *OPERATORS.get(wire.operator as usize).ok_or_else(malformed)?;
@@ -200,7 +200,8 @@ impl Read {
     }
 }
 
-/// What a process would read, and the part of a bucket that it serves.
+/// Lists the local data and bucket blocks that a process would read for a request, and identifies the part of the
+/// bucket that it serves.
 #[derive(Message)]
 pub struct CatalogResponse {
     /// False if the process cannot provide a catalog.
@@ -349,13 +350,13 @@ impl CatalogResponse {
     }
 }
 
-/// The scan to start.
+/// The request to start a scan, which lists the matching series page by page.
 #[derive(Message)]
 pub struct Open {
     /// What to select.
     #[prost(message, required, tag = "1")]
     pub read: Read,
-    /// Seeds identities and digests.
+    /// The hash key for series identities and chunk digests.
     #[prost(fixed64, tag = "2")]
     pub key: u64,
     /// The labels in which HA replicas differ; empty without deduplication.
@@ -364,7 +365,7 @@ pub struct Open {
     /// The name of the deduplication algorithm.
     #[prost(string, tag = "4")]
     pub deduplication: String,
-    /// The aggregation that [`Fetch::aggregate`] refers to.
+    /// The encoded aggregation to compute over the series listed in [`Fetch::aggregate`].
     #[prost(bytes = "vec", tag = "5")]
     pub task: Vec<u8>,
 }
@@ -373,7 +374,7 @@ pub struct Open {
 /// split across pages.
 #[derive(Message)]
 pub struct Page {
-    /// Packed entries.
+    /// The scan's entries, which summarise series, in the querier crate's packed encoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub entries: Bytes,
     /// Whether the list ends here.
@@ -393,7 +394,8 @@ pub struct Fetch {
     /// The series to send.
     #[prost(uint32, repeated, tag = "1")]
     pub send: Vec<u32>,
-    /// Whole groups, which may be aggregated instead of sent.
+    /// The series that the process may aggregate instead of sending. They must form whole groups, such as all HA
+    /// replicas of a series.
     #[prost(uint32, repeated, tag = "2")]
     pub aggregate: Vec<u32>,
 }

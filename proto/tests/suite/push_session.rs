@@ -176,7 +176,7 @@ async fn client_of_another_ring_is_rejected() {
 }
 
 #[tokio::test]
-async fn refs_of_a_previous_session_are_unknown() {
+async fn series_refs_from_before_a_reconnect_are_reported_as_unknown() {
     let sink = Arc::new(MemorySink::new());
     let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let client = client(node.address);
@@ -277,7 +277,7 @@ async fn push_part_sends_all_series_immediately_or_none() {
         .collect();
     assert_eq!(positions, [(0, 0), (1, 1)]);
 
-    // A ref of another session would omit a series, so nothing is sent.
+    // A series with a ref from another session could not be included in the message, so nothing is sent.
     let (sent, stale) = (
         client.counts().samples.load(Ordering::Relaxed),
         SeriesRef(one.0 + (1 << 32)),
@@ -463,7 +463,7 @@ async fn proxy(to: SocketAddr, hold: watch::Receiver<bool>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn paused_peer_counts_as_down_and_resumes_with_its_refs() {
+async fn paused_peer_counts_as_down_and_its_series_refs_stay_valid_after_it_resumes() {
     let sink = Arc::new(MemorySink::new());
     let node = Node::start(sink.clone(), "127.0.0.1:0").await;
     let (hold, held) = watch::channel(false);
@@ -494,7 +494,7 @@ async fn paused_peer_counts_as_down_and_resumes_with_its_refs() {
 }
 
 #[tokio::test]
-async fn bytes_in_flight_are_limited() {
+async fn pushes_are_rejected_while_unanswered_bytes_exceed_the_queue_limit() {
     let node = Node::start(Arc::new(Hung), "127.0.0.1:0").await;
     let settings = PushClientSettings {
         queue_bytes_max: 1000,

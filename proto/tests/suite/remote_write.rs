@@ -265,7 +265,7 @@ proptest! {
 
     /// Label fields that are split by a sample give the same bytes as contiguous ones.
     #[test]
-    fn scattered_labels_are_gathered(sent in sent(), cut in any::<prop::sample::Index>()) {
+    fn label_fields_separated_by_a_sample_are_gathered_into_one_run(sent in sent(), cut in any::<prop::sample::Index>()) {
         let fields: Vec<Vec<u8>> = sent.labels().map(|(name, value)| {
             let mut label = Vec::new();
             proto::protobuf::put_bytes(&mut label, 1, name.as_bytes());
@@ -344,7 +344,7 @@ fn symbols_are_written_once_and_the_first_is_empty() {
 }
 
 #[test]
-fn truncated_message_never_decodes_like_the_whole() {
+fn truncated_request_never_decodes_to_the_same_series_as_the_complete_one() {
     let series = [Sent {
         labels: vec![("__name__".into(), "up".into()), ("job".into(), "a".into())],
         floats: vec![(1_700_000_000_000, 1.5f64.to_bits(), 7), (-1, 0, 0)],

@@ -25,7 +25,7 @@ pub(crate) fn content(message: &DynamicMessage) -> String {
     format!("{{{}}}", fields.collect::<Vec<_>>().join(" "))
 }
 
-/// A generator and its SplitMix64 state.
+/// A generator of random protobuf messages and encodings. The field is its SplitMix64 state.
 pub(crate) struct Generator(pub(crate) u64);
 
 impl Generator {
@@ -170,7 +170,7 @@ impl Generator {
         out
     }
 
-    /// Occurrences of `field` that together mean `value`.
+    /// Returns one or more occurrences of `field`, as wire type and bytes, that together decode to `value`.
     fn occurrences(&mut self, field: &FieldDescriptor, wire: WireType, mut value: &[u8]) -> Vec<(WireType, Vec<u8>)> {
         // Go's generated decoders replace a oneof member where prost merges it, so those are never split.
         let singular = !field.is_list() && !field.is_map() && field.containing_oneof().is_none();
@@ -201,7 +201,7 @@ impl Generator {
             0 => self.field(number, WireType::Varint, &[0x81, 1]),
             1 => self.field(number, WireType::SixtyFourBit, &[0x0a; 8]),
             2 => self.field(number, WireType::ThirtyTwoBit, &[0x12; 4]),
-            // Looks like the sample that fast paths expect at the end of a series.
+            // An unknown field whose content looks like the trailing sample that the fast paths expect in a series.
             3 => self.field(
                 number,
                 WireType::LengthDelimited,

@@ -12,10 +12,10 @@ const ATTRIBUTES_MAX: usize = 4_096;
 /// Maximum total encoded size of one set of attributes. Decoding needs many times as much memory.
 pub(super) const BYTES_MAX: usize = 512 << 10;
 
-/// Names and values.
+/// Decoded attributes as pairs of name and text value.
 pub(super) type Attributes = Vec<(String, String)>;
 
-/// Calls `visit` with each length-delimited field of `message` that has this number.
+/// Calls `visit` with the contents of each occurrence of the length-delimited field `number` in `message`.
 pub(super) fn for_each_field<'a>(
     message: &'a [u8],
     number: u32,
@@ -51,7 +51,7 @@ pub(super) fn decode(message: &[u8], number: u32) -> Result<Attributes, String> 
     Ok(attributes)
 }
 
-/// The name and the text of an attribute. Bytes become base64, and arrays and maps JSON.
+/// Converts an attribute to its name and its value as text. Bytes become base64; arrays and maps become JSON.
 pub(super) fn pair(attribute: KeyValue) -> (String, String) {
     let text = match attribute.value.and_then(|value| value.value) {
         None | Some(Value::StringValueStrindex(_)) => String::new(),
@@ -84,7 +84,7 @@ fn json(value: &AnyValue) -> String {
     }
 }
 
-/// A float as JavaScript prints it.
+/// Formats a float as JavaScript does.
 fn double(value: f64) -> String {
     match value.abs() {
         f64::INFINITY => if value > 0.0 { "Infinity" } else { "-Infinity" }.to_owned(),

@@ -16,7 +16,7 @@ use std::{collections::HashMap, sync::Arc};
 /// A stream without points for this long is forgotten, and starts again from its next delta.
 const IDLE_MS: Timestamp = 3_600_000;
 
-/// How often idle streams are looked for.
+/// Interval between scans that remove idle streams.
 const SWEEP_MS: Timestamp = 60_000;
 
 /// Memory limit for all totals together, used if the process has no memory limit.
@@ -29,12 +29,12 @@ pub struct Accumulator {
     charge: Option<Charge>,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
 impl std::panic::UnwindSafe for Accumulator {}
 
 #[derive(Default)]
 struct Streams {
-    /// The total of each stream, when it was last used, and its tenant.
+    /// For each stream: its running total, the time of its last use, and the hash of its tenant.
     totals: HashMap<Key, (Point, Timestamp, u64)>,
     bytes: usize,
     by_tenant: HashMap<u64, usize>,
@@ -51,8 +51,9 @@ impl Accumulator {
         }
     }
 
-    /// Updates the memory charge when the size of all totals changes from `before` to `after` bytes. `own` is the
-    /// tenant's part afterwards. Growth fails if `own` would exceed seven times the memory that remains free.
+    /// Updates the memory charge when the size of all totals changes from `before` to `after` bytes. `own` is the new
+    /// size of the current tenant's totals. Growth fails if `own` would exceed seven times the memory still free for
+    /// totals, which leaves room for other tenants.
     fn resize(&self, before: usize, after: usize, own: usize) -> Result<(), String> {
         let budget = self.charge.as_ref().map(Charge::budget);
         let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);
@@ -72,7 +73,8 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Adds a valid delta to `stream` of the tenant with this hash, and replaces `point` with the total.
+    /// Adds the validated delta in `point` to the running total of `stream`, and replaces `point` with the new total.
+    /// `tenant` is the hash of the tenant's name.
     pub(super) fn add(
         &self,
         (tenant, stream): (u64, Key),
@@ -116,12 +118,13 @@ impl Accumulator {
 
 fn bytes(point: &Point) -> usize {
     let numbers = point.bounds.len() + point.bucket_counts.len();
-    // A hash table is between half and seven eighths full.
+    // Count each entry twice to allow for empty slots: a hash table is between half and seven eighths full.
     2 * size_of::<(Key, Point, Timestamp, u64)>()
         + 8 * (numbers + point.positive.counts.len() + point.negative.counts.len())
 }
 
-/// Adds `total` to `point`. If their bounds differ, the point starts a new total.
+/// Adds `total` to `point`. A histogram whose bucket bounds differ from the total's is left unchanged, and so starts a
+/// new total.
 fn add(kind: Kind, point: &mut Point, total: &Point) {
     match kind {
         Kind::Histogram if point.bounds != total.bounds || point.bucket_counts.len() != total.bucket_counts.len() => {

@@ -14,7 +14,7 @@ pub(super) const METRICS_MAX: usize = 1 << 19;
 pub(super) const DELTA: u8 = 1;
 pub(super) const CUMULATIVE: u8 = 2;
 
-/// A part of the body.
+/// A byte range within the request body.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) start: u32,
@@ -72,7 +72,8 @@ pub fn is_export(body: &[u8]) -> bool {
     metrics(body).is_ok_and(|metrics| !metrics.is_empty())
 }
 
-/// Whether `body` has fields, but none of an `ExportMetricsServiceRequest`.
+/// Whether `body` is a non-empty protobuf message without any field of an `ExportMetricsServiceRequest`, and so is
+/// probably of another type.
 pub(super) fn is_other_message(body: &[u8]) -> bool {
     let mut has_own = false;
     let read = super::attributes::for_each_field(body, 1, |_| {

@@ -17,7 +17,7 @@ use std::fmt;
 #[derive(Clone, Copy)]
 enum Type {
     Message(&'static Schema),
-    /// A JSON array of the type.
+    /// A JSON array whose elements have the given type.
     Repeated(&'static Type),
     String,
     Hex,
@@ -32,7 +32,8 @@ enum Type {
     Temporality,
 }
 
-/// The JSON name, number and type of the fields that the decoder reads. Others are skipped, as OTLP requires.
+/// Lists the JSON name, protobuf field number and type of each field that the decoder reads from a message. Other
+/// fields are skipped, as OTLP requires.
 struct Schema(&'static [(&'static str, u32, Type)]);
 
 use Type::{Base64, Bool, Double, Fixed, Hex, Int, Message, Repeated, Sfixed, Sint32, Temporality, Uint};
@@ -145,7 +146,8 @@ static ANY_VALUE: Schema = Schema(&[
 static ARRAY: Schema = Schema(&[("values", 1, Repeated(&Message(&ANY_VALUE)))]);
 static KEY_VALUE_LIST: Schema = Schema(&[("values", 1, Repeated(&KEY_VALUE_TYPE))]);
 
-/// Replaces `out` with the protobuf form of the request in `json`, which may have at most `limit` bytes.
+/// Transcodes the OTLP/JSON request in `json` to protobuf, replacing the contents of `out`. Fails if the output exceeds
+/// `limit` bytes.
 pub fn transcode(json: &[u8], out: &mut Vec<u8>, limit: usize) -> Result<(), String> {
     out.clear();
     let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
@@ -162,10 +164,10 @@ pub fn transcode(json: &[u8], out: &mut Vec<u8>, limit: usize) -> Result<(), Str
     result.map_err(|error| invalid(&error))
 }
 
-/// Writes the JSON value of one field.
+/// A serde visitor that reads the JSON value of one field and appends it to `out` as protobuf.
 struct Field<'a> {
     name: &'static str,
-    /// 0 for the request itself, which has neither tag nor length.
+    /// The protobuf field number, or 0 for the top-level request, which is written without a tag or length.
     number: u32,
     kind: Type,
     out: &'a mut Vec<u8>,
@@ -209,7 +211,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
         if !matches!(self.kind, Double) {
             return deserializer.deserialize_any(self);
         }
-        // The float parser of serde_json may be wrong in the last digit.
+        // Parse the number from its raw text, because the float parser of `serde_json` may be wrong in the last digit.
         match <&RawValue>::deserialize(deserializer)?.get() {
             "null" => Ok(()),
             text => self.visit_str(text.trim_matches('"')),
@@ -318,7 +320,8 @@ impl<'de> Visitor<'de> for Field<'_> {
         } else if len < 0x80 {
             self.out[start - 1] = len as u8;
         } else {
-            // The length needs more than the one byte that was kept for it.
+            // Only one byte was reserved for the length prefix, so insert the remaining varint bytes before the
+            // message.
             self.out[start - 1] = len as u8 | 0x80;
             put_varint(self.out, len as u64 >> 7);
             let added = self.out.len() - start - len;

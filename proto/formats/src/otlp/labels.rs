@@ -19,9 +19,10 @@ pub(super) const PLAIN: u32 = 0;
 pub(super) const SUM: u32 = 1;
 pub(super) const COUNT: u32 = 2;
 pub(super) const INFINITE_BUCKET: u32 = 3;
-/// The first bucket or quantile; the others follow.
+/// The `Locator::detail` of a point's first bucket or quantile series. Later buckets or quantiles count up from it.
 pub(super) const FIRST_BOUND: u32 = 4;
-/// The `target_info` of a resource. `Locator::offset` then points at the data of one of its metrics.
+/// The `Locator::detail` of a resource's `target_info` series. `Locator::offset` then points at the data of one of the
+/// resource's metrics.
 pub(crate) const TARGET_INFO: u32 = u32::MAX;
 
 const SERVICE_NAME: &str = "service.name";
@@ -33,7 +34,8 @@ pub(super) const IDENTIFYING: [&str; 3] = [SERVICE_NAME, SERVICE_NAMESPACE, SERV
 /// Maximum length of a metric's name or unit.
 const NAME_BYTES_MAX: usize = 64 << 10;
 
-/// The latest result of a computation. Consecutive series mostly share their resource, scope and metric.
+/// Caches the most recent result of a computation by its key. One entry is enough, because consecutive series mostly
+/// share their resource, scope and metric.
 struct Memo<K, V>(Option<(K, Result<V, String>)>);
 
 impl<K, V> Default for Memo<K, V> {
@@ -63,12 +65,13 @@ pub(super) struct Labeller {
     resource: Memo<Span, Resource>,
     scope: Memo<(Span, Span), Attributes>,
     metric: Memo<Span, Metadata>,
-    /// The labels and the bounds of a data point.
+    /// The labels and the bucket bounds or quantiles of the most recent data point.
     point: Memo<Span, (Attributes, Vec<f64>)>,
 }
 
 impl Labeller {
-    /// Passes series number `detail` of the data point at `point` to `read`.
+    /// Builds the labels and metadata of one series of the data point at `point`, and passes them to `read`. `detail`
+    /// selects the series, such as the sum or a bucket.
     pub(super) fn series<R>(
         &mut self,
         (body, options): (&[u8], &Options),

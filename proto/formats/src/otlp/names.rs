@@ -15,7 +15,7 @@ const UNITS: [(&str, &str); 26] = [
     ("KiBy", "kibibytes"),
     ("MiBy", "mebibytes"),
     ("GiBy", "gibibytes"),
-    // Prometheus's spelling.
+    // Misspelled on purpose, to match Prometheus.
     ("TiBy", "tibibytes"),
     ("KBy", "kilobytes"),
     ("MBy", "megabytes"),
@@ -63,7 +63,7 @@ fn is_metric_char(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == ':'
 }
 
-/// Replaces each run of characters that `is_kept` refuses with one underscore.
+/// Replaces each run of characters for which `is_kept` is false with one underscore.
 fn collapse(text: &str, is_kept: fn(char) -> bool) -> String {
     let mut collapsed = String::with_capacity(text.len());
     for character in text.chars() {
@@ -132,7 +132,8 @@ fn escaped_with_suffixes(name: &str, unit: &str, type_suffix: Option<&str>) -> S
 fn with_suffixes(mut name: &str, unit: &str, type_suffix: Option<&str>) -> String {
     let [main, per] = unit_words(unit);
     let type_suffix = type_suffix.unwrap_or_default();
-    // A suffix that the name already has is removed with the separator before it, and added again in its place.
+    // Strip any suffix that the name already has, with its separator, so that each suffix is appended once and in the
+    // right order.
     for suffix in [type_suffix, &per].into_iter().filter(|suffix| !suffix.is_empty()) {
         if let Some(stem) = name.strip_suffix(suffix).filter(|stem| stem.len() > 1) {
             name = &stem[..stem.floor_char_boundary(stem.len() - 1)];
@@ -145,7 +146,7 @@ fn with_suffixes(mut name: &str, unit: &str, type_suffix: Option<&str>) -> Strin
     words.collect::<Vec<_>>().join("_")
 }
 
-/// The label name of an attribute.
+/// Translates an OTLP attribute name to a Prometheus label name.
 pub(super) fn label(name: &str, options: &Options) -> Result<String, String> {
     let is_kept = |character: char| character.is_ascii_alphanumeric();
     let mut translated = if !options.escape_names {

@@ -1,4 +1,4 @@
-//! How OTLP is translated. The defaults are those of Prometheus.
+//! Options for translating OTLP metrics to series. The defaults match Prometheus.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,7 +22,7 @@ pub struct Options {
     pub prefix_underscore_labels: bool,
     /// Keep runs of underscores in label names.
     pub preserve_underscores: bool,
-    /// What happens to metrics with delta temporality.
+    /// Selects whether metrics with delta temporality are rejected, stored as deltas or summed.
     pub delta: Delta,
     /// Use `host.name` as `instance` where `service.instance.id` is missing.
     pub host_as_instance: bool,

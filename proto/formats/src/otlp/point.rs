@@ -63,10 +63,10 @@ pub(super) struct Buckets {
 pub(super) struct Point {
     pub(super) start_nanos: u64,
     pub(super) time_nanos: u64,
-    /// The flag `NO_RECORDED_VALUE`.
+    /// Whether the point has the `NO_RECORDED_VALUE` flag, which becomes a staleness marker.
     pub(super) is_stale: bool,
     pub(super) has_exemplars: bool,
-    /// The value of a number, or the sum of a histogram or summary.
+    /// The value of a gauge or sum point, or the sum of the observations of a histogram or summary.
     pub(super) value: Option<f64>,
     pub(super) count: u64,
     /// Explicit bounds, or the quantiles of a summary.
@@ -78,7 +78,7 @@ pub(super) struct Point {
     pub(super) zero_threshold: f64,
     pub(super) positive: Buckets,
     pub(super) negative: Buckets,
-    /// Whether a list was cut at [`BUCKETS_MAX`].
+    /// Whether a list of buckets, bounds or quantiles was truncated to [`BUCKETS_MAX`] entries.
     pub(super) is_truncated: bool,
 }
 
@@ -88,8 +88,8 @@ pub(super) fn milliseconds(nanoseconds: u64) -> Timestamp {
 }
 
 impl Point {
-    /// Replaces the content with that of `message`. Calls `attributes` with each run of adjacent encoded attributes;
-    /// encoders write a single run.
+    /// Overwrites this point with the data point decoded from `message`. Calls `attributes` with each run of adjacent
+    /// encoded attributes; encoders write a single run.
     #[inline]
     pub(super) fn read(&mut self, kind: Kind, message: &[u8], mut attributes: impl FnMut(&[u8])) -> Result<(), Fault> {
         self.clear(kind);

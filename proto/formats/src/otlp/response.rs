@@ -5,7 +5,7 @@ use prost::Message;
 use proto::protobuf::{put_bytes, put_integer};
 use serde_json::json;
 
-/// An `ExportMetricsServiceResponse`. With a `message` it reports a partial success.
+/// Encodes an `ExportMetricsServiceResponse`. A non-empty `message` makes it a partial success.
 pub fn success(rejected_points: u64, message: &str, as_json: bool) -> Vec<u8> {
     if as_json {
         let partial = json!({"rejectedDataPoints": rejected_points.to_string(), "errorMessage": message});

@@ -21,7 +21,7 @@ impl Fingerprint {
     }
 }
 
-/// A hash of the attributes of a resource, whatever their order.
+/// Hashes the attributes of a resource, independently of their order.
 pub(super) fn resource_hash(resource: &[u8]) -> u32 {
     let mut hash = 0u32;
     // An invalid resource is reported when its labels are built.

@@ -46,14 +46,15 @@ const TIME_MIN: Timestamp = 1_000_000_000_000;
 /// Maximum number of exemplars kept per data point.
 const EXEMPLARS_MAX: usize = 1_024;
 
-/// The labels of an exemplar may have this many characters.
+/// Maximum total number of characters in the labels of one exemplar.
 const EXEMPLAR_CHARS_MAX: usize = 128;
 
 /// An `ExportMetricsServiceRequest` in protobuf.
 pub struct Document<'a> {
     body: &'a [u8],
     options: &'a Options,
-    /// Converts deltas to totals. If `None`, the caller does that.
+    /// The accumulator that converts deltas to running totals, and the request's tenant. If `None`, the caller sums the
+    /// deltas itself.
     accumulator: Option<(&'a Accumulator, Tenant)>,
     has_deltas: bool,
     points_read: AtomicU64,
@@ -66,7 +67,7 @@ pub struct Document<'a> {
 pub(crate) struct Cursor {
     /// The index of the current metric.
     metric: usize,
-    /// The bytes of its data that were read.
+    /// Number of bytes already read from the current metric's data.
     offset: usize,
     /// Hashes of the current resource, and of the resource combined with the current scope.
     resource_key: Key,
@@ -83,7 +84,8 @@ pub(crate) struct Cursor {
 type Decoded = (attributes::Attributes, f64, Timestamp);
 
 impl<'a> Document<'a> {
-    /// Prepares a body that `tenant` sent at `now`.
+    /// Creates a decoder for a request body that `tenant` sent at `now`. `accumulator` holds the running totals of
+    /// delta metrics.
     pub fn new(
         body: &'a [u8],
         options: &'a Options,
@@ -117,7 +119,7 @@ impl<'a> Document<'a> {
         })
     }
 
-    /// Whether it has deltas for the caller to add up.
+    /// Whether the request contains delta metrics that the caller must convert to running totals.
     pub fn has_deltas(&self) -> bool {
         self.has_deltas
     }
@@ -126,7 +128,8 @@ impl<'a> Document<'a> {
     pub fn fingerprints(&self, locators: impl Iterator<Item = Locator>) -> Vec<Option<Fingerprint>> {
         let (mut metric, mut latest) = (&self.metrics[..0], None);
         let fingerprint = |Locator { offset, detail }| {
-            // Consecutive series mostly share their metric, and those of a classic histogram their point.
+            // Reuse the previous lookups: consecutive series mostly belong to the same metric, and the series of a
+            // classic histogram to the same data point.
             let is_within = |metrics: &[Metric]| match metrics {
                 [] => false,
                 [one, rest @ ..] => {
@@ -156,13 +159,13 @@ impl<'a> Document<'a> {
             .then_some((metric.resource_hash, self.has_deltas && metric.temporality == DELTA))
     }
 
-    /// The hashes of its resources.
+    /// Returns the attribute hash of each resource in the request.
     pub fn resources(&self) -> impl Iterator<Item = u32> {
         let runs = self.metrics.chunk_by(|one, next| one.resource == next.resource);
         runs.map(|run| run[0].resource_hash)
     }
 
-    /// The number of its data points, once all were read.
+    /// Returns the number of data points in the request. Valid only after all of them have been read.
     pub fn points_read(&self) -> u64 {
         self.points_read.load(Ordering::Relaxed)
     }
@@ -177,7 +180,7 @@ impl<'a> Document<'a> {
         reader.tag().and_then(|_| reader.bytes())
     }
 
-    /// The memory that it holds besides the body.
+    /// Returns the bytes allocated for the index of metrics; the body itself is borrowed.
     pub fn bytes(&self) -> usize {
         self.metrics.capacity() * size_of::<Metric>()
     }
@@ -329,7 +332,8 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// Checks a delta, and with an accumulator replaces it with its total.
+    /// Validates a delta point. If the document has an accumulator, also replaces the point with the running total of
+    /// its series.
     #[inline]
     fn accumulate(
         &self,
@@ -352,7 +356,7 @@ impl<'a> Document<'a> {
         };
         self.native(metric.kind, point)?;
         sink.count_labels(0)?;
-        // A stream is identified by its labels, whatever order its attributes come in.
+        // Key the running total by the translated labels, so that the order of the attributes does not matter.
         let tenant = sink.hash(tenant.as_str().as_bytes());
         let first = sink.combine(tenant, metric.kind as Key);
         let stream = |series: Series<'_>| {
@@ -369,7 +373,8 @@ impl<'a> Document<'a> {
         accumulator.add((tenant as u64, stream), metric.kind, point, self.now)
     }
 
-    /// Adds `target_info` for the points of a resource that were read so far.
+    /// Emits `target_info` samples that cover the timestamps collected so far for the current resource, and clears
+    /// those timestamps.
     fn target_info(&self, metric: &Metric, cursor: &mut Cursor, sink: &mut impl Sink) {
         let resource = metric.resource.get(self.body);
         if !cursor.times.is_empty()
@@ -422,7 +427,8 @@ fn check(kind: Kind, point: &Point) -> Result<(), String> {
     }
 }
 
-/// Calls `emit` with the number, the bound and the value of each series of a classic histogram or summary.
+/// Calls `emit` for each series of a classic histogram or summary, with its `Locator::detail`, its bucket bound or
+/// quantile, and its value.
 fn classic<S: Sink>(
     kind: Kind,
     point: &Point,
@@ -442,7 +448,7 @@ fn classic<S: Sink>(
         return;
     }
     let mut cumulative = 0u64;
-    // An infinite bound would repeat the bucket that is added last.
+    // Skip an explicit `+Inf` bound, because the `+Inf` bucket is always emitted after the loop.
     for ((detail, bound), count) in bounds
         .zip(&point.bucket_counts)
         .filter(|((_, le), _)| **le != f64::INFINITY)
@@ -513,7 +519,7 @@ fn add_exemplars(exemplars: &[Decoded], sink: &mut impl Sink) {
     if exemplars.is_empty() {
         return;
     }
-    // A series takes its exemplars in the order of time.
+    // Sort by timestamp, because a series accepts exemplars only in time order.
     let mut exemplars: Vec<&Decoded> = exemplars.iter().collect();
     exemplars.sort_by_key(|(_, _, at)| *at);
     for (labels, value, at) in exemplars {

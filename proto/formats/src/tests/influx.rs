@@ -29,7 +29,7 @@ fn numeric_fields_become_series() {
 }
 
 #[test]
-fn parameters_set_the_precision_and_the_database() {
+fn precision_parameter_scales_timestamps_and_bucket_parameter_adds_a_db_label() {
     let lines = read("a b=1 5\na,db=own b=2 6", "precision=s&bucket=home&org=x").unwrap();
     assert_eq!(lines, ["a_b{db=\"home\"} 1 @5000", "a_b{db=\"own\"} 2 @6000"]);
     assert!(read("a b=1", "precision=days").is_err() && read("a b=1", "precison=s").is_err());
@@ -76,7 +76,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn written_lines_are_read_back(
+    fn randomly_generated_lines_decode_to_their_original_samples(
         points in prop::collection::vec((["[a-c,= \"ü]{1,6}"; 4], any::<f64>(), any::<i32>()), 1..8),
     ) {
         let (mut body, mut expected) = (String::new(), Vec::new());

@@ -12,7 +12,7 @@ fn attributes(pairs: &[(&str, &str)]) -> Value {
     pairs.iter().map(attribute).collect()
 }
 
-/// A metric with one point, taken now unless it says otherwise.
+/// Builds an OTLP/JSON metric with one data point, whose timestamp defaults to `NOW`.
 fn metric(name: &str, kind: &str, temporality: u8, mut point: Value) -> Value {
     let fields = point.as_object_mut().unwrap();
     fields.entry("timeUnixNano").or_insert(NOW_NANOS.to_string().into());
@@ -69,7 +69,7 @@ fn every_kind() -> Vec<Value> {
 }
 
 #[test]
-fn every_kind_of_metric_is_translated() {
+fn every_otlp_metric_type_is_translated_to_prometheus_series() {
     let body = encode(&[("service.name", "api"), ("host.name", "h")], &every_kind());
     let expected = [
         r#"requests_total{a_b="1;2",job="api",key_1st="x",key_p="y"} -7 (counter)"#,
@@ -87,7 +87,8 @@ fn every_kind_of_metric_is_translated() {
         r#"target_info{host_name="h",job="api"} 1 (gauge  Target metadata)"#,
     ];
     assert_eq!(read(&body, &Options::default()).unwrap(), expected);
-    // The generated encoder packs repeated fields and orders them differently.
+    // Re-encode with the generated encoder, which packs repeated fields and orders fields differently. The result must
+    // not change.
     let packed = ExportMetricsServiceRequest::decode(&body[..]).unwrap().encode_to_vec();
     assert_eq!(read(&packed, &Options::default()).unwrap(), expected);
 }
@@ -136,7 +137,7 @@ fn metric_names_follow_the_escape_and_suffix_options() {
 }
 
 #[test]
-fn resource_and_scope_can_be_promoted() {
+fn promoted_resource_and_scope_attributes_become_labels() {
     let resource = [
         ("service.namespace", "shop"),
         ("service.name", "api"),
@@ -203,7 +204,7 @@ fn a_delta_is_added_once_however_often_it_is_sent() {
     );
     let send = |second: u64, kind: &str, mut point: Value| {
         point["timeUnixNano"] = (NOW_NANOS + second * 1_000_000_000).into();
-        // Reads the body twice, like a retry.
+        // `read_with` decodes the body twice, which simulates a retry.
         read_with(&encode(&[], &[metric("m", kind, 1, point)]), &options, &deltas).unwrap()
     };
     let (ab, ba) = (
@@ -230,7 +231,7 @@ fn a_delta_is_added_once_however_often_it_is_sent() {
 }
 
 #[test]
-fn invalid_json_is_refused_with_its_field() {
+fn invalid_json_is_rejected_with_an_error_that_names_the_field() {
     let point = |point: &str| {
         format!(
             r#"{{"resource_metrics":[{{"scopeMetrics":[{{"metrics":[{{"gauge":{{"dataPoints":[{point}]}}}}]}}]}}]}}"#
@@ -254,14 +255,14 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn json_keeps_every_float_and_text(value in any::<f64>(), text in ".{1,200}") {
+    fn json_transcoding_preserves_arbitrary_floats_and_strings(value in any::<f64>(), text in ".{1,200}") {
         let point = json!({"asDouble": value, "attributes": attributes(&[("l", &text)])});
         let lines = read(&encode(&[], &[metric("m", "gauge", 0, point)]), &Options::default());
         prop_assert_eq!(lines, Ok(vec![format!("m{{l={text:?}}} {value} (gauge)")]));
     }
 
     #[test]
-    fn an_observation_stays_inside_its_bucket(scale in -3..=20i32, exponent in -60.0..60.0f64, padding in 0..40usize) {
+    fn converted_exponential_histogram_bucket_still_contains_the_observed_value(scale in -3..=20i32, exponent in -60.0..60.0f64, padding in 0..40usize) {
         let index = (exponent * 2f64.powi(scale)).ceil() as i32 - 1;
         let positive = json!({"offset": index - padding as i32, "bucketCounts": ([vec![0; padding], vec![1, 0]].concat())});
         let point = json!({"count": 1, "scale": scale, "positive": positive});
@@ -272,7 +273,7 @@ proptest! {
 
     /// `decode` asserts that keys are consistent, histograms are valid and pausing does not change the result.
     #[test]
-    fn damaged_protobuf_is_read_consistently(
+    fn corrupted_protobuf_decodes_to_valid_samples_or_fails_as_invalid_protobuf(
         body in damaged(encode(&[("service.name", "api"), ("a", "b")], &every_kind())),
         flags in any::<[bool; 3]>(),
     ) {
@@ -284,7 +285,7 @@ proptest! {
     }
 
     #[test]
-    fn accepted_json_gives_valid_protobuf(
+    fn corrupted_json_that_is_accepted_transcodes_to_valid_protobuf(
         json in damaged(json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": every_kind()}]}]}).to_string().into()),
     ) {
         if let Ok(body) = transcode(&json) {
@@ -294,7 +295,7 @@ proptest! {
 }
 
 #[test]
-fn target_info_stays_near_the_points_of_its_resource() {
+fn target_info_samples_fill_short_gaps_between_points_but_not_long_ones() {
     let point = |ms_ago: u64| json!({"asDouble": 1, "timeUnixNano": NOW_NANOS - ms_ago * 1_000_000});
     let year = 365 * 86_400_000;
     let metrics = [0, year, 200_000].map(|ms_ago| metric("reading", "gauge", 0, point(ms_ago)));
@@ -307,7 +308,7 @@ fn target_info_stays_near_the_points_of_its_resource() {
 }
 
 #[test]
-fn totals_of_deltas_are_charged_to_the_budget() {
+fn delta_totals_are_limited_by_the_memory_budget_and_leave_room_for_other_tenants() {
     let budget = model::memory::Budget::new(100_000);
     let deltas = Accumulator::within(&budget);
     let options = Options {

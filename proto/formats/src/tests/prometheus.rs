@@ -79,7 +79,7 @@ fn created_lines_become_start_timestamps() {
 }
 
 #[test]
-fn parameters_add_labels_and_a_timestamp() {
+fn query_parameters_set_extra_labels_and_the_default_timestamp() {
     let lines = read("a{job=\"x\"} 1\nb 2 7", "", "extra_label=job=my+job&timestamp=5").unwrap();
     assert_eq!(lines, ["a{job=\"my job\"} 1 @5", "b{job=\"my job\"} 2 @7"]);
     for query in [
@@ -116,7 +116,7 @@ fn invalid_line_is_rejected_with_its_cause_and_other_lines_are_kept() {
 }
 
 #[test]
-fn bodies_that_would_be_misread_are_refused() {
+fn bodies_in_utf16_or_without_line_feeds_are_rejected() {
     assert!(
         read(BODY.replace('\n', ""), "", "")
             .unwrap_err()
@@ -133,7 +133,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn written_lines_are_read_back(
+    fn randomly_generated_lines_decode_to_their_original_samples(
         samples in prop::collection::vec(("[a-z_:][a-z0-9_]{0,5}", "[a-c{}#,=\"\\\\\n ü]{1,8}", any::<f64>(), any::<i32>()), 1..8),
     ) {
         let (mut body, mut expected) = (String::new(), Vec::new());

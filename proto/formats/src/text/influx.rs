@@ -10,7 +10,7 @@ use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
 use parking_lot::Mutex;
 use std::{borrow::Cow, ops::Range};
 
-/// The label that the parameter `db` or `bucket` becomes.
+/// Name of the label that stores the value of the `db` or `bucket` query parameter.
 const DATABASE_LABEL: &[u8] = b"db";
 
 /// Maximum length of a measurement with its tags, as in InfluxDB.
@@ -33,11 +33,12 @@ pub struct Document<'a> {
     now: Timestamp,
     database: String,
     extra: ExtraLabels,
-    /// The last line with invalid tags, and the error, which all its fields share.
+    /// The offset and error of the last line with invalid tags, cached because every field of that line reports the
+    /// same error.
     invalid: Mutex<Option<(u32, String)>>,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
 impl std::panic::RefUnwindSafe for Document<'_> {}
 
 #[derive(Default)]
@@ -52,7 +53,8 @@ pub(crate) struct Cursor {
 }
 
 impl<'a> Document<'a> {
-    /// Prepares a body. `query` is the query string of the URL, and `now` the time of lines without a timestamp.
+    /// Creates a decoder for `body`. `query` is the URL's query string, and `now` is the timestamp for lines that have
+    /// none.
     pub fn new(body: &'a [u8], query: &str, now: Timestamp) -> Result<Self, String> {
         let mut document = Self {
             body: utf8_body(body)?,
@@ -84,7 +86,7 @@ impl<'a> Document<'a> {
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
         let body = self.body;
         let request_key = sink.combine(self.extra.key("influx", sink), sink.hash(self.database.as_bytes()));
-        // Most lines repeat the timestamp of the one before.
+        // Cache the last timestamp as text and parsed value, because most lines repeat the previous line's.
         let mut last_time = (&b""[..], self.now);
         while cursor.offset < body.len() {
             if sink.is_full() {
@@ -116,7 +118,7 @@ impl<'a> Document<'a> {
                         false => "",
                     };
                     sink.reject(|| format!("line {}: {cause}{hint}", line_number(body, start)));
-                    // Only this physical line is dropped, so that a stray quote does not cost the lines after it.
+                    // Drop only this physical line, so that a stray quote does not also discard the lines after it.
                     cursor.offset = line_end(body, start) + 1;
                     // To avoid quadratic time, skip the whole multi-line entry once too much has been parsed twice.
                     let reached = cursor.fields.last().map_or(0, |(name, _)| name.end);
@@ -127,7 +129,8 @@ impl<'a> Document<'a> {
                 }
             }
         }
-        // Clients test their connection with an empty write, which InfluxDB accepts.
+        // Report a body that yields no samples, unless it is empty: clients test their connection with an empty write,
+        // which InfluxDB accepts.
         if !std::mem::replace(&mut cursor.has_result, true) && !body.trim_ascii().is_empty() {
             sink.reject(|| match first_entry(body) {
                 [] => "nothing was stored: the body has only comments".to_owned(),
@@ -353,7 +356,8 @@ fn field_value(text: &[u8]) -> Result<(Option<f64>, &[u8]), String> {
     }
 }
 
-/// What follows the closing quote. A string may span lines.
+/// Returns the text after the closing quote of a string field, or `None` if the quote is missing. The string may span
+/// lines.
 fn after_string(mut text: &[u8]) -> Option<&[u8]> {
     loop {
         let index = memchr::memchr2(b'"', b'\\', text)?;

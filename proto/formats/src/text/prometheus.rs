@@ -32,21 +32,21 @@ const EOF: &[u8] = b"# EOF";
 
 type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
-/// A body of text.
+/// A request body in the Prometheus or OpenMetrics text format.
 pub struct Document<'a> {
     pub(crate) body: &'a [u8],
     is_open_metrics: bool,
     created: Created,
     default_time: Timestamp,
     extra: ExtraLabels,
-    /// The metadata that was decoded last, and its offset.
+    /// Caches the most recently decoded family metadata, with the offset of its comments in the body.
     family: Mutex<Option<(u32, Metadata)>>,
 }
 
 #[derive(Default)]
 pub(crate) struct Cursor {
     offset: usize,
-    /// The offset and the key of the latest metadata comments.
+    /// The offset and hash of the most recent family's `# HELP`, `# TYPE` and `# UNIT` comments.
     family: Option<(u32, Key)>,
     lookahead: created::Lookahead,
 }
@@ -54,14 +54,15 @@ pub(crate) struct Cursor {
 /// The parts of a sample line.
 struct Line<'a> {
     series: &'a [u8],
-    /// The value and the timestamp.
+    /// The unparsed text of the value and the optional timestamp.
     numbers: &'a [u8],
     exemplar: Option<&'a [u8]>,
 }
 
 impl<'a> Document<'a> {
-    /// Prepares a body. It is OpenMetrics if it ends with `# EOF`, as it must if `content_type` says so. `query` is the
-    /// query string of the URL, and `now` the time of samples without a timestamp.
+    /// Creates a decoder for `body`. The body is read as OpenMetrics if it ends with `# EOF`, which is required if
+    /// `content_type` is OpenMetrics. `query` is the URL's query string, and `now` is the timestamp for samples that
+    /// have none.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
         let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
@@ -110,9 +111,9 @@ impl<'a> Document<'a> {
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
         let body = self.body;
         let request_key = self.extra.key("prometheus", sink);
-        // The family whose comments are being read; its first sample ends them.
+        // The name of the family whose metadata comments are being read, until its first sample line.
         let mut commented: Option<Cow<'_, [u8]>> = None;
-        // Most lines repeat the timestamp of the one before.
+        // Cache the last timestamp as text and parsed value, because most lines repeat the previous line's.
         let mut last_time = (&b""[..], self.default_time);
         while cursor.offset < body.len() {
             if commented.is_none() && sink.is_full() {
@@ -231,7 +232,7 @@ impl<'a> Document<'a> {
         }))
     }
 
-    /// The metadata in the comments of one family that begin at `offset`.
+    /// Parses one family's metadata from the comment lines that begin at `offset`.
     fn metadata(&self, offset: usize) -> Metadata {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let lines = self.body[offset..].split(|byte| *byte == b'\n').map(skip_blanks);
@@ -297,7 +298,8 @@ fn split(line: &[u8], has_hash: bool) -> Result<Line<'_>, String> {
     })
 }
 
-/// The value, and the text of the timestamp, which is empty if there is none.
+/// Splits the text after a series' labels into the parsed value and the unparsed timestamp, which is empty if there is
+/// none.
 #[inline]
 fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
     let (text, rest) = word(numbers);
@@ -335,7 +337,7 @@ fn pairs<'a>(labels: &'a [Label<'_>]) -> Vec<Pair<'a>> {
     labels.iter().map(|(name, value)| (&**name, &**value)).collect()
 }
 
-/// Parses `name{label="value",…}` and returns the labels, the name among them, and the rest of the text.
+/// Parses `name{label="value",…}`. Returns the labels, including `__name__`, and the remaining text.
 fn labels(text: &[u8]) -> Result<(Vec<Label<'_>>, &[u8]), String> {
     let named = |name| (Cow::Borrowed(METRIC_NAME.as_bytes()), name);
     let mut labels = Vec::with_capacity(16);
@@ -394,7 +396,7 @@ fn is_plain_name(name: &[u8], punctuation: &[u8]) -> bool {
     name.first().is_some_and(|first| !first.is_ascii_digit()) && name.iter().all(is_allowed)
 }
 
-/// Takes the quoted string that `rest` begins with.
+/// Parses and unescapes the quoted string at the start of `rest`, and advances `rest` past it.
 fn string<'a>(rest: &mut &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
     let text = &rest[1..];
     let mut index = 0;
@@ -442,7 +444,7 @@ fn comment(line: &[u8]) -> Result<Option<Comment<'_>>, String> {
     comment_with(line, |known, given| known == given)
 }
 
-/// Like `comment`, but compares type names with `is_same`.
+/// Like `comment`, but uses `is_same` to compare the type in a `# TYPE` line with the known type names.
 fn comment_with(line: &[u8], is_same: fn(&[u8], &[u8]) -> bool) -> Result<Option<Comment<'_>>, String> {
     let (keyword, rest) = word(&line[1..]);
     let mut rest = skip_blanks(rest);

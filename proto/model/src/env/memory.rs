@@ -43,7 +43,7 @@ struct Faults {
     failing_syncs: u32,
     /// Number of upcoming appends that will fail.
     failing_writes: u32,
-    /// The step at which the power fails.
+    /// The number of the mutating operation at which power is lost. That operation and all later ones fail.
     last_step: Option<u64>,
     /// Whether `sync_all` is unsupported.
     sync_all_unsupported: bool,
@@ -183,7 +183,7 @@ impl MemoryFs {
         })
     }
 
-    /// Like [`Self::with`], but counts a mutating operation.
+    /// Like [`Self::with`], but counts the call as a mutating operation, which fails after a simulated power loss.
     fn change<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         self.with(|state| {
             state.step()?;
@@ -565,7 +565,8 @@ impl Fs for MemoryFs {
             }
             if state.faults.failing_syncs > 0 {
                 state.faults.failing_syncs -= 1;
-                // A later sync of a single file would report the error too, so no pages are marked as lost yet.
+                // Unlike a failed sync of one file, a failed `sync_all` drops no dirty pages here: on a real system, a
+                // later sync of each file would also report the error.
                 return Err(io::Error::other("the disk refuses to sync"));
             }
             for node in &mut state.nodes {

@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// What [`Clock::sleep`] does on a [`TestClock`].
+/// Selects how [`Clock::sleep`] behaves on a [`TestClock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sleep {
     /// Waits on Tokio's timer, which also drives the monotonic time.
@@ -47,7 +47,7 @@ impl TestClock {
         Self::with(now, Sleep::Tokio)
     }
 
-    /// A clock at `now` that sleeps as given.
+    /// Creates a clock whose wall time is `now` and whose sleeps behave as `sleep` specifies.
     pub fn with(now: Timestamp, sleep: Sleep) -> Arc<Self> {
         Arc::new(Self {
             now: now.into(),
@@ -96,11 +96,11 @@ impl Clock for TestClock {
 /// Where tasks and blocking work run in a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TestSpawn {
-    /// On Tokio and its blocking threads.
+    /// Runs tasks on Tokio, and blocking work on Tokio's blocking threads.
     Tokio,
     /// Tasks on Tokio, blocking work in the awaiting task. With one thread and paused time, a run is deterministic.
     Deterministic,
-    /// Both in the caller, without a runtime.
+    /// Runs both tasks and blocking work on the calling thread, without a runtime.
     Inline,
 }
 
@@ -117,7 +117,7 @@ impl Spawn for TestSpawn {
             return Box::pin(async { work() });
         }
         let handle = tokio::task::spawn_blocking(work);
-        // As in production, a panic ends only the work.
+        // Ignore the join error: as in production, a panic in the blocking work does not propagate to the caller.
         Box::pin(async move { drop(handle.await) })
     }
 

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn sum_uses_the_coarser_schema() {
+    fn adding_histograms_of_different_schemas_uses_the_coarser_one() {
         let mut sum = exponential(1, &[1.0, 2.0, 4.0]);
         assert_eq!(sum.add(&exponential(0, &[10.0, 20.0])), Ok(Combined::default()));
         assert_eq!((sum.schema, sum.count, sum.sum), (0, 37.0, 2.0));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_buckets_count_as_empty() {
+    fn subtraction_treats_missing_buckets_as_empty() {
         let mut difference = exponential(0, &[1.0]);
         let mut other = exponential(0, &[2.0, 3.0]);
         other.positive_spans[0].offset = 4;
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_buckets_are_widened_to_the_larger() {
+    fn addition_widens_the_zero_bucket_to_cover_both_zero_thresholds() {
         let mut narrow = exponential(0, &[1.0, 2.0, 4.0]);
         (narrow.zero_threshold, narrow.zero_count) = (0.25, 1.0);
         let mut wide = exponential(0, &[]);

@@ -29,7 +29,7 @@ pub struct Bucket {
     pub index: i64,
 }
 
-/// A double-ended iterator over the bucket indexes and counts of one side of a histogram.
+/// A double-ended iterator over the indexes and counts of a histogram's positive or negative buckets.
 #[derive(Debug, Clone)]
 pub struct Indexed<'a> {
     spans: &'a [Span],
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_iterate_from_both_ends() {
+    fn bucket_indexes_are_the_same_when_spans_are_iterated_from_either_end() {
         let check = |pairs: &[(i32, u32)], counts: &[f64], expected: &[i64]| {
             let spans = spans(pairs);
             let iter = Indexed::new(&spans, counts);

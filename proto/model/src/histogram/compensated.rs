@@ -39,7 +39,7 @@ struct Errors {
     negative: Vec<f64>,
 }
 
-/// A count and its rounding error.
+/// A bucket count and its accumulated rounding error.
 type Pair = (f64, f64);
 
 impl HistogramSum {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_buckets_and_custom_bounds_are_reconciled() {
+    fn compensated_sum_reconciles_differing_zero_thresholds_and_custom_bounds() {
         let zero = Histogram {
             zero_threshold: 1.5,
             zero_count: 1e100,

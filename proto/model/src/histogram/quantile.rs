@@ -91,7 +91,7 @@ impl Histogram {
         Ok(bucket)
     }
 
-    /// Halves a zero bucket when all other observations lie on one side of zero.
+    /// Clips the zero bucket to its positive or negative half if the histogram has buckets on only that side of zero.
     fn clip_zero(&self, bucket: &mut Bucket) {
         match (self.negative_buckets.is_empty(), self.positive_buckets.is_empty()) {
             (true, false) => bucket.lower = 0.0,
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn nan_observations_rank_highest() {
+    fn nan_observations_rank_above_all_buckets_in_quantiles_and_fractions() {
         let histogram = Histogram {
             count: 15.0,
             sum: f64::NAN,

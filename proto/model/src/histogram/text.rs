@@ -3,7 +3,8 @@
 use super::{Histogram, buckets::Bucket};
 use std::fmt;
 
-/// `{count:4, sum:5, [-2,-1):1, [-0.001,0.001]:2, (1,2]:1}`: populated buckets, ascending.
+/// Formats a histogram with its populated buckets in ascending order: `{count:4, sum:5, [-2,-1):1, [-0.001,0.001]:2,
+/// (1,2]:1}`.
 impl fmt::Display for Histogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{count:{}, sum:{}", Shortest(self.count), Shortest(self.sum))?;

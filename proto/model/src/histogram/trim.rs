@@ -22,7 +22,7 @@ enum Distribution {
     Negative,
 }
 
-/// The remainder of a bucket: its count and a representative value.
+/// The part of a bucket that remains after trimming: its count, and a representative value for estimating the sum.
 type Remainder = (f64, f64);
 
 impl Histogram {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_buckets_are_split_linearly() {
+    fn trimming_interpolates_linearly_within_custom_buckets() {
         use Keep::{Above, Below};
         let histogram = custom(&[5.0, 10.0, 15.0, 20.0], &[1.0, 6.0, 4.0, 3.0, 1.0], 172.5);
         check(&histogram, Below, 15.0, 11.0, 97.5);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn unbounded_buckets_are_kept_or_dropped_whole() {
+    fn trimming_keeps_or_drops_an_unbounded_bucket_whole() {
         use Keep::{Above, Below};
         let at_zero = custom(&[0.0], &[1.0, 100.0], 33.0);
         check(&at_zero, Below, 10.0, 1.0, 0.0);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn exponential_buckets_are_split_logarithmically() {
+    fn trimming_interpolates_logarithmically_within_exponential_buckets() {
         use Keep::{Above, Below};
         let histogram = Histogram {
             sum: -6.75,

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn integer_counts_must_add_up() {
+    fn integer_bucket_counts_must_add_up_to_the_total_count() {
         check(
             good(),
             |h| h.count = 13.0,

@@ -56,14 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_invalid_input_changes() {
+    fn valid_utf8_is_unchanged_and_invalid_bytes_are_escaped() {
         assert_eq!(escape_invalid_utf8("café~".as_bytes()), "café~");
         assert_eq!(escape_invalid_utf8(b"caf\xe9/~x"), "caf\u{8FFF}\u{10FFFF}~E9/~7Ex");
     }
 
     #[test]
     fn escaping_preserves_order_and_distinctness() {
-        /// Visits all strings of up to four boundary bytes in ascending order.
+        /// Checks, in ascending order, all strings of up to four bytes built from values at the edges of UTF-8's byte
+        /// ranges and the escape character `~`.
         fn visit(bytes: &mut Vec<u8>, previous: &mut String) {
             for &byte in b"\0}~\x7f\x80\x90\x9f\xa0\xbf\xc0\xc2\xe0\xed\xef\xf0\xf4\xff" {
                 bytes.push(byte);

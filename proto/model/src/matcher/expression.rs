@@ -23,7 +23,7 @@ use std::{
 /// Maximum number of combinations, as in `(a|b)-(1|2)`, for which an expression is expanded to a list.
 const COMBINATIONS_MAX: usize = 256;
 
-/// Base allocation budget in bytes for expanding an expression to literals.
+/// Bytes that expanding an expression to literals may always allocate. Longer patterns get a larger budget.
 const EXPANSION_BYTES_MIN: usize = 64 << 10;
 
 /// The smallest size limit in bytes tried when compiling. The limit doubles until the automaton fits, which yields its
@@ -46,13 +46,14 @@ const MATCH_COST_MAX: u64 = 1 << 35;
 /// Total size in bytes of all live automata.
 static TOTAL_SIZE: AtomicUsize = AtomicUsize::new(0);
 
-/// Parsing a pattern longer than this needs tens of megabytes, up to 150.
+/// Patterns longer than this many bytes are parsed under one of `LONG_PARSE_LOCKS`, because parsing them needs up to
+/// 150 MB.
 const LONG_BYTES_MIN: usize = 32 << 10;
 
 /// Limits how many long patterns are parsed concurrently. Others wait, typically a second or two.
 static LONG_PARSE_LOCKS: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
 
-/// Memory for each byte of a pattern while it is parsed.
+/// Estimated bytes of memory that the parser needs per byte of pattern.
 const PARSING_BYTES_PER_BYTE: usize = 512;
 
 /// Round-robin index into `LONG_PARSE_LOCKS`.
@@ -76,7 +77,7 @@ pub(super) struct Automaton {
     _hold: Hold,
 }
 
-/// A regular expression is too large to be tried on a value of this length.
+/// The error when matching a regular expression against a label value would take too long, given the sizes of both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "regular expression too expensive: at its compiled size of {} KiB it is limited to label values of {value_bytes_max} \
@@ -89,7 +90,8 @@ pub struct TooCostly {
     value_bytes_max: usize,
 }
 
-/// Like [`anchored`](super::anchored), for a read: it is charged to the current lease, and each match is bounded.
+/// A regex with capture groups for use in a query. It is compiled like [`anchored`](super::anchored), but its memory is
+/// charged to the current request and the cost of each match is limited.
 #[derive(Debug)]
 pub struct Capturing {
     automaton: Automaton,
@@ -102,7 +104,8 @@ impl Capturing {
         let translated = re2::translate(pattern, re2::Anchoring::BeforeParsing)?;
         let _parsing = hold_for_parsing(pattern)?;
         let mut automaton = Automaton::new(&translated, REGEX_BYTES_MAX)?;
-        // A match keeps and copies the positions of all groups for each state.
+        // Memory and matching cost grow with the number of groups, because the engine tracks the positions of all
+        // groups for each state.
         let groups = automaton.regex.captures_len();
         let _groups = Hold::of(automaton.size.saturating_mul(groups)).map_err(refused)?;
         automaton.value_bytes_max /= 1 + groups / 16;
@@ -114,7 +117,7 @@ impl Capturing {
         &self.automaton.regex
     }
 
-    /// The groups, if `value` matches.
+    /// Returns the capture groups if `value` matches. Fails if the match would be too costly.
     pub fn captures<'v>(&self, value: &'v str) -> Result<Option<regex::Captures<'v>>, TooCostly> {
         self.automaton.check_cost(value)?;
         Ok(self.regex().captures(value))
@@ -225,12 +228,12 @@ impl fmt::Debug for Automaton {
     }
 }
 
-/// The most that an automaton of `size` bytes may cache on one thread.
+/// Returns the per-thread limit in bytes on the DFA cache of an automaton of `size` bytes.
 fn cache_bytes(size: usize) -> usize {
     (16 * size).min(2 << 20)
 }
 
-/// Charges the current read for the trees that parsing `pattern` builds.
+/// Charges the current request for the memory of the syntax trees that parsing `pattern` builds.
 pub(super) fn hold_for_parsing(pattern: &str) -> Result<Hold, RegexError> {
     check_not_cancelled()?;
     let classes = pattern.matches("\\p").count() + pattern.matches("\\P").count();
@@ -479,7 +482,7 @@ mod tests {
 
     #[test]
     fn literal_expansion_stops_at_its_budget() {
-        // Each group would copy all literals again.
+        // Expanding each of the 3000 `(x)` groups would copy all 3000 literals again, which exceeds the budget.
         let many = (0..3000).map(|index| format!("a{index}")).collect::<Vec<_>>().join("|");
         let pattern = format!("({many}){}", "(x)".repeat(3000));
         assert!(matches!(Expression::new(&pattern), Ok(Expression::Automaton(_))));

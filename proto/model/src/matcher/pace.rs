@@ -3,10 +3,11 @@
 use super::{Matcher, TooCostly};
 use futures::FutureExt as _;
 
-/// Work between two yields, in bytes of automaton times bytes of text. At worst that takes tens of milliseconds.
+/// Amount of matching work between two yields, measured as automaton bytes times text bytes. At worst it takes tens of
+/// milliseconds.
 const WORK_PER_YIELD: usize = 1 << 29;
 
-/// The fixed cost of visiting a value, excluding the regex match.
+/// The fixed cost of visiting one label value, excluding the regex match, in the unit of `WORK_PER_YIELD`.
 const VISIT: usize = WORK_PER_YIELD / 8192;
 
 /// Size of the largest automaton that may be run on values without checking their length.
@@ -31,7 +32,8 @@ impl Pace {
         }
     }
 
-    /// [`Matcher::matches`], unless this is [bounded](Self::bounded) and the match is too costly.
+    /// Calls [`Matcher::matches`]. If this pace is [bounded](Self::bounded) and the match is too costly, records the
+    /// error and returns false instead.
     #[inline]
     pub fn matches(&mut self, matcher: &Matcher, value: &str) -> bool {
         match matcher.check_cost(value) {
@@ -43,12 +45,13 @@ impl Pace {
         }
     }
 
-    /// Fails if a match was skipped.
+    /// Fails if a match was skipped because it was too costly.
     pub fn check(&self) -> Result<(), TooCostly> {
         self.refused.map_or(Ok(()), Err)
     }
 
-    /// Runs a scan without yielding, for callers that are not asynchronous. It must await nothing but its pace.
+    /// Runs `scan` to completion without yielding, for synchronous callers. `scan` must await nothing but the `Pace`
+    /// that it is given.
     pub fn at_once<T>(scan: impl AsyncFnOnce(&mut Pace) -> T) -> T {
         let mut pace = Pace {
             never_yields: true,
@@ -77,7 +80,7 @@ impl Pace {
         self.visit(1)
     }
 
-    /// Yields. The caller must hold no lock.
+    /// Resets the work counter and yields to other tasks. The caller must hold no lock.
     pub async fn pause(&mut self) {
         self.spent = 0;
         if !self.never_yields {
@@ -110,7 +113,7 @@ mod tests {
     use crate::matcher::MatchOp;
 
     #[test]
-    fn a_larger_automaton_pauses_sooner() {
+    fn scan_with_a_larger_regex_automaton_yields_after_fewer_values() {
         let values_per_yield = |pattern: &str| {
             let (matcher, mut pace) = (Matcher::new(MatchOp::Regex, "a", pattern).unwrap(), Pace::default());
             (1..).find(|_| pace.spend(&matcher, &"x".repeat(40))).unwrap()

@@ -31,12 +31,13 @@ pub(super) fn is_plain(pattern: &str) -> bool {
     pattern.bytes().all(is_plain)
 }
 
-/// When Prometheus adds the anchors.
+/// Whether Prometheus adds the anchors to a pattern before or after parsing it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Anchoring {
-    /// As in `label_replace`. An unterminated `\Q` quotes the closing anchor, which is an error.
+    /// Anchors are added before parsing, as in `label_replace`. An unterminated `\Q` then quotes the closing anchor,
+    /// which is an error.
     BeforeParsing,
-    /// As in matchers.
+    /// Anchors are added after parsing, as in label matchers.
     AfterParsing,
 }
 

@@ -20,11 +20,11 @@ pub(super) struct Wildcards {
 type Token = Option<char>;
 
 struct Alternative {
-    /// What precedes the first `.*`, or all if there is none.
+    /// The tokens before the first `.*`, or all tokens if there is no `.*`.
     prefix: Vec<Token>,
-    /// The texts between two `.*`, each with the number of characters that must precede it.
+    /// The literal strings between consecutive `.*`, each with the minimum number of characters to skip before it.
     infixes: Vec<(usize, Finder<'static>)>,
-    /// What follows the last `.*`.
+    /// The tokens after the last `.*`; `None` if there is no `.*`.
     suffix: Option<Vec<Token>>,
 }
 

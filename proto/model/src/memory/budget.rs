@@ -47,7 +47,7 @@ impl Consumer {
         Self::Connections,
     ];
 
-    /// Its name in metrics.
+    /// Returns the consumer's name as a metric label value.
     pub const fn id(self) -> &'static str {
         match self {
             Self::Series => "series",
@@ -73,7 +73,7 @@ impl Consumer {
     }
 }
 
-/// What memory is requested for, in the order in which requests are refused.
+/// The purpose of a memory request. As memory fills up, the variants are refused in the order listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Demand {
@@ -87,7 +87,7 @@ pub enum Demand {
     GrowingSeries,
     /// Any other new series.
     NewSeries,
-    /// A read that holds little, as most alerting rules do.
+    /// A read that holds at most `Budget::small_bytes`, as most alerting rules do.
     SmallRead,
     /// A write request or a connection, which may carry current samples of existing series.
     Write,
@@ -105,7 +105,7 @@ impl Demand {
         Self::Write,
     ];
 
-    /// Its name in metrics.
+    /// Returns the demand's name as a metric label value.
     pub const fn id(self) -> &'static str {
         match self {
             Self::Cache => "cache",
@@ -145,7 +145,7 @@ impl Demand {
     }
 }
 
-/// The budget has no room for a demand.
+/// The error when a memory request would exceed the threshold for its `Demand`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "memory limit reached: {} are refused above {}% of --memory.limit ({} MiB); {} MiB are in use",
@@ -159,7 +159,7 @@ pub struct Exhausted {
 
 /// A cache that gives memory back under pressure. It charges its entries to [`Consumer::Caches`].
 pub trait Cache: Send + Sync {
-    /// Evicts entries of about `bytes`, or all if it has less. The caller holds no lock.
+    /// Evicts entries totalling about `bytes`, or all entries if the cache is smaller. The caller holds no lock.
     fn evict(&self, bytes: usize);
 }
 
@@ -207,12 +207,13 @@ impl Budget {
         self.limit / 100 * demand.threshold_percent()
     }
 
-    /// The most that a request may hold and still count as small.
+    /// Returns the maximum bytes that a request may hold and still count as small. Small reads are refused later than
+    /// large ones.
     pub fn small_bytes(&self) -> usize {
         (self.limit / 128).clamp(MIB, 64 * MIB)
     }
 
-    /// The demand of a read that holds `bytes` in total.
+    /// Classifies a read that holds `bytes` in total as small or large.
     pub fn read_demand(&self, bytes: usize) -> Demand {
         match bytes <= self.small_bytes() {
             true => Demand::SmallRead,
@@ -268,7 +269,7 @@ impl Budget {
         self.refusals[demand as usize].load(Relaxed)
     }
 
-    /// An empty charge of a consumer.
+    /// Creates a charge of zero bytes, through which `consumer` accounts for its memory.
     pub fn charge(self: &Arc<Self>, consumer: Consumer) -> Charge {
         Charge {
             budget: Arc::clone(self),
@@ -290,14 +291,15 @@ impl Budget {
         self.uncharged.store(uncharged, Relaxed);
     }
 
-    /// Evicts from the caches, in equal parts, what exceeds the threshold of [`Demand::Cache`].
+    /// Evicts cache entries until usage is back at the threshold of [`Demand::Cache`], spreading the evictions evenly
+    /// over the caches.
     pub fn shrink_caches(&self) {
         let excess = self.used().saturating_sub(self.threshold(Demand::Cache));
         if excess == 0 || self.charged(Consumer::Caches) == 0 {
             return;
         }
         let caches: Vec<_> = self.caches.lock().iter().filter_map(Weak::upgrade).collect();
-        // A cache may hold less than its part, so the later ones make up for it.
+        // Recompute the excess for each cache, so that later caches make up for one that held less than its share.
         for (index, cache) in caches.iter().enumerate() {
             let excess = self.used().saturating_sub(self.threshold(Demand::Cache));
             cache.evict(excess.div_ceil(caches.len() - index));
@@ -334,7 +336,7 @@ impl Charge {
     pub fn try_grow(&self, demand: Demand, bytes: usize) -> Result<(), Exhausted> {
         self.budget.check(demand, bytes)?;
         self.grow(bytes);
-        // Another thread may have passed the same check.
+        // Check again after growing, because another thread may have passed the first check concurrently.
         self.budget.check(demand, 0).inspect_err(|_| self.shrink(bytes))
     }
 
@@ -372,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn demands_are_refused_in_order() {
+    fn demands_are_refused_in_priority_order_as_the_budget_fills() {
         let budget = Budget::new(100 * MIB);
         let series = budget.charge(Consumer::Series);
         for (index, demand) in Demand::ALL.iter().enumerate() {
@@ -426,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn caches_shrink_before_anything_is_refused() {
+    fn read_may_use_memory_held_by_caches_which_then_shrink() {
         let budget = Budget::new(1000);
         let caches = [10, 290].map(|bytes| {
             let cache = Arc::new(budget.charge(Consumer::Caches));

@@ -46,7 +46,7 @@ struct State {
     /// The series for each ref issued since the last restart.
     refs: BTreeMap<SeriesRef, (Tenant, Labels)>,
     refs_by_series: BTreeMap<(Tenant, Labels), SeriesRef>,
-    /// Survives restarts, so that a ref is never reused for another series.
+    /// Counter from which refs are assigned. It survives restarts, so that a ref is never reused for another series.
     next_ref: u64,
     /// If set, pushes return this error and store nothing.
     failure: Option<PushError>,
@@ -280,7 +280,7 @@ fn ranges(starts: &mut [usize; 3], series: &BatchSeries) -> [Range<usize>; 3] {
     ranges
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 #[doc(hidden)]
 pub use MemorySink as MemoryTaker;
 

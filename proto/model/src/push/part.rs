@@ -70,8 +70,9 @@ impl WriteBatch {
 }
 
 impl WriteOutcome {
-    /// Maps the outcome of a part to the indexes of `whole`. `series` lists the part's series in order. Returns `None`
-    /// if the outcome refers to a series or sample that is not in the part.
+    /// Converts the outcome of pushing a subset of `whole` so that its indexes refer to `whole`. `series` lists the
+    /// subset's series in order, by their index in `whole`. Returns `None` if the outcome refers to a series or sample
+    /// outside the subset.
     pub fn of_whole(mut self, whole: &WriteBatch, series: &[u32]) -> Option<WriteOutcome> {
         let position = |index: u32| series.get(index as usize).copied();
         for (index, _) in &mut self.refs {
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_of_a_part_maps_to_indexes_of_the_whole_batch() {
+    fn outcome_of_a_sub_batch_maps_to_indexes_of_the_whole_batch() {
         let whole = whole();
         let series = [0, 3];
         let part = whole.part(&series, vec![SeriesId::New(Labels::empty()); 2]);
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn part_contains_the_samples_of_its_series_in_order() {
+    fn sub_batch_contains_the_samples_of_its_series_in_order() {
         let whole = whole();
         let ids = |series: &[u32]| {
             let ids = series.iter().map(|index| SeriesId::Known(SeriesRef(u64::from(*index))));

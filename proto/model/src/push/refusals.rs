@@ -4,8 +4,8 @@ use crate::tenant::Tenant;
 use parking_lot::Mutex;
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// Tenants per generation of notes; two generations are kept. That suffices because a note is read right after it is
-/// written.
+/// Number of tenants' notes after which the current map replaces the previous one, whose notes are dropped. Old notes
+/// can be lost safely, because a note is read right after it is written.
 const TENANTS_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 600;
 

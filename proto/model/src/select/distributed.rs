@@ -1,4 +1,4 @@
-//! What a querier needs to divide a read among several processes.
+//! The types and traits with which a querier divides a read among several processes.
 
 use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest};
 use crate::{matcher::Matcher, time::TimeRange};
@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// The block label that distinguishes a bucket's blocks from a receiver's head and local blocks.
 const BLOCK_ORIGIN: &str = "__block_origin";
 
-/// The value of [`BLOCK_ORIGIN`] in the bucket. Local data has none.
+/// The value of the [`BLOCK_ORIGIN`] label for blocks in the bucket. For local data, the label is empty.
 const BUCKET: &str = "bucket";
 
 /// Where a process reads data from.
@@ -54,11 +54,11 @@ impl SelectRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Catalog {
-    /// Whether it has data of [`Origin::Local`].
+    /// Whether the source has data in its head or local blocks ([`Origin::Local`]).
     pub has_local: bool,
     /// ULIDs of the source's local blocks that can be read instead of their copies in the bucket.
     pub local_blocks: Vec<String>,
-    /// The blocks that it would read from the bucket.
+    /// The blocks that the source would read from the bucket.
     pub bucket_blocks: Vec<CatalogBlock>,
     /// Why `bucket_blocks` may be incomplete.
     pub warnings: Vec<String>,
@@ -90,11 +90,12 @@ pub struct BucketStatus {
     /// The smallest hashes of the blocks' source IDs. Listings of the same bucket share some of them, even across a
     /// compaction, so they distinguish buckets that have the same name.
     pub anchors: Vec<u64>,
-    /// Whether it serves all blocks, not only a time range or a shard.
+    /// Whether the gateway serves all blocks of the bucket, rather than only a time range or a shard.
     pub is_whole: bool,
     /// Whether the bucket responds and was listed recently.
     pub is_current: bool,
-    /// Whether the gateway's process still has on disk all samples of the range that it was sent.
+    /// Whether the gateway's process still has on its local disk all the samples that it received for the requested
+    /// time range.
     pub is_covered: bool,
     /// The [`Catalog::bucket_blocks`] that current ring members wrote. Set only if `is_covered`.
     pub ring_blocks: Vec<String>,
@@ -107,7 +108,7 @@ pub struct BucketStatus {
 pub struct CatalogBlock {
     /// Its ULID.
     pub id: String,
-    /// A hash of its visible external labels. Blocks with different ones hold different series.
+    /// A hash of the block's external labels that queries can see. Blocks with different hashes hold different series.
     pub stream: u64,
     /// Its time span.
     pub range: TimeRange,
@@ -119,12 +120,12 @@ pub struct CatalogBlock {
 pub struct Lineage {
     /// The block.
     pub block: CatalogBlock,
-    /// The width of its windows in milliseconds; 0 for raw samples.
+    /// The block's downsampling window in milliseconds; 0 for raw samples.
     pub resolution: i64,
     /// Hashes of the ULIDs of its source blocks, ascending.
     pub sources: Vec<u64>,
-    /// Time ranges in which backfill was added to other windows, each with the backfill's sources. An entry without
-    /// sources marks a gap in the block's data.
+    /// The time ranges in which backfilled samples were merged into the block's downsampled windows, each with the
+    /// hashes of the backfill's source blocks. An entry without sources marks a gap in the block's data.
     pub backfill: Vec<(TimeRange, Vec<u64>)>,
 }
 
@@ -144,9 +145,11 @@ impl Lineage {
 /// The part of a bucket that a source serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BucketView {
-    /// Equal for store gateways that serve the same blocks of the same bucket.
+    /// Identifies the set of blocks served. It is equal for store gateways that serve the same blocks of the same
+    /// bucket.
     pub id: u64,
-    /// Whether the source has no other data, so that another with the same `id` can replace it.
+    /// Whether these bucket blocks are all the data that the source has, so that another source with the same `id` can
+    /// replace it.
     pub is_all: bool,
 }
 
@@ -174,8 +177,8 @@ pub trait DistributedSource: Send + Sync {
         None
     }
 
-    /// Like [`LabelQuery::run`], but omits the items if their [digest](LabelQuery::digest) equals `known`. Returns
-    /// `None` if this source would gain nothing from that.
+    /// Like [`LabelQuery::run`], but omits the items if their [digest](LabelQuery::digest) equals `known`, which saves
+    /// transferring a list that the caller already has. Returns `None` if that would save nothing for this source.
     fn labels_unless(
         &self,
         _query: &LabelQuery,
@@ -191,11 +194,11 @@ pub trait DistributedSource: Send + Sync {
 pub struct LabelQuery {
     /// The label whose values are wanted; `None` for label names.
     pub name: Option<String>,
-    /// Empty for all series.
+    /// Matchers that select the series to look at; empty for all series.
     pub matchers: Vec<Matcher>,
     /// The time in which series must have samples.
     pub range: TimeRange,
-    /// The most items; 0 for all.
+    /// Maximum number of names or values to return; 0 for no limit.
     pub limit: usize,
 }
 
@@ -210,7 +213,7 @@ impl LabelQuery {
         }
     }
 
-    /// Runs it on `source`.
+    /// Runs the lookup on `source`.
     pub fn run(self, source: &dyn Select) -> BoxFuture<'_, Result<LabelList, SelectError>> {
         match self.name {
             Some(name) => source.label_values(name, self.matchers, self.range, self.limit),
@@ -218,7 +221,8 @@ impl LabelQuery {
         }
     }
 
-    /// A hash by which two processes find that they have the same result.
+    /// Hashes a list of label names or values, so that two processes can compare their results without transferring
+    /// them.
     pub fn digest(items: &[String]) -> u128 {
         let mut hasher = Xxh3::new();
         for item in items {
@@ -232,11 +236,11 @@ impl LabelQuery {
 
 /// An aggregation of which the processes that hold the series may each compute a part.
 pub trait Aggregation: Send + Sync {
-    /// Describes the aggregation to another process; `None` if it cannot be sent.
+    /// Returns the aggregation encoded for another process to evaluate, or `None` if it cannot be sent.
     fn task(&self) -> Option<&[u8]>;
 
-    /// Series that differ only in this label must be aggregated by the same process, as the buckets of a histogram
-    /// must.
+    /// Returns a label such that series differing only in that label must be aggregated by the same process, such as
+    /// `le` for the buckets of a histogram.
     fn inseparable_label(&self) -> Option<&str> {
         None
     }
@@ -248,7 +252,7 @@ pub trait Aggregation: Send + Sync {
 /// Joins the HA replicas of a series, given in order of preference.
 pub type JoinReplicas = Arc<dyn Fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples> + Send + Sync>;
 
-/// How the series of HA replicas become one.
+/// Describes how the series of HA replicas are merged into one series.
 #[derive(Clone)]
 pub struct Deduplication {
     /// The labels in which replicas differ.
@@ -263,13 +267,14 @@ pub struct Deduplication {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct PushDown {
-    /// Applied to every series.
+    /// The deduplication of HA replicas to apply to every series, if any.
     pub deduplication: Option<Deduplication>,
-    /// Applied remotely to the series for which that is cheaper. The read returns the other series.
+    /// An aggregation that remote processes compute over those series for which that is cheaper than sending the
+    /// samples. The read returns only the remaining series.
     pub aggregation: Option<Arc<dyn Aggregation>>,
 }
 
-// Aliases for names in the released API.
+// Hidden aliases that keep the original public names working.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

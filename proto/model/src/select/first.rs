@@ -47,7 +47,7 @@ impl FirstTexts {
         Ok(())
     }
 
-    /// The list, which stays charged until the read ends.
+    /// Returns the collected strings as a sorted list. Their memory stays charged until the read ends.
     pub fn into_list(mut self, warnings: Vec<String>) -> LabelList {
         self.hold.shrink(self.hold.bytes().saturating_sub(self.bytes));
         self.hold.keep();

@@ -8,10 +8,10 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// How to list series.
+/// Parameters for summarising and loading the series of an `Inventory`.
 #[derive(Debug, Clone)]
 pub struct Listing {
-    /// Seeds identities and digests.
+    /// The hash key for series identities and chunk digests.
     pub key: u64,
     /// The labels in which HA replicas differ.
     pub replica_labels: Arc<[String]>,
@@ -40,19 +40,19 @@ impl Listing {
     }
 }
 
-/// What is known about some chunks without reading their samples.
+/// A summary of a series' chunks, computed without decoding their samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Contents {
-    /// The sum of their digests. Equal digests mean equal samples; equal samples may have different digests.
+    /// The sum of the chunks' digests. Equal digests mean equal samples; equal samples may have different digests.
     pub digest: u64,
-    /// Their size when sent.
+    /// The size in bytes of the chunks when sent to another process.
     pub bytes: u32,
-    /// Whether any holds histograms or aggregates.
+    /// Whether any of the chunks holds histograms or downsampled aggregates.
     pub has_other_than_floats: bool,
 }
 
 impl Contents {
-    /// Adds more chunks.
+    /// Adds the chunks that `other` summarises to this summary.
     #[inline]
     pub fn add(&mut self, other: Self) {
         self.digest = self.digest.wrapping_add(other.digest);
@@ -61,12 +61,12 @@ impl Contents {
     }
 }
 
-/// What an inventory lists of a series.
+/// An inventory's entry for one series, which summarises its labels and chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// The identity and size of the labels.
     pub labels: Description,
-    /// Its chunks in the requested range.
+    /// A summary of the series' chunks in the requested time range.
     pub contents: Contents,
 }
 
@@ -75,7 +75,7 @@ pub trait Inventory: Send {
     /// Appends the next summaries, about a thousand at most and possibly none. Returns whether more may follow.
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError>;
 
-    /// Once all are listed, appends the series with these ascending numbers. A series may have gained samples since it
-    /// was listed. If one is gone or damaged, the call fails.
+    /// Appends the series with the ascending `numbers` to `out`. Call it only after listing has finished. A series may
+    /// have gained samples since it was listed. Fails if a series is gone or damaged.
     fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError>;
 }

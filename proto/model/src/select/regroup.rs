@@ -24,9 +24,10 @@ type Join = Box<dyn Fn(Parts) -> Box<dyn Samples> + Send>;
 /// A label change to apply to a [`SeriesSet`].
 pub struct Regroup {
     relabel: Box<dyn Fn(Labels) -> Labels + Send>,
-    /// The first changed label name; empty if all series form one group.
+    /// The first changed label name in sort order. Series are buffered in groups that agree on all labels before this
+    /// name. If it is empty, all series form one group.
     pivot: String,
-    /// Whether series of one group stay distinct and keep their order.
+    /// Whether series that agree on the labels before `pivot` stay distinct and keep their order after the change.
     keeps_order: bool,
     join: Option<Join>,
     /// Describes the change in errors.
@@ -99,7 +100,7 @@ impl Regroup {
 /// A relabelled series and the bytes charged for it.
 type Charged = (Series, usize);
 
-/// Series with the same prefix.
+/// Buffered series that have the same prefix, meaning the same labels before the pivot name.
 struct Group {
     /// Input labels of the first member; the prefix is the first `prefix_len` of them.
     first: Labels,
@@ -114,7 +115,7 @@ struct Regrouped {
     /// Groups that may still grow. Each group's prefix is a prefix of the next group's.
     open: Vec<Group>,
     ready: VecDeque<Charged>,
-    /// Series that may still be returned.
+    /// Number of series that may still be returned before the request's limit is reached.
     left: usize,
     account: Option<Arc<dyn Account>>,
     held: usize,

@@ -58,12 +58,12 @@ impl Resolution {
         (hints.range_ms > 0).then_some(hints.range_ms / samples)
     }
 
-    /// The coarsest level that is used although a finer one exists.
+    /// Returns the preferred window width: the coarsest level that is used even where finer data exists.
     pub fn preferred_ms(self) -> i64 {
         self.preferred_ms
     }
 
-    /// The coarsest level that is used at all.
+    /// Returns the maximum window width: the coarsest level accepted as a fallback.
     pub fn max_ms(self) -> i64 {
         self.max_ms
     }

@@ -33,7 +33,8 @@ pub trait WindowedSamples {
 
 /// Reads the windows of one series.
 pub trait WindowReader {
-    /// Appends the samples for `window`, without stale markers, and returns a time at or after its end. The appended
-    /// samples also serve every later window of the same width that ends by that time.
+    /// Appends the samples for `window` to `buffer`, without stale markers. Returns a time, at or after the window's
+    /// end, up to which the result stays valid: the same samples serve every later window of equal width that ends by
+    /// then.
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp;
 }

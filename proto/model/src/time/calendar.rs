@@ -9,19 +9,19 @@ use std::fmt;
 pub struct Date {
     /// The year; 0 is 1 BC.
     pub year: i64,
-    /// 1 to 12.
+    /// The month, from 1 to 12.
     pub month: u8,
-    /// 1 to 31.
+    /// The day of the month, from 1 to 31.
     pub day: u8,
-    /// 1 to 366.
+    /// The day of the year, from 1 to 366.
     pub day_of_year: u16,
-    /// 0 is Sunday.
+    /// The day of the week; 0 is Sunday.
     pub weekday: u8,
-    /// 0 to 23.
+    /// The hour, from 0 to 23.
     pub hour: u8,
-    /// 0 to 59.
+    /// The minute, from 0 to 59.
     pub minute: u8,
-    /// 0 to 59.
+    /// The second, from 0 to 59.
     pub second: u8,
 }
 

@@ -16,7 +16,7 @@ pub const DURATION_UNITS: [(&str, i64); 7] = [
 pub enum DurationError<'a> {
     /// A number or a unit is missing, or the units are out of order.
     Syntax,
-    /// This is not one of [`DURATION_UNITS`].
+    /// The given unit is not one of [`DURATION_UNITS`].
     UnknownUnit(&'a str),
     /// The duration is too long.
     Range,

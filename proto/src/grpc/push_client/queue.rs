@@ -20,11 +20,11 @@ use std::{
 /// A tenant's next message is sent while it has fewer bytes than this in flight: about 200,000 samples of known series.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// A push without a response. It stays queued after its caller gives up, because its message still uses memory and its
-/// age shows how slow the peer is.
+/// A push that is awaiting its response. It stays queued after its caller gives up, because its message still uses
+/// memory and its age shows how slow the peer is.
 pub(super) struct Waiting {
     pub(super) tenant: Tenant,
-    /// When it was sent, or queued if it is not sent yet.
+    /// The time at which the message was sent, or at which it was queued if it is still held back.
     pub(super) since: Duration,
     /// Size of the message in bytes.
     pub(super) bytes: usize,
@@ -33,7 +33,7 @@ pub(super) struct Waiting {
 
 #[derive(Default)]
 struct TenantQueue {
-    /// The bytes of all the tenant's pushes, and of those already sent.
+    /// Total bytes of the tenant's pending pushes. `sent_bytes` counts only those already sent.
     bytes: usize,
     sent_bytes: usize,
     held: VecDeque<(u64, Bytes, UnboundedSender<Bytes>)>,
@@ -93,7 +93,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Sends what the tenant's window has room for.
+    /// Sends the tenant's held-back messages until its bytes in flight reach `WINDOW_BYTES`.
     fn release(&mut self, tenant: &Tenant, now: Duration) {
         let Some(queue) = self.tenants.get_mut(tenant) else {
             return;
@@ -114,7 +114,8 @@ impl Queue {
         }
     }
 
-    /// Removes a push that has its response.
+    /// Removes the push `id` after its response has arrived, and sends the tenant's next messages if they now fit in
+    /// its window.
     pub(super) fn finish(&mut self, id: u64, now: Duration) -> Option<Waiting> {
         let push = self.waiting.remove(&id)?;
         self.charge.shrink(push.bytes);

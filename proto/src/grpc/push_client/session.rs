@@ -71,7 +71,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
     }
 }
 
-/// Opens a session and waits for its hello.
+/// Connects to the peer, opens a push session and waits for the server's hello message.
 async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
     let opening = async {
         let connector = shared.settings.security.connector();
@@ -125,8 +125,8 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
     opened.unwrap_or_else(|| Err(format!("no session within {limit:?}")))
 }
 
-/// Whether the error of a connection attempt shows that no process runs at the address. The resolver's errors have no
-/// kind, so this goes by the messages of glibc, musl and macOS.
+/// Whether the error message of a connection attempt shows that no process runs at the address. DNS errors have no
+/// distinct error kind, so this matches the message texts of glibc, musl and macOS.
 pub(super) fn means_absent(reason: &str) -> bool {
     let signs = [
         "connection refused",

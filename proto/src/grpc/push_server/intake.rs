@@ -12,13 +12,13 @@ const PUSH_BYTES_MIN: usize = 4 << 10;
 
 pub(super) struct Intake {
     charge: Charge,
-    /// The bytes and the number of each tenant's pushes in progress.
+    /// For each tenant, the total bytes and the number of its pushes in progress.
     tenants: Mutex<HashMap<Tenant, (usize, usize)>>,
     /// Maximum number of concurrent pushes per tenant.
     pushes_max: usize,
 }
 
-/// A push in progress.
+/// A guard for a push in progress, which releases its memory charge when dropped.
 pub(super) struct Admitted {
     intake: Arc<Intake>,
     tenant: Tenant,

@@ -1,7 +1,7 @@
-//! The numbers by which the client of a push session refers to series.
+//! Assigns the numbers that the client of a push session sends in place of series labels.
 //!
 //! Numbers are assigned in generations of four hours. A number is forgotten after two generations, so that ended series
-//! do not accumulate, and is never reused. A client that still uses it is told to send the labels.
+//! do not accumulate, and is never reused. A client that uses a forgotten number is told to send the labels again.
 
 use model::{
     memory::{Budget, Charge, Consumer},
@@ -11,23 +11,24 @@ use model::{
 };
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// A generation may number one series per this many bytes of the memory budget, which is more than the head accepts in
-/// that time. At that limit the session ends, and the client opens a new one.
+/// The memory limit divided by this value is the maximum number of series that a session may number in one generation.
+/// That is more than the head accepts in that time. At the maximum the session ends, and the client opens a new one.
 const BUDGET_BYTES_PER_NUMBER: usize = 256;
 
 /// Memory per entry of [`SeriesNumbers::numbers`], including the hash table's spare capacity.
 const INDEX_BYTES: usize = 40;
 
-/// Numbers have 31 bits.
+/// Exclusive upper bound on series numbers, which must fit in 31 bits.
 const NUMBERS_END: usize = 1 << 31;
 
-/// Length of a generation. A replicator resends the labels of every series within this time anyway.
+/// Time in milliseconds after which a new generation of series numbers starts. A replicator resends the labels of every
+/// series within this time anyway.
 const GENERATION_MS: u64 = 4 * 3_600_000;
 
-/// A tenant's index and the ingester's reference of a series.
+/// Identifies a series by its tenant's index in the session and its reference in the ingester.
 type Series = (u32, SeriesRef);
 
-/// Series by their number in the session.
+/// Maps between the series numbers of one session and the ingester's series references.
 #[derive(Default)]
 pub(super) struct SeriesNumbers {
     /// Maximum number of series numbered in one generation.
@@ -38,7 +39,7 @@ pub(super) struct SeriesNumbers {
     /// The series of the previous generation, whose numbers end just before `first`.
     old: Vec<Series>,
     first: usize,
-    /// The numbers of `young`, so that a series which comes with labels again keeps its number.
+    /// Maps each series in `young` to its number, so that a series that is sent with labels again keeps that number.
     numbers: HashMap<Series, u32>,
     /// When the young generation began, by the client's clock.
     began: Option<Timestamp>,
@@ -50,7 +51,7 @@ impl SeriesNumbers {
         Self { max, ..Self::default() }
     }
 
-    /// Numbers that are bounded by `memory` and charged to it.
+    /// Creates an empty table that is charged to `memory`, with a maximum size derived from the memory limit.
     pub(super) fn within(memory: &Arc<Budget>) -> Self {
         Self {
             charge: Some(memory.charge(Consumer::Series)),
@@ -85,7 +86,8 @@ impl SeriesNumbers {
         }
     }
 
-    /// Replaces the session's numbers by the ingester's references. Returns the series whose number is unknown.
+    /// Replaces the session's series numbers in `batch` with the ingester's references. Returns the batch indexes of
+    /// the series whose number is unknown.
     pub(super) fn resolve(&mut self, batch: &mut WriteBatch, received: Timestamp) -> Vec<u32> {
         self.expire(received);
         let tenant = self.tenants.get(&batch.tenant);
@@ -100,7 +102,8 @@ impl SeriesNumbers {
         unknown
     }
 
-    /// Replaces the ingester's references by the session's numbers.
+    /// Replaces the ingester's references in `outcome` with the session's series numbers, assigning new numbers as
+    /// needed.
     pub(super) fn number(&mut self, tenant: &Tenant, outcome: &mut WriteOutcome) {
         if outcome.refs.is_empty() {
             return;
@@ -183,7 +186,7 @@ mod tests {
             let expected = [1, 99 + generation].map(|reference| SeriesId::Known(SeriesRef(reference)));
             assert!(generation == 0 || known.eq(expected));
 
-            // One series lives on, and one is new.
+            // Number one series that occurs in every generation, and one that is new.
             let mut outcome = WriteOutcome {
                 refs: vec![(0, SeriesRef(1)), (1, SeriesRef(100 + generation))],
                 ..WriteOutcome::default()

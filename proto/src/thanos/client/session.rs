@@ -39,7 +39,7 @@ impl StoreClient {
 impl SessionStream {
     /// Sends the next request.
     pub fn send(&self, payload: Bytes) {
-        // If the call has ended, `receive` says why.
+        // Ignore a send error: it means that the call has ended, and `receive` then returns the reason.
         let _ = self.requests.unbounded_send(SessionFrame { payload });
     }
 

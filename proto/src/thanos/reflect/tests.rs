@@ -199,7 +199,7 @@ fn series_responses_match_the_schema() {
 }
 
 #[test]
-fn other_responses_match_the_schema() {
+fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
     let (list, warnings) = (vec!["a".to_owned()], vec!["w".to_owned()]);
     let names = wire::LabelNamesResponse {
         names: list.clone(),

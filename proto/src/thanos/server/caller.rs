@@ -10,9 +10,10 @@ use tonic::{Status, metadata::MetadataMap};
 
 pub(super) struct Caller {
     pub(super) tenant: Tenant,
-    /// Whether it is a Narthex process, whose matchers refer to visible labels only.
+    /// Whether the caller is a Narthex process. Its matchers refer only to labels that queries can see, so none are
+    /// removed.
     pub(super) is_native: bool,
-    /// Whether its series are those of all tenants, told apart by the tenant label.
+    /// Whether the caller reads the series of all tenants, which the tenant label then distinguishes.
     pub(super) sees_all_tenants: bool,
 }
 
@@ -39,7 +40,8 @@ impl Caller {
         })
     }
 
-    /// The caller as a Thanos component treats it: it sees all tenants, whichever it names. `None` for Narthex.
+    /// Returns a caller that sees all tenants, whichever one it names, as it would with a Thanos component. Returns
+    /// `None` if the caller is Narthex.
     pub(super) fn of_thanos(metadata: &MetadataMap) -> Option<Self> {
         (!is_native(metadata)).then(|| Self {
             tenant: Tenant::all(),

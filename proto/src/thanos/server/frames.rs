@@ -70,7 +70,8 @@ pub(super) struct Frames {
     parts: VecDeque<(Labels, Vec<Chunk>)>,
     range: TimeRange,
     labels_only: bool,
-    /// `None` sends chunks as stored.
+    /// The encoder for chunks that the caller could misread, and the kind of caller. If `None`, all chunks are sent as
+    /// stored.
     encode: Option<(EncodeChunks, Reader)>,
     /// The aggregates to send of downsampled chunks.
     aggregates: Vec<i32>,
@@ -84,7 +85,7 @@ pub(super) struct Frames {
     reports_blocks: bool,
     /// The queried blocks, once they are known.
     blocks: Option<Vec<String>>,
-    /// `Some` if the response ends with the bucket requests that it has caused.
+    /// Counters of the bucket requests that this call causes, if the response must end by reporting them.
     usage: Option<Arc<BucketUsage>>,
     /// The concurrency slot, held until the response ends.
     _permit: Permit,

@@ -1,4 +1,4 @@
-//! Gives each call a lease on the memory for reads, until its response is sent.
+//! Middleware that charges each StoreAPI call to the memory quota for reads, until its response has been sent.
 
 use super::{
     super::{convert, message as wire, metered::metered},

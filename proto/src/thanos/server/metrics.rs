@@ -1,9 +1,9 @@
-//! Lets the server around the StoreAPI service measure its queue.
+//! A hook for measuring how long StoreAPI calls wait in the admission queue.
 
 use std::sync::Arc;
 
-/// A request extension. Its function is called when a call begins to wait for a slot, and the result of that is dropped
-/// when the wait ends.
+/// A request extension that times the wait for a concurrency slot. Its function is called when the wait begins and
+/// returns a guard, which is dropped when the wait ends.
 #[derive(Clone)]
 pub struct QueueTimer(Arc<dyn Fn() -> Box<dyn Send> + Send + Sync>);
 

@@ -8,7 +8,7 @@ use tonic::Status;
 
 pub(super) use model::admission::Permit;
 
-/// Calls that may wait, per call that may run.
+/// Number of `Series` calls that may be queued for each call that may run concurrently.
 const WAITING_PER_SLOT: usize = 10;
 
 #[derive(Clone)]

@@ -17,10 +17,11 @@ pub type EncodeChunks = fn(&SampleBuffer) -> Vec<Chunk>;
 /// XOR, histogram and float histogram, as encoding bytes of the block format.
 const ENCODINGS: RangeInclusive<u8> = 1..=3;
 
-/// Chunks decoded together. A group grows beyond this only while its chunks overlap.
+/// Number of chunks that are decoded and re-encoded as one group for Thanos. A group grows beyond this only while its
+/// chunks overlap.
 const GROUP_CHUNKS: usize = 64;
 
-/// Who reads the chunks.
+/// The kind of querier that will read the chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reader {
     Thanos,
@@ -117,7 +118,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn every_sample_is_sent_once_in_a_known_encoding(changes in vec((0..200usize, 0..900i64, 1..7u8), 0..4)) {
+        fn thanos_querier_gets_every_sample_once_in_non_overlapping_chunks_of_encodings_it_knows(changes in vec((0..200usize, 0..900i64, 1..7u8), 0..4)) {
             let mut stored = Ends((0..200).map(|index| chunk(index * 10, index * 10 + 5, 1)).collect());
             for (index, length, encoding) in changes {
                 let start = stored.0[index].min_time;

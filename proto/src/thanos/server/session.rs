@@ -61,7 +61,8 @@ fn respond(
         let Some(request) = requests.message().await? else {
             return Ok(None);
         };
-        // Held for one request only: sessions that wait for each other across processes must not deadlock.
+        // Hold the concurrency slot for one request rather than the whole session. Otherwise sessions that wait for
+        // each other across processes could deadlock.
         let _permit = super::QueueTimer::measure(queue.1.as_ref(), queue.0.enter(&tenant)).await?;
         let response = AssertUnwindSafe(session.exchange(request.payload)).catch_unwind().await;
         let payload = (response.map_err(|_| panicked())?).map_err(|error| convert::status_of(&error))?;

@@ -133,7 +133,8 @@ async fn unknown_hints_are_ignored_and_malformed_ones_rejected() {
     assert_eq!(broken.code(), tonic::Code::InvalidArgument, "{broken}");
 }
 
-/// An endless source whose series have a label with this name and each report 64 MiB of chunks.
+/// A mock source with an endless stream of series. Each has one label, named by the field, and reports 64 MiB of
+/// chunks.
 struct Endless(&'static str);
 
 struct Large;
@@ -202,7 +203,7 @@ impl SelectTenants for Endless {
 }
 
 #[tokio::test]
-async fn series_are_buffered_up_to_a_limit_only_if_a_removed_label_exists() {
+async fn removing_a_replica_label_buffers_series_up_to_a_limit_only_if_series_have_that_label() {
     let request_series = async |name: &'static str| {
         let service = StoreService::new(Arc::new(Endless(name)), || None, |_| Ok(Vec::new()));
         let request = wire::SeriesRequest {
@@ -227,7 +228,7 @@ async fn series_are_buffered_up_to_a_limit_only_if_a_removed_label_exists() {
 }
 
 #[tokio::test]
-async fn the_deprecated_flag_disables_partial_responses() {
+async fn deprecated_partial_response_disabled_flag_turns_warnings_into_errors() {
     let service = StoreService::new(Arc::new(TwoBlocks), || None, |_| Ok(Vec::new()));
     let request = wire::SeriesRequest {
         matchers: vec![matcher("job", "x")],
@@ -239,7 +240,7 @@ async fn the_deprecated_flag_disables_partial_responses() {
 }
 
 #[tokio::test]
-async fn xor2_chunks_are_sent_only_on_request() {
+async fn xor2_chunks_are_reencoded_unless_the_caller_requests_stored_chunks() {
     fn chunks(encoding: u8) -> Vec<Chunk> {
         vec![Chunk {
             min_time: 0,

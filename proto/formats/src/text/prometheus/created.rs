@@ -8,12 +8,12 @@ use model::{label::METRIC_NAME, metadata::MetricType, time::Timestamp};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Created {
-    /// A sample.
+    /// Store the line as an ordinary sample.
     #[default]
     Sample,
-    /// The start timestamp of the samples before it.
+    /// Use the line's value as the start timestamp of the samples before it.
     Start,
-    /// Both a sample and a start timestamp.
+    /// Store the line as a sample and also use its value as the start timestamp.
     SampleAndStart,
 }
 
@@ -24,9 +24,9 @@ type Identity = Vec<(Vec<u8>, Vec<u8>)>;
 pub(super) struct Lookahead {
     /// The current family, if its type has start timestamps.
     family: Option<(Vec<u8>, MetricType)>,
-    /// The offset after the lines that were searched. No line is searched twice.
+    /// The offset up to which the body has been searched for `_created` lines, so that no line is searched twice.
     searched: usize,
-    /// The `_created` line that ended the search.
+    /// The labels and timestamp of the `_created` line that the last search found, if any.
     found: Option<(Identity, Timestamp)>,
 }
 
@@ -38,12 +38,13 @@ impl Lookahead {
         })) = comment(line)
         {
             let has_starts = matches!(kind, MetricType::Counter | MetricType::Histogram | MetricType::Summary);
-            // Text that was written for the older format names a counter's family with its suffix.
+            // In the Prometheus text format, unlike OpenMetrics, a counter's family name includes `_total`.
             self.family = has_starts.then(|| (family.strip_suffix(b"_total").unwrap_or(&family).to_vec(), kind));
         }
     }
 
-    /// The identity of a line of the current family, and whether it is a `_created` line.
+    /// Returns the labels of a sample line without the name, `le` and `quantile`, and whether it is a `_created` line.
+    /// Returns `None` if the line is not in the current family.
     fn identify(&self, line: &[u8]) -> Option<(Identity, bool)> {
         let (family, kind) = self.family.as_ref()?;
         let (mut identity, mut is_created) = (Identity::new(), None);

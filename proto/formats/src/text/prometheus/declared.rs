@@ -59,7 +59,8 @@ impl<'a> Document<'a> {
         Ok(families)
     }
 
-    /// The family of a sample. Outside OpenMetrics, `_total` and `_created` are part of a family's name.
+    /// Returns the metadata of the family that the sample `name` belongs to. The suffixes `_total` and `_created` are
+    /// stripped for the lookup only in OpenMetrics.
     fn family_of<'f>(&self, families: &'f Families<'_>, name: &[u8]) -> Option<&'f Metadata> {
         families.get(name).or_else(|| {
             let (base, suffix) = name.split_at(memchr::memrchr(b'_', name)?);
@@ -68,7 +69,7 @@ impl<'a> Document<'a> {
         })
     }
 
-    /// Passes the family, the labels and the value of each sample to `take`, and whether it has a timestamp.
+    /// Calls `take` for each sample with its family's metadata, its labels, its value and whether it has a timestamp.
     pub(crate) fn read_declared<E: From<String>>(
         &self,
         mut take: impl FnMut(Option<&Metadata>, &[Pair<'_>], f64, bool) -> Result<(), E>,

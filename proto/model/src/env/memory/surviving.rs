@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, io, ops::Range};
 
-/// Size in bytes of the unit that survives or is lost atomically.
+/// Size in bytes of a disk sector. In a power loss, each unsynced sector survives or is lost as a whole.
 const SECTOR: usize = 512;
 
 /// A directory: maps names to node ids.

@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-/// Reports the number of joined input series as its size.
+/// Mock samples whose `held_bytes` reports how many input series were joined into them.
 struct Joined(usize);
 
 impl Samples for Joined {
@@ -75,7 +75,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn streaming_equals_relabelling_and_sorting_everything(
+    fn streaming_regroup_gives_the_same_series_as_relabelling_and_sorting_in_memory(
         input in btree_set(btree_map("[bdfh]", "[xy]", 0..4), 1..40),
         changed in btree_map("[a-i]", "[xy]", 1..4),
     ) {
@@ -96,7 +96,7 @@ proptest! {
 }
 
 #[test]
-fn only_buffered_series_count_against_the_account() {
+fn only_buffered_series_count_against_the_memory_limit() {
     let series = |n: u32| Labels::new([("id", (n / 2).to_string()), ("replica", (n % 2).to_string())]).unwrap();
     let input: Vec<Labels> = (0..2000).map(series).collect();
     let count = |change| run(change, &input).map(|output| output.len());
