@@ -22,7 +22,7 @@ pub(crate) struct Repair {
     pub(crate) bounds: (f64, f64),
     /// Largest correction of a bucket count.
     pub(crate) difference: f64,
-    /// Number of quantiles affected.
+    /// Number of computed quantiles whose input buckets had to be corrected.
     pub(crate) count: usize,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct RenderedNote {
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// The part of the query that the note refers to; the last one, if it was raised several times.
+    /// The part of the query that the note refers to. A note raised several times keeps its most recent span.
     span: Span,
     repair: Option<Repair>,
     occurrences: usize,
@@ -85,8 +85,8 @@ impl Annotations {
         self.rendered.push(note);
     }
 
-    /// Renders the notes for sending to another process. Returns `None` if a note has an occurrence count, which the
-    /// rendered form cannot carry.
+    /// Renders the notes for sending to another process. Returns `None` if there is a `StartOverlap` note, because the
+    /// rendered form cannot carry that note's occurrence count.
     pub(crate) fn into_rendered(self) -> Option<Vec<(RenderedNote, Option<Repair>)>> {
         let render = |(note, entry): (Note<'_>, Entry)| {
             let text = match (&note, entry.repair) {
@@ -102,7 +102,8 @@ impl Annotations {
     }
 
     fn insert(&mut self, note: Note<'_>, span: Span, repair: Option<Repair>, occurrences: usize) {
-        // A shared reference is covariant, so the map with `'static` keys can be searched for a borrowed note.
+        // Shorten the lifetime of the map's `'static` keys, so that a borrowed note can be looked up without copying
+        // it.
         let indexes: &HashMap<Note<'_>, usize, _> = &self.indexes;
         let Some(&index) = indexes.get(&note) else {
             self.indexes.insert(note.into_owned(), self.entries.len());

@@ -265,7 +265,7 @@ pub struct Number {
     pub span: Span,
     /// The value; in seconds for a duration.
     pub value: f64,
-    /// Whether it was written as a duration, such as `5m`.
+    /// Whether the number was written as a duration, such as `5m`.
     pub duration: bool,
 }
 

@@ -51,7 +51,7 @@ pub struct Prepared {
     settings: Settings,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// `Prepared` is unwind safe in the released API, and callers may rely on that.
 impl std::panic::UnwindSafe for Prepared {}
 impl std::panic::RefUnwindSafe for Prepared {}
 
@@ -60,7 +60,7 @@ pub struct Loaded {
     prepared: Arc<Prepared>,
     budget: Arc<Budget>,
     selected: Vec<Selected>,
-    /// Partial aggregations started during loading, indexed by selection.
+    /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
     partials: Vec<Option<Partial>>,
     /// The memory charged for the selected series.
     charge: Charge,
@@ -136,7 +136,7 @@ impl Engine {
 }
 
 impl Prepared {
-    /// Also charges the query's memory to `pool`.
+    /// Adds `pool` to the memory pools that the query's memory is charged to.
     pub fn within(mut self, pool: Arc<Pool>) -> Self {
         self.pools.push(pool);
         self
@@ -203,8 +203,8 @@ impl Prepared {
         })
     }
 
-    /// Returns each selection's reduction, if any. Reductions keep no per-step statistics, so requesting those disables
-    /// them.
+    /// Returns, for each selection, the aggregation that can run while its series load, if any. All entries are `None`
+    /// if per-step statistics are requested, because such aggregations do not collect them.
     fn reductions(&self) -> Vec<Option<Reduction<'_>>> {
         let all = self.plan.reductions(self.settings.delayed_name_removal).into_iter();
         all.map(|found| found.filter(|_| !self.stats_by_step)).collect()

@@ -74,7 +74,7 @@ pub(crate) enum Keyword {
     On,
     Smoothed,
     Without,
-    /// This and the next three keywords are also function names, and refer to the query's time range.
+    /// `Start`, `End`, `Step` and `Range` are also function names, and refer to the query's time range.
     Start,
     End,
     Step,
@@ -290,7 +290,8 @@ impl Lexer<'_> {
                 return self.number_or_duration();
             }
             _ if is_alpha(c) => return self.duration_word(c, seen_duration, seen_colon),
-            // After a duration Prometheus lexes any token, and the parser rejects it.
+            // Once a duration has been seen, Prometheus lexes any token inside brackets and leaves it to the parser to
+            // reject it.
             _ if seen_duration => return self.plain(c),
             _ => {
                 return Err(format!(

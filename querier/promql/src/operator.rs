@@ -68,7 +68,7 @@ pub(crate) struct Selected {
 }
 
 impl Drop for Selected {
-    /// Yields the CPU periodically, because freeing 100,000 series takes about 10 ms.
+    /// Frees the series, yielding the CPU periodically because freeing 100,000 series takes about 10 ms.
     fn drop(&mut self) {
         self.series.drain(..).for_each(|_| yield_in_loop());
     }
@@ -108,9 +108,10 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) shared: Shared<'a>,
     /// Warnings and infos collected so far.
     pub(crate) notes: Annotations,
-    /// Partial aggregations started during loading, indexed by selection.
+    /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
     pub(crate) partials: Vec<Option<partial::Partial>>,
-    /// When evaluating a batch, the hash of each series that a label function returned.
+    /// Hashes of the label sets that label functions produced, used to detect collisions between batches. `Some` only
+    /// while a batch of series is evaluated.
     pub(crate) relabeled: Option<Vec<u64>>,
 }
 
@@ -136,8 +137,8 @@ impl Scratch {
 /// Fewer series than this are processed on the calling thread, because waking others costs more than it saves.
 const PARALLEL_SERIES_MIN: usize = 64;
 
-/// Number of series submitted to the thread pool per round. All queries share the pool and a round runs to completion,
-/// so a large query requeues after each round to let small ones run.
+/// Number of series submitted to the thread pool at once (one round). All queries share the pool and a round runs to
+/// completion, so splitting a large query into rounds lets small queries run in between.
 const PARALLEL_SERIES_PER_ROUND: usize = 4096;
 
 /// Minimum number of series per parallel task.
@@ -209,8 +210,8 @@ impl Evaluator<'_> {
         result
     }
 
-    /// Rejects a grid with more steps than the sample limit. Charges one scalar per step, which each level of nesting
-    /// may hold.
+    /// Rejects a grid with more steps than the sample limit. Also charges memory for one scalar per step, because each
+    /// nested expression may hold that much.
     fn check_steps(&self, grid: Grid) -> Result<Charge, QueryError> {
         self.shared.budget.reserve_steps(grid.count)?;
         self.shared
@@ -262,7 +263,7 @@ impl Evaluator<'_> {
         Ok(all)
     }
 
-    /// Builds a matrix from `columns` and charges its samples and labels.
+    /// Builds a matrix from `columns` and charges its samples and labels to the query's budget.
     pub(crate) fn matrix(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
         let labels = self.charge_labels(&columns)?;
         let mut matrix = self.matrix_of_selected(columns)?;
@@ -270,7 +271,7 @@ impl Evaluator<'_> {
         Ok(matrix)
     }
 
-    /// Charges a copy of each column's labels.
+    /// Charges the query's budget for one copy of each column's labels.
     fn charge_labels(&self, columns: &[column::Column]) -> Result<Charge, QueryError> {
         let bytes = columns.iter().map(|column| label_bytes(column.labels.text_len()));
         self.shared.budget.charge_working(bytes.sum())
@@ -282,7 +283,8 @@ impl Evaluator<'_> {
         let mut charge = self.shared.budget.charge_samples(samples)?;
         // With a single step, the column structs take more memory than their samples.
         charge.grow_bytes(columns.len() * size_of::<column::Column>())?;
-        // Absent cells take memory too.
+        // Absent cells are not samples but still take memory, so charge the bytes that the sample charge does not
+        // cover.
         let bytes: usize = columns.iter().map(|column| column.cells.bytes()).sum();
         charge.grow_working(bytes.saturating_sub(samples * SAMPLE_BYTES))?;
         Ok(Matrix { columns, charge })
@@ -319,7 +321,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Releases the temporary charges of `columns`. The caller must charge them again as a matrix.
+/// Returns the columns and releases their temporary memory charges. The caller must charge the columns again by
+/// building a matrix from them.
 pub(crate) fn uncharged(columns: Vec<Option<(column::Column, Charge)>>) -> Vec<column::Column> {
     columns.into_iter().flatten().map(|(column, _)| column).collect()
 }

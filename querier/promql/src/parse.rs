@@ -193,7 +193,7 @@ impl<'a> Parser<'a> {
         self.error(token.span, message)
     }
 
-    /// Like [`Self::unexpected`], naming only an enclosing aggregation, if any.
+    /// Like [`Self::unexpected`], but the message names no expected token, and says "in aggregation" only inside one.
     fn unexpected_here(&self) -> ParseError {
         self.unexpected(if self.aggregations > 0 { "aggregation" } else { "" }, "")
     }

@@ -45,8 +45,8 @@ pub(crate) struct Selection {
     pub(crate) hints: Hints,
     /// Whether only the count and sum of histograms are needed, so that buckets can be dropped on read.
     pub(crate) stats_only: bool,
-    /// Whether the labels listed in `hints` suffice only if all series belong to one metric. If they do not, all labels
-    /// are needed.
+    /// If set, the labels listed in `hints` are enough only when all series belong to one metric; otherwise the
+    /// selection is read again with all labels.
     pub(crate) one_metric: bool,
 }
 

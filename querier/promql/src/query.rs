@@ -205,7 +205,8 @@ pub enum QueryError {
     Internal(String),
 }
 
-/// Formats a source's error. Memory rejections get no prefix, so they read the same wherever they come from.
+/// Formats an error from a series source. An error about the memory quota gets no prefix, so that it reads the same
+/// whether a source or the engine raised it.
 fn select_message(error: &SelectError) -> String {
     match error {
         SelectError::Limit(text) if quota::is_refusal(text) => text.clone(),
@@ -273,7 +274,7 @@ pub struct Claim {
     bytes: usize,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// `Claim` is unwind safe in the released API, and callers may rely on that.
 impl std::panic::UnwindSafe for Claim {}
 impl std::panic::RefUnwindSafe for Claim {}
 

@@ -161,7 +161,8 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
     let sum_of_many = vec!["few"; 400].join(" + ");
     let bombs: Vec<(&str, Times, &str)> = vec![
         ("everything", now, "bytes of series"),
-        // The series are counted as they arrive, so this stays within the memory bound checked below.
+        // `count` aggregates the series as they arrive instead of holding them, so this query stays within the memory
+        // bound checked below.
         ("count(everything)", now, ""),
         ("count without () (everything)", now, "bytes of series"),
         ("quantile(0.5, everything)", now, "bytes of series"),
@@ -264,7 +265,7 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
     let bound = 2 * ((SAMPLES_MAX * 16 + BYTES_MAX) as u64 >> 20) + 64;
     assert!(grown < bound, "memory grew by {grown} MiB, more than {bound}");
 
-    // A shared pool can be smaller than the limit of a single query.
+    // A shared pool that is smaller than the per-query limit is enforced too.
     let pool = Pool::new("tenant a", 100_000);
     let error = run(&engine, "few[100d]", now, Some(pool.clone())).expect_err("the pool is small");
     assert_eq!(

@@ -1,4 +1,4 @@
-//! The PromQL case of `make gate`, which counts instructions: `rate` over windows of a counter.
+//! Benchmark of `rate` over the windows of counters. `make gate` runs it and counts its CPU instructions.
 
 use futures::executor::block_on;
 use model::{label::Labels, sample::SampleBuffer};

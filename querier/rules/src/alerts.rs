@@ -17,8 +17,8 @@ pub(crate) const FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// A resolved alert is sent again for this long, in case Alertmanager missed it.
 const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 
-/// The shortest time until a sent alert expires. It must outlast a takeover by another node, however short the
-/// interval.
+/// Minimum time until Alertmanager expires a firing alert that is not sent again. However short the group's interval,
+/// this must be long enough for another node to take over the group.
 const VALIDITY_MIN_MS: i64 = 60_000;
 
 /// The names of the series that a rule writes.
@@ -30,7 +30,7 @@ pub(crate) fn metric_names(rule: &RuleSpec) -> impl Iterator<Item = &str> {
     names.into_iter().flatten()
 }
 
-/// The series `ALERTS` of an alert.
+/// Returns the labels of the `ALERTS` series for an alert in `state`.
 pub(crate) fn state_series(labels: &Labels, state: AlertState) -> Labels {
     labels.with(METRIC_NAME, "ALERTS").with("alertstate", state.as_str())
 }
@@ -41,16 +41,16 @@ pub(crate) fn is_watchdog(rule: &RuleSpec) -> bool {
     rule.alerting.is_some() && rule.labels.get("watchdog").is_some_and(|value| value == "true")
 }
 
-/// An alert as Alertmanager gets it.
+/// An alert in the form that is sent to Alertmanager.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Notification {
-    /// Its identity.
+    /// The labels that identify the alert.
     pub labels: Labels,
-    /// Expanded annotations.
+    /// The annotations, with their templates expanded.
     pub annotations: Labels,
-    /// When it began to fire.
+    /// When the alert began to fire.
     pub starts_at: Timestamp,
-    /// When it was resolved or, while it fires, when Alertmanager should expire it.
+    /// When the alert was resolved or, while it fires, when Alertmanager should expire it.
     pub ends_at: Timestamp,
     /// The path of the query page with the rule's expression.
     pub link: String,
@@ -69,8 +69,8 @@ pub(crate) struct Alerts {
 }
 
 impl Alerts {
-    /// Applies the result of the evaluation at `at`. Each alert in it has its labels, annotations, value and the
-    /// `active_at` that applies if it is new.
+    /// Updates the tracked alerts with `found`, the result of the evaluation at `at`. The `active_at` of an alert in
+    /// `found` is used only if that alert is not already active.
     pub(crate) fn update(&mut self, spec: &AlertingSpec, mut found: BTreeMap<Labels, Alert>, at: Timestamp) {
         self.tracked.retain(|labels, tracked| {
             let alert = &mut tracked.alert;
@@ -112,7 +112,7 @@ impl Alerts {
             let alert = &mut tracked.alert;
             match (alert.state, at - alert.active_at >= spec.hold_ms) {
                 (AlertState::Pending, true) => (alert.state, tracked.fired_at) = (AlertState::Firing, at),
-                // A reload raised `for`.
+                // A reload increased the rule's `for` duration, so the firing alert becomes pending again.
                 (AlertState::Firing, false) => {
                     (alert.state, alert.keep_firing_since, tracked.sent_at) = (AlertState::Pending, None, None)
                 }
@@ -130,20 +130,21 @@ impl Alerts {
         self.all().filter(|alert| alert.state != AlertState::Inactive)
     }
 
-    /// The start of an active alert.
+    /// Returns when the alert with these labels became active, or `None` if it is neither pending nor firing.
     pub(crate) fn active_at(&self, labels: &Labels) -> Option<Timestamp> {
         let alert = &self.tracked.get(labels)?.alert;
         (alert.state != AlertState::Inactive).then_some(alert.active_at)
     }
 
-    /// Corrects the start of an alert. Its state follows at the next update.
+    /// Overwrites the time at which an alert became active. Whether the alert is pending or firing is recomputed at the
+    /// next update.
     pub(crate) fn set_active_at(&mut self, labels: &Labels, active_at: Timestamp) {
         if let Some(tracked) = self.tracked.get_mut(labels) {
             tracked.alert.active_at = active_at;
         }
     }
 
-    /// The series `ALERTS` and `ALERTS_FOR_STATE`.
+    /// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples of all active alerts, timestamped `at`.
     pub(crate) fn samples(&self, at: Timestamp) -> Vec<VectorSample> {
         let both = |alert: &Alert| {
             let state = state_series(&alert.labels, alert.state);
@@ -156,7 +157,8 @@ impl Alerts {
         self.active().flat_map(both).collect()
     }
 
-    /// The firing and resolved alerts that are due to be sent at `at`.
+    /// Returns notifications for the firing and resolved alerts that are due to be sent at `at`, and records them as
+    /// sent.
     pub(crate) fn due(
         &mut self,
         at: Timestamp,

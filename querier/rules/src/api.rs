@@ -103,7 +103,7 @@ fn not_found() -> Refusal {
 }
 
 fn open<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'a RuleStore, Tenant), Refusal> {
-    // Grafana offers rule editing unless it gets a 404.
+    // Respond with 404 when the API is disabled, because Grafana offers rule editing on any other status.
     let disabled = || {
         Refusal(
             StatusCode::NOT_FOUND,
@@ -141,7 +141,7 @@ fn accepted() -> Result<Response, Refusal> {
         .into_response())
 }
 
-/// A response that stays charged until it is sent.
+/// A response body whose memory stays charged to its lease until the body has been sent.
 struct Charged {
     text: String,
     _lease: Arc<Lease>,
@@ -153,12 +153,13 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// A group on one line, without aliases; `None` if it is not YAML. It is charged to the current lease.
+/// Rewrites a rule group's YAML on one line, with aliases expanded. Returns `None` if `text` is not YAML. The result's
+/// memory is charged to the current lease.
 fn one_line(text: &str) -> Result<Option<String>, quota::Refusal> {
     let Ok(group) = Node::parse(text) else { return Ok(None) };
     let _joining = Hold::of(3 * spec::expanded_bytes(&group))?;
     let line = group.to_yaml();
-    // The response grows by doubling.
+    // Charge twice the line's length, because the response buffer doubles its capacity as it grows.
     quota::hold(2 * line.len()).map(|()| Some(line))
 }
 
@@ -296,7 +297,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn aliases_expand_only_within_the_limits() {
+    async fn yaml_alias_expansion_is_bounded_by_the_group_size_limit_and_the_memory_quota() {
         let group = |count| {
             let aliases: String = (0..count).map(|number| format!(", l{number}: *x")).collect();
             format!("{{name: g, labels: {{a: &x {}{aliases}}}}}", "v".repeat(50_000))

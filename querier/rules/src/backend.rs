@@ -1,4 +1,4 @@
-//! Where rules read from and write to.
+//! The traits through which rules run their queries (`Source`) and store their output (`Sink`).
 
 use futures::future::BoxFuture;
 use model::{
@@ -15,16 +15,16 @@ use promql::{
 use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
 use querier::Querier;
 
-/// Series per remote write request.
+/// Maximum number of series per remote write request.
 pub(crate) const REQUEST_SERIES_MAX: usize = 2000;
 
 /// Why a query or a write failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Repeating it may succeed.
+    /// Retrying the operation may succeed.
     #[error("{0}")]
     Temporary(String),
-    /// Repeating it would fail again.
+    /// Retrying the operation would fail again.
     #[error("{0}")]
     Permanent(String),
 }
@@ -83,7 +83,8 @@ pub trait Sink: Send + Sync {
     /// Stores the samples durably. Repeating a write is safe.
     fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Completes once the earlier writes of `tenant` have reached their storage, or fails if that is failing.
+    /// Completes once the earlier writes of `tenant` have reached their final storage. Fails if delivering them is
+    /// currently failing.
     fn delivered<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async { Ok(()) })
     }
@@ -138,14 +139,14 @@ pub(crate) fn float(labels: Labels, at: Timestamp, value: f64) -> VectorSample {
     }
 }
 
-/// The samples as uncompressed remote write 1.0 requests.
+/// Encodes the samples as uncompressed remote write 1.0 requests.
 pub fn requests(samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
     samples
         .chunks(REQUEST_SERIES_MAX)
         .map(|samples| request(samples, false))
 }
 
-/// One uncompressed request of remote write 1.0 or 2.0.
+/// Encodes the samples as one uncompressed remote write request: version 2.0 if `is_v2`, otherwise 1.0.
 pub(crate) fn request(samples: &[VectorSample], is_v2: bool) -> Vec<u8> {
     let (mut v1, mut v2) = (V1Encoder::default(), V2Encoder::default());
     for VectorSample { labels, at, value } in samples {

@@ -83,7 +83,7 @@ struct Authorization {
 pub struct Client {
     http: reqwest::Client,
     config: HttpConfig,
-    /// The headers that name a tenant.
+    /// Names of the HTTP headers that carry the tenant ID.
     tenant_headers: Vec<HeaderName>,
     env: Env,
 }
@@ -158,9 +158,11 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the tenant to name in a request for `tenant`'s data. The `default` tenant is omitted only if it is the
-    /// standard one, or if `url`, `headers` or `http_headers` already name a tenant; the server's default may differ
-    /// from ours.
+    /// Returns the tenant ID to send in the headers of a request for `tenant`'s data, or `None` to send none.
+    ///
+    /// Only `default`, this process's default tenant, is ever omitted: if it is the built-in default, or if `url`,
+    /// `headers` or `http_headers` already name a tenant. Otherwise it is sent, because the server's default tenant may
+    /// differ from ours.
     pub(crate) fn tenant_to_name<'a>(
         &self,
         tenant: &'a Tenant,
@@ -226,7 +228,7 @@ impl Client {
         Ok(request.headers(headers))
     }
 
-    /// Sends a GET. The error never has the URL.
+    /// Sends a GET request. Error messages omit the URL, which may hold a password.
     pub async fn get(
         &self,
         url: &str,
@@ -238,7 +240,8 @@ impl Client {
         build(request).send().await.map_err(describe)
     }
 
-    /// Sends a POST. `tenant` is left out for the default one, which the server chooses. The error never has the URL.
+    /// Sends a POST request, with `tenant` in the tenant headers. Pass `None` to let the server use its default tenant.
+    /// Error messages omit the URL, which may hold a password.
     pub async fn post(
         &self,
         url: &str,
@@ -248,7 +251,7 @@ impl Client {
         let request = self.authenticate(self.http.post(url));
         let mut request = build(request.map_err(|error| format!("{error:#}"))?);
         if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
-            // These replace any configured ones.
+            // These tenant headers replace any headers of the same name from the configuration.
             let named = self.tenant_headers.iter().map(|name| (name.clone(), tenant.clone()));
             request = request.headers(named.collect());
         }
@@ -256,12 +259,12 @@ impl Client {
     }
 }
 
-/// An error with its causes and without the URL, which may hold a password.
+/// Formats an error with its causes but without the URL, which may hold a password.
 pub fn describe(error: reqwest::Error) -> String {
     format!("{:#}", anyhow::Error::new(error.without_url()))
 }
 
-/// The body of a response, if it has at most `limit` bytes.
+/// Reads the body of a response. Fails if it exceeds `limit` bytes.
 pub async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(describe)? {
@@ -273,7 +276,7 @@ pub async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, Strin
     Ok(bytes)
 }
 
-/// The status of an error response and the start of its body.
+/// Formats the status of an error response and the start of its body as an error message.
 pub async fn refusal(mut response: Response) -> String {
     let start = response.chunk().await.ok().flatten().unwrap_or_default();
     format!(
@@ -292,7 +295,7 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Names tenants in these headers too, besides the usual ones.
+    /// Makes requests carry the tenant ID in the headers `names`, in addition to the standard tenant headers.
     pub fn with_tenant_headers(mut self, names: &[String]) -> anyhow::Result<Self> {
         let client = Arc::get_mut(&mut self.client).context("the endpoints are in use")?;
         client.add_tenant_headers(names).map(|()| self)
@@ -320,7 +323,7 @@ struct FileSd {
 
 /// Builds [`Endpoints`].
 pub struct EndpointsBuilder {
-    /// The timeout of endpoints that state none.
+    /// The request timeout for endpoints that do not configure one.
     pub timeout: Duration,
     /// Resolves `dns+` and `dnssrv+` names.
     pub dns: Arc<dyn Resolve>,
@@ -329,7 +332,7 @@ pub struct EndpointsBuilder {
 }
 
 impl EndpointsBuilder {
-    /// From `[dns+|dnssrv+][http://|https://][user:password@]host[:port][/prefix]`.
+    /// Builds endpoints from a URL of the form `[dns+|dnssrv+][http://|https://][user:password@]host[:port][/prefix]`.
     pub fn url(&self, text: &str) -> anyhow::Result<Endpoints> {
         let lookup = ["dns+", "dnssrv+", "dnssrvnoa+"]
             .into_iter()
@@ -374,7 +377,7 @@ impl EndpointsBuilder {
         })
     }
 
-    /// From a list in Thanos's format.
+    /// Builds endpoints from a YAML list in Thanos's endpoint format.
     pub fn list(&self, list: &Node) -> anyhow::Result<Vec<Endpoints>> {
         list.decode::<Vec<EndpointsConfig>>()?
             .into_iter()
@@ -428,7 +431,7 @@ impl EndpointsBuilder {
     }
 }
 
-/// The current URL of `path` on every server, with its client.
+/// Resolves the servers' current addresses, and returns the URL of `path` on each server together with its client.
 pub(crate) async fn discover(all: &mut [Endpoints], path: &str) -> Vec<(String, Arc<Client>)> {
     let mut found = Vec::new();
     for Endpoints {
@@ -467,7 +470,7 @@ pub(crate) fn spawn(
     );
 }
 
-/// The output of `work`, unless it takes longer than `limit`.
+/// Awaits `work` and returns its output, or `None` if it takes longer than `limit`.
 pub(crate) async fn within<T>(
     clock: &dyn model::env::Clock,
     limit: Duration,

@@ -19,7 +19,8 @@ pub type Groups = Vec<(Tenant, Arc<GroupSpec>)>;
 /// The text of each file, or why it cannot be read.
 type Texts = BTreeMap<PathBuf, Result<String, String>>;
 
-/// The files of each tenant's directory, and under `None` those of the patterns.
+/// The contents of the rule files, grouped by source: `Some(tenant)` for a tenant's directory, and `None` for the files
+/// that match `RuleFiles::patterns`.
 pub(crate) type Sources = BTreeMap<Option<Tenant>, Texts>;
 
 /// The files in use, and their groups.
@@ -27,7 +28,7 @@ pub(crate) type Sources = BTreeMap<Option<Tenant>, Texts>;
 pub(crate) struct Loaded {
     sources: Sources,
     groups: BTreeMap<Option<Tenant>, Groups>,
-    /// Why the current files of a source are not in use.
+    /// For each source whose current files were rejected, the first error.
     pub(crate) problems: BTreeMap<Option<Tenant>, String>,
 }
 
@@ -36,9 +37,9 @@ impl Loaded {
         self.groups.values().flatten().cloned().collect()
     }
 
-    /// Loads each source (a tenant's directory, or the patterns) whose files are all valid. A source with an invalid
-    /// file keeps its previous groups or, if it is new, gets those of its valid files, so that a mistake affects only
-    /// its own tenant.
+    /// Loads each source (a tenant's directory, or the files that match the patterns) whose files are all valid, so
+    /// that a mistake affects only its own tenant. A source with an invalid file keeps its previous groups. If such a
+    /// source is new, the groups of its valid files are loaded.
     pub(crate) fn update(&mut self, sources: Sources, default_tenant: &Tenant, options: ParserOptions) {
         self.sources.retain(|source, _| sources.contains_key(source));
         self.groups.retain(|source, _| sources.contains_key(source));
@@ -70,12 +71,12 @@ impl Loaded {
     }
 }
 
-/// Where rule files are.
+/// The locations of the rule files.
 #[derive(Debug, Clone, Default)]
 pub struct RuleFiles {
     /// Globs for the files of `default_tenant`.
     pub patterns: Vec<PathBuf>,
-    /// The tenant of `patterns`.
+    /// The tenant that owns the files matched by `patterns`.
     pub default_tenant: Tenant,
     /// A directory with one subdirectory of `*.yml` and `*.yaml` files per tenant.
     pub tenant_dir: Option<PathBuf>,

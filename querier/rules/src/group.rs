@@ -41,7 +41,8 @@ use std::{
 };
 use stored::Written;
 
-/// The shortest interruption that counts as a gap. No other member takes over a group in less time.
+/// Minimum time without an evaluation that counts as a gap, after which alert state is restored from storage. No other
+/// ring member takes over a group in less time.
 pub(crate) const GAP_MIN_MS: i64 = 5_000;
 
 /// After an evaluation has taken this long, notifications use the actual time instead of the scheduled one.
@@ -50,13 +51,13 @@ const SLOW: Duration = Duration::from_secs(10);
 /// Settings that apply to all groups.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The interval of groups that state none.
+    /// The evaluation interval for groups that do not set one.
     pub interval: Duration,
-    /// The query offset of groups that state none.
+    /// The query offset for groups that do not set one.
     pub query_offset: Duration,
     /// The shortest time between two notifications for an unchanged alert.
     pub resend_delay: Duration,
-    /// How far back the state of alerts is restored.
+    /// How far back to look in storage when restoring the state of alerts.
     pub outage_tolerance: Duration,
     /// The shortest time that a pending alert stays pending after an outage.
     pub grace_period: Duration,
@@ -86,7 +87,7 @@ impl Default for Options {
 /// Receives the alerts of a tenant that are due to be sent.
 pub type Notify = Arc<dyn Fn(&Tenant, Vec<Notification>) + Send + Sync>;
 
-/// Everything that groups share.
+/// The query source, output sink, notifier, clock and settings that all groups share.
 pub struct Context {
     /// Evaluates the expressions.
     pub source: Arc<dyn Source>,
@@ -100,28 +101,30 @@ pub struct Context {
     pub options: Options,
 }
 
-/// What a ruler gives its groups besides the [`Context`]. The default has no limits.
+/// Resources and limits that a ruler shares among its groups, in addition to the [`Context`]. The default value imposes
+/// no limits.
 #[derive(Default)]
 pub(crate) struct Services {
-    /// Charged for alerts and outputs. A rule that does not fit fails, and keeps its earlier alerts.
+    /// The memory quota for alerts and rule output. A rule that exceeds it fails, and keeps its earlier alerts.
     pub(crate) quota: Option<Arc<Quota>>,
     pub(crate) expander: Option<Arc<Expander>>,
     pub(crate) spawn: Option<Arc<dyn Spawn>>,
     pub(crate) catch_up_slots: Option<Gate>,
     /// Labels that storage adds to output or removes from it.
     pub(crate) ignored_labels: Vec<String>,
-    /// When a watchdog last fired, in seconds.
+    /// Unix time in seconds at which a watchdog alert last fired.
     pub(crate) watchdog_fired: Gauge,
-    /// The longest interval of the loaded rules by tenant, name and whether they alert.
+    /// The longest evaluation interval, in milliseconds, among the loaded rules with a given key. The key is the
+    /// tenant, the rule name, and whether it is an alerting rule.
     pub(crate) intervals: RwLock<HashMap<(Tenant, String, bool), i64>>,
-    /// The metrics that several loaded groups record.
+    /// The tenant and name of each metric that is recorded by more than one loaded group.
     pub(crate) shared_names: RwLock<HashSet<(Tenant, String)>>,
 }
 
-/// What one run of a group did.
+/// Counts of the rule evaluations in one run of a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Rule evaluations, including those that caught up.
+    /// Rule evaluations, including repeats of missed ones.
     pub evaluations: u64,
     /// Rule evaluations that failed.
     pub failures: u64,
@@ -135,13 +138,15 @@ pub struct Group {
     rules: Vec<Rule>,
     /// The series of removed rules, which get stale markers at the next evaluation.
     orphans: Vec<Labels>,
-    /// Whether the group continues stored output, and has not been evaluated yet.
+    /// Whether the group was created by `resume`, to continue an earlier process's output, and has not been evaluated
+    /// yet.
     is_resuming: bool,
-    /// The time of a resumed group's first evaluation; `None` once the gap before it has been found.
+    /// The time of a resumed group's first evaluation. Reset to `None` once the search for evaluations missed before
+    /// that time has ended.
     resumed: Arc<Mutex<Option<Timestamp>>>,
     /// Whether the rules' selectors have been extracted from their expressions.
     is_analysed: bool,
-    /// The time that the last evaluation was for.
+    /// The scheduled time of the last evaluation, as opposed to when it actually ran.
     scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
     evaluation_time: Duration,
@@ -160,7 +165,7 @@ fn milliseconds(duration: Duration) -> i64 {
 }
 
 impl Group {
-    /// A group without any history.
+    /// Creates a group that starts from scratch, without restoring state from storage.
     pub fn new(tenant: Tenant, spec: Arc<GroupSpec>, context: Arc<Context>) -> Self {
         Self {
             rules: spec.rules.iter().cloned().map(Rule::new).collect(),
@@ -180,7 +185,7 @@ impl Group {
         }
     }
 
-    /// A group that continues from what an earlier process or another node stored.
+    /// Creates a group that continues from the output and alert state that an earlier process or another node stored.
     pub fn resume(tenant: Tenant, spec: Arc<GroupSpec>, context: Arc<Context>) -> Self {
         let mut group = Self::new(tenant, spec, context);
         group.is_resuming = true;
@@ -232,7 +237,7 @@ impl Group {
         counts
     }
 
-    /// Evaluates every rule at `at`, and leaves what was missed to [`Self::catch_up`].
+    /// Evaluates every rule at `at`. Missed evaluations are not repeated here; that is left to [`Self::catch_up`].
     pub(crate) async fn evaluate_present(&mut self, at: Timestamp) -> Counts {
         let clock = self.inputs.context.clock.clone();
         let (begun, mut counts, mut timeouts) = (clock.monotonic(), Counts::default(), 0);
@@ -276,7 +281,8 @@ impl Group {
         counts
     }
 
-    /// Sends the firing alerts again for as long as it is polled, so that they outlast a slow evaluation.
+    /// Returns a future that periodically resends the firing alerts, except watchdogs, until it is dropped. This stops
+    /// Alertmanager from expiring them during a slow evaluation.
     pub(crate) fn keep_alerts_alive(&self) -> impl Future<Output = ()> + Send + use<> {
         let (inputs, alerting) = (
             self.inputs.clone(),
@@ -294,7 +300,8 @@ impl Group {
         }
     }
 
-    /// Parses the expressions, off the query threads since regular expressions can take long to compile.
+    /// Extracts the selectors from the rules' expressions, once per definition of the group. Parsing runs off the query
+    /// threads, because regular expressions can take long to compile.
     async fn analyse(&mut self) {
         if std::mem::replace(&mut self.is_analysed, true) {
             return;
@@ -341,14 +348,15 @@ impl Group {
 /// The output of earlier rules in one evaluation that queries cannot see yet.
 #[derive(Default)]
 struct Outputs {
-    /// Written but perhaps not delivered.
+    /// Output that was written to the sink but may not have reached storage yet.
     in_transit: Vec<Written>,
-    /// Missing for a temporary reason.
+    /// Rules whose output is missing because of a temporary failure, each with that failure.
     missing: Vec<(Arc<RuleSpec>, Failure)>,
 }
 
 impl Outputs {
-    /// Waits until a query sees all earlier output that it `reads`.
+    /// Waits until all output of earlier rules that the selectors in `reads` may match is visible to queries. Fails if
+    /// any of that output is missing.
     async fn await_inputs(&mut self, reads: &Reads, inputs: &Inputs, at: Timestamp) -> Result<(), Failure> {
         loop {
             if let Some((input, failure)) = self.missing.iter().find(|(input, _)| reads.includes(input)) {
@@ -365,7 +373,8 @@ impl Outputs {
             };
             let input = self.in_transit.remove(index);
             if let Err(failure) = inputs.await_output(&input, at).await {
-                // The queue is in order, so waiting for the others would fail too.
+                // Writes are delivered in order, so the output queued after this one is stuck too. Mark it all as
+                // missing.
                 let stuck = [input].into_iter().chain(self.in_transit.drain(index..));
                 self.missing.extend(stuck.map(|input| (input.rule, failure.clone())));
             }
@@ -378,7 +387,8 @@ impl Inputs {
         self.services.quota.as_ref().map(|quota| quota.lease(&self.tenant))
     }
 
-    /// The longest interval of the tenant's loaded rules of that name.
+    /// Returns the longest interval, in milliseconds, among the tenant's loaded alerting (if `is_alert`) or recording
+    /// rules called `name`.
     fn interval_of(&self, name: &str, is_alert: bool) -> Option<i64> {
         let key = (self.tenant.clone(), name.to_owned(), is_alert);
         self.services.intervals.read().get(&key).copied()
@@ -395,7 +405,7 @@ impl Inputs {
             .max(1)
     }
 
-    /// The time of the queries and samples of the evaluation at `at`.
+    /// Returns the timestamp that the evaluation at `at` uses for its queries and samples: `at` minus the query offset.
     fn data_time(&self, at: Timestamp) -> Timestamp {
         at - self
             .spec
@@ -429,7 +439,8 @@ impl Inputs {
             .into_iter()
             .map(|labels| float(labels, self.data_time(at), STALE_NAN))
             .collect();
-        // A marker conflicts if another rule now writes the series. Without one, a series ends after the lookback.
+        // A failure is only logged. Writing a stale marker conflicts if another rule now writes the series, and a
+        // series without a marker still ends after the lookback.
         if let Err(error) = self.write(&markers).await {
             tracing::debug!(%error, "cannot write stale markers");
         }

@@ -3,7 +3,7 @@
 //! [`group::Group`] is the evaluator. It reads and writes through the traits in [`backend`], so the server, the
 //! separate role and rule unit tests all run the same code. [`ruler::Ruler`] schedules the groups that this node owns.
 //!
-//! A module imports only from those above it.
+//! Each module declared here imports only from the modules declared before it.
 #![warn(missing_docs)]
 
 pub mod backend;

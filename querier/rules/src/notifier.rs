@@ -33,21 +33,21 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Alerts queued per Alertmanager and tenant. The oldest are dropped first.
+/// Maximum number of alerts queued per Alertmanager and tenant. Beyond that, the oldest are dropped.
 const QUEUE_MAX: usize = 100_000;
 const BATCH_MAX: usize = 256;
 
-/// Concurrent requests to one Alertmanager. A tenant sends one at a time.
+/// Limits on concurrent requests to one Alertmanager. Each tenant sends one request at a time.
 const REQUESTS: Bounds = Bounds {
     running: 64,
     tenant_running: 1,
     waiting: usize::MAX,
 };
 
-/// How alerts are changed before they are sent, in this order.
+/// Settings that change alerts before they are sent. The label changes are applied in the order of the fields.
 #[derive(Default)]
 pub struct NotifierSettings {
-    /// Added where an alert has no label of that name.
+    /// Labels added to each alert, unless it already has a label of the same name.
     pub external_labels: Labels,
     /// Alerts of every tenant but this one get the label `tenant_id`, so that Alertmanager keeps them apart. A
     /// different existing value of that label moves to `exported_tenant_id`.
@@ -63,7 +63,8 @@ pub struct NotifierSettings {
 /// Queues and sends alerts.
 pub struct Notifier {
     settings: NotifierSettings,
-    /// See [`Self::behave_as_thanos`].
+    /// The template for alert links, set by [`Self::behave_as_thanos`]. If set, external labels also override an
+    /// alert's own.
     thanos_link: OnceLock<String>,
     targets: Mutex<BTreeMap<String, Arc<Target>>>,
     metrics: Metrics,
@@ -88,7 +89,7 @@ struct Target {
     /// The queue of each tenant. Each has a sender task, which removes the queue once it is empty.
     queues: Mutex<HashMap<Tenant, Queue>>,
     slots: Gate,
-    /// Whether its last request failed.
+    /// Whether the last request to this Alertmanager failed and will be retried.
     is_failing: AtomicBool,
     stop: CancellationToken,
 }
@@ -97,11 +98,11 @@ struct Target {
 struct Queue {
     order: VecDeque<Labels>,
     alerts: HashMap<Labels, Arc<Value>>,
-    /// Charged for `alerts`; set before the first one is added.
+    /// The lease that the memory of `alerts` is charged to. It is set before the first alert is added.
     lease: Option<Arc<Lease>>,
 }
 
-/// The memory of a JSON value whose objects are B-trees.
+/// Estimates the memory of a JSON value, whose objects are stored as B-trees.
 fn bytes_of(value: &Value) -> usize {
     match value {
         Value::Object(members) => (members.iter()).fold(512, |sum, (key, value)| sum + key.len() + bytes_of(value)),
@@ -111,8 +112,8 @@ fn bytes_of(value: &Value) -> usize {
 }
 
 impl Queue {
-    /// Queues an alert, and returns how many were dropped, oldest first, to make room. If nothing fits, the new one is
-    /// dropped too.
+    /// Queues an alert, and returns how many alerts were dropped, oldest first, to make room. If the new alert does not
+    /// fit even in an empty queue, it is dropped too.
     fn push(&mut self, key: Labels, alert: Arc<Value>) -> u64 {
         let (bytes, mut dropped) = (bytes_of(&alert), 0);
         while self.lease.as_ref().is_some_and(|lease| lease.hold(bytes).is_err()) {
@@ -143,13 +144,14 @@ impl Queue {
         self.lease.iter().for_each(|lease| lease.release(bytes_of(alert)));
     }
 
-    /// The oldest alerts. They stay queued until [`Self::confirm`].
+    /// Returns up to `BATCH_MAX` of the oldest alerts. They stay queued until they are passed to [`Self::confirm`].
     fn batch(&self) -> Vec<(Labels, Arc<Value>)> {
         let keys = self.order.iter().take(BATCH_MAX);
         keys.map(|key| (key.clone(), self.alerts[key].clone())).collect()
     }
 
-    /// Removes the alerts of `batch`. One that changed meanwhile goes to the back.
+    /// Removes the alerts of a `batch` that was sent. An alert that changed in the meantime moves to the back of the
+    /// queue instead.
     fn confirm(&mut self, batch: &[(Labels, Arc<Value>)]) {
         for (key, sent) in batch {
             let Some(key) = self.order.pop_front_if(|front| front == key) else {
@@ -176,7 +178,8 @@ fn with_tenant(labels: &Labels, tenant: &Tenant) -> Labels {
     marked.with(&name, own)
 }
 
-/// `template` with the escaped expression of a `link` to the graph page.
+/// Builds an alert's link from `template`, replacing `{{.Expr}}` with the URL-escaped expression taken from the graph
+/// page `link`.
 fn relink(link: &str, template: &str) -> String {
     let expr = link.split(['?', '&']).find_map(|pair| pair.strip_prefix("g0.expr="));
     template.replace("{{.Expr}}", expr.unwrap_or_default())
@@ -193,7 +196,8 @@ fn time(at: Timestamp) -> String {
 }
 
 impl Notifier {
-    /// Resolves the Alertmanagers, and follows them in the background until `stop` is cancelled.
+    /// Starts the notifier. It resolves the Alertmanagers' addresses now, and refreshes them in the background until
+    /// `stop` is cancelled.
     pub async fn start(
         settings: NotifierSettings,
         mut endpoints: Vec<Endpoints>,
@@ -277,8 +281,8 @@ impl Notifier {
         self.metrics.queued.set(longest.unwrap_or(0) as i64);
     }
 
-    /// Makes external labels replace those of an alert, and alerts link to `template` with their expression in place
-    /// of `{{.Expr}}`. Call it before the first alert.
+    /// Switches to Thanos's behaviour: external labels override an alert's own, and each alert links to `template` with
+    /// `{{.Expr}}` replaced by its expression. Call this before sending the first alert.
     pub fn behave_as_thanos(&self, template: &str) {
         self.thanos_link.get_or_init(|| template.to_owned());
     }
@@ -369,7 +373,8 @@ impl Notifier {
         }
     }
 
-    /// Returns whether the batch is finished: accepted, or rejected as invalid.
+    /// Sends a batch of alerts to one Alertmanager. Returns `true` if the batch needs no retry, because it was accepted
+    /// or rejected as invalid.
     async fn post(
         &self,
         url: &str,
@@ -436,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_the_oldest() {
+    fn full_queue_drops_its_oldest_alerts() {
         let mut queue = Queue::default();
         queue.push(key(0), Arc::default());
         let batch = queue.batch();
@@ -448,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_without_memory_drops_the_oldest() {
+    fn queue_that_exceeds_its_memory_quota_drops_its_oldest_alerts() {
         let budget = model::memory::Budget::new(1_000_000);
         let mut queue = Queue {
             lease: Some(Quota::new(&budget, Consumer::Rules, 0).lease(&Tenant::default())),

@@ -1,4 +1,4 @@
-//! What the expression of a rule selects, and so which rules it depends on.
+//! Extracts the selectors from a rule's expression, to determine which other rules it depends on.
 
 use crate::{alerts::metric_names, spec::RuleSpec};
 use model::{
@@ -9,7 +9,8 @@ use promql::{ast::ParserOptions, format::quote};
 use std::{collections::BTreeSet, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A selector whose regular expressions match more of a group's metrics counts as matching all.
+/// If a selector's regular expressions on the metric name match more of the group's metrics than this, the selector is
+/// treated as matching all of them.
 const MATCHED_MAX: usize = 64;
 
 /// The distinct selectors of an expression.
@@ -17,17 +18,20 @@ const MATCHED_MAX: usize = 64;
 pub(crate) struct Reads(pub(crate) Vec<Selector>);
 
 pub(crate) struct Selector {
-    /// Without range, offset and `@`.
+    /// The selector as PromQL text, without range, offset and `@`.
     pub(crate) text: String,
-    /// The metric, if it names exactly one.
+    /// The metric name, if the selector names exactly one metric.
     pub(crate) name: Option<Arc<str>>,
-    /// The matchers without regular expressions. Compiled regular expressions would hold memory that queries need.
+    /// The selector's `=` and `!=` matchers. Regex matchers are not kept, because compiled regular expressions would
+    /// hold memory that queries need.
     matchers: Vec<Matcher>,
-    /// The hashes of the group's metrics that the regular expressions on the name match; `None` for all.
+    /// Hashes of the group's metric names that match the selector's regex matchers on `__name__`. `None` means that all
+    /// names match.
     matched: Option<Box<[u64]>>,
 }
 
-/// A selector that Prometheus 2 parses too, if the label names allow it.
+/// Formats matchers as a PromQL selector. Label names are quoted only where necessary, so that Prometheus 2 can usually
+/// parse the result too.
 pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
     let matcher = |Matcher { name, op, value, .. }: &Matcher| match is_legacy_name(name) {
         true => format!("{name}{}{}", op.as_str(), quote(value)),

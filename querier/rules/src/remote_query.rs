@@ -39,13 +39,13 @@ use tokio_util::sync::CancellationToken;
 const PATH: &str = "/api/v1/query";
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Memory for each byte of a response: the text and what it is decoded to.
+/// Estimated memory per byte of a response, covering both the text and its decoded form.
 const DECODED_BYTES_PER_BYTE: usize = 4;
 
-/// Additional memory for each JSON object. A series has two.
+/// Estimated additional memory per JSON object in a response. Each series has two objects.
 const DECODED_BYTES_PER_OBJECT: usize = 384;
 
-/// Queries one server, and moves on to the next when it fails.
+/// A `Source` that queries remote servers. It uses one server at a time, and fails over to the next.
 pub struct RemoteQuery {
     servers: RwLock<Vec<(String, Arc<Client>)>>,
     preferred: AtomicUsize,
@@ -100,17 +100,18 @@ fn is_storage_failure(error: &str) -> bool {
 
 /// The outcome of a query on one server.
 enum Attempt {
-    /// A result or error that another server would return too.
+    /// A complete result, or an error that any other server would return too. No further server is tried.
     Final(Result<Data, Failure>),
-    /// A partial result. This and the following variants, in descending order of usefulness, make the next server worth
-    /// trying.
+    /// A partial result. After this or any later variant, the next server is tried. If no server does better, the
+    /// earliest of these variants is used.
     Partial(Data),
     Refused(String),
     Unavailable(String),
 }
 
 impl RemoteQuery {
-    /// Resolves the servers, and follows them in the background until `stop` is cancelled.
+    /// Creates the source. It resolves the servers' addresses now, and refreshes them in the background until `stop` is
+    /// cancelled.
     pub async fn start(
         mut endpoints: Vec<Endpoints>,
         default_tenant: Tenant,
@@ -196,7 +197,8 @@ impl RemoteQuery {
         best.map_or(preferred, |(_, index)| index)
     }
 
-    /// Tries the servers until one has a complete result, and prefers that one from then on.
+    /// Tries the servers in turn until one returns a complete result or a final error. That server is preferred for
+    /// later queries.
     async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Data, Failure> {
         let servers = self.servers.read().clone();
         let first = self.choose(&servers).await;
@@ -215,7 +217,7 @@ impl RemoteQuery {
         best.inspect(|_| _ = self.partial_results.inc())
     }
 
-    /// Registers its metrics.
+    /// Registers the counter of partial results in `registry`.
     #[must_use]
     pub fn with_metrics(self: Arc<Self>, registry: &mut Registry) -> Arc<Self> {
         let help = "Queries to --query whose result a rule used although it may be incomplete";
@@ -259,7 +261,7 @@ impl Source for RemoteQuery {
     }
 }
 
-/// The body of a response, charged to `lease` as it arrives.
+/// Reads the body of a response, charging its memory to `lease` as it arrives.
 async fn receive(mut response: reqwest::Response, url: &str, lease: &Lease) -> Result<Vec<u8>, Failure> {
     let temporary = |error: String| Failure::Temporary(format!("{url}: {error}"));
     let mut body = Vec::new();

@@ -1,7 +1,7 @@
 //! Sends the output of rules by remote write, through a durable queue for each destination.
 //!
-//! A write returns once its requests are synced. They are sent in order for each tenant, and retried until the receiver
-//! accepts or permanently rejects them.
+//! A write returns once its requests are synced to disk. They are sent in order for each tenant, and retried until the
+//! receiver accepts or permanently rejects them.
 
 mod destination;
 mod queue;
@@ -36,23 +36,24 @@ use tokio_util::sync::CancellationToken;
 pub struct Tenancy {
     /// The only tenant whose output a destination's configuration may redirect to another tenant.
     pub default_tenant: Tenant,
-    /// Headers that name the tenant, besides the usual ones.
+    /// Additional HTTP headers that carry the tenant ID, besides the standard ones.
     pub headers: Vec<String>,
-    /// A label that names the tenant of its series.
+    /// If set, the label whose value tells receivers which tenant a series belongs to.
     pub series_label: Option<String>,
 }
 
-/// The durable queues.
+/// A `Sink` that sends rule output by remote write, through one durable queue per destination.
 pub struct RemoteWrite {
     queues: Vec<Arc<Queue>>,
     shared: Arc<Shared>,
     dropped: Counter,
 }
 
-/// Returns, for each queue directory in `dirs`, the directories whose requests it takes over.
+/// Returns, for each queue directory in `dirs`, the other directories whose queued requests it should adopt.
 ///
-/// The first queue takes those in `root` itself, where earlier releases kept a single queue. If one destination has
-/// replaced another, as when a URL is corrected, the old queue is renamed to the new one.
+/// The first queue adopts the requests in `root` itself, where earlier releases kept a single queue. If exactly one
+/// destination was removed and one added, as when a URL is corrected, the old queue's directory is renamed to the new
+/// one's.
 fn inheritance(fs: &dyn Fs, root: &Path, dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
     let existing = fs.list(root)?.into_iter().filter(|entry| entry.is_dir);
     let existing: Vec<_> = existing.map(|entry| root.join(entry.name)).collect();
@@ -80,7 +81,7 @@ fn inheritance(fs: &dyn Fs, root: &Path, dirs: &[PathBuf]) -> io::Result<Vec<Vec
 }
 
 impl RemoteWrite {
-    /// [`Self::start_all`] with one destination.
+    /// Like [`Self::start_all`], for a single destination.
     pub fn start(
         dir: PathBuf,
         destination: Destination,
@@ -146,7 +147,8 @@ impl RemoteWrite {
         }))
     }
 
-    /// Leaves out the series whose label names another tenant, as local storage does.
+    /// Removes the samples whose tenant label names a tenant other than `tenant`, as local storage does. Returns an
+    /// error if any were removed.
     fn confine(&self, tenant: &Tenant, samples: &mut Vec<VectorSample>) -> Result<(), Failure> {
         let (Some(name), mut outcome) = (&self.shared.tenancy.series_label, Ok(())) else {
             return Ok(());
@@ -178,7 +180,8 @@ impl Sink for RemoteWrite {
                     }
                 }
             }
-            // A destination that has been down for long must not stop the others.
+            // A full queue fails the write only if every queue failed, so that one destination that has been down for
+            // long does not stop the others.
             let are_all_full = errors.len() == self.queues.len();
             let failed = |(_, error): &&(_, io::Error)| are_all_full || error.kind() != io::ErrorKind::QuotaExceeded;
             if let Some((name, error)) = errors.iter().find(failed) {

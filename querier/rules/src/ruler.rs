@@ -41,7 +41,7 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How often files are read and members polled.
+/// How often the rule files are checked for changes, and the ring members are polled for their groups.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Changed files must stay the same for this long, so that a write in progress is not applied.
@@ -55,19 +55,19 @@ const PARSERS: Bounds = Bounds {
     waiting: usize::MAX,
 };
 
-/// What a [`Ruler`] is made of.
+/// The components and settings needed to start a [`Ruler`].
 pub struct RulerParts {
-    /// Shared by all groups.
+    /// The query source, sink and settings that all groups share.
     pub context: Context,
-    /// Rules on disk.
+    /// The locations of the rule files on disk.
     pub files: RuleFiles,
-    /// Rules in the bucket.
+    /// The rule groups stored in the bucket, if the rules API is enabled.
     pub store: Option<RuleStore>,
-    /// The accepted PromQL.
+    /// The PromQL features that rules may use.
     pub parser: ParserOptions,
-    /// The ring that shares the groups; without one this process evaluates all.
+    /// The ring members among which the groups are distributed. If `None`, this process evaluates all groups.
     pub peers: Option<Arc<dyn Peers>>,
-    /// Reports the Alertmanagers.
+    /// The notifier, used to list the current Alertmanager URLs.
     pub notifier: Arc<Notifier>,
     /// The most groups that are evaluated at once.
     pub concurrency: usize,
@@ -79,11 +79,13 @@ pub struct RulerParts {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RulerOptions {
-    /// Holds a copy of the groups in the bucket, for a start without it.
+    /// Directory for a local copy of the rule groups in the bucket, so that the ruler can start while the bucket is
+    /// unreachable.
     pub groups_dir: Option<PathBuf>,
     /// Labels that storage adds to output or removes from it. They are ignored when state is restored.
     pub restore_ignored_labels: Vec<String>,
-    /// Slots beyond [`RulerParts::concurrency`] that only a tenant without a running evaluation may take.
+    /// Evaluation slots in addition to [`RulerParts::concurrency`]. Only a tenant without a running evaluation may take
+    /// one.
     pub spare_slots: usize,
 }
 
@@ -98,17 +100,17 @@ pub struct Ruler {
     slots: Gate,
     /// Limits concurrent API requests that list a group, or parse, check and store one.
     pub(crate) api_gate: Gate,
-    /// Charged for the responses of the API.
+    /// The memory quota for the responses in which the rules API lists groups.
     pub(crate) listings: Arc<Quota>,
     readers: Gate,
     concurrency: usize,
     spare_slots: usize,
     ready: watch::Receiver<bool>,
-    /// Held during a reload.
+    /// The rule files in use. The lock is held during a reload, so that reloads run one at a time.
     loaded: tokio::sync::Mutex<Loaded>,
     cache: tokio::sync::Mutex<Cache>,
     cache_changed: Notify,
-    /// Reading a group from the bucket has failed since the last listing.
+    /// Whether reading a group from the bucket has failed since the last listing.
     has_read_failed: AtomicBool,
     state: Mutex<State>,
     metrics: Metrics,
@@ -121,12 +123,13 @@ pub struct Ruler {
 #[derive(Default)]
 struct State {
     from_files: Groups,
-    /// Why the files of a tenant's directory are not in use.
+    /// For each tenant directory whose current files were rejected, the error. The key `None` stands for the files
+    /// matched by patterns.
     file_problems: BTreeMap<Option<Tenant>, String>,
     bucket: Known,
     /// Whether the bucket is unreadable and another member has a newer copy of the stored groups.
     is_outdated: bool,
-    /// `None` until the first poll.
+    /// The other ring members and the groups they have loaded; `None` until the first poll.
     members: Option<Members>,
     running: BTreeMap<u64, Running>,
 }
@@ -150,7 +153,8 @@ impl State {
     }
 }
 
-/// Creates an admission gate for rule groups. Each group waits at most once, so the queue needs no limit.
+/// Creates a gate that limits how many rule groups run at once. Each group has at most one waiting entry, so the wait
+/// queue needs no limit.
 fn gate(running: usize, report: impl Fn(usize, usize) + Send + Sync + 'static) -> Gate {
     let bounds = Bounds {
         running,
@@ -165,7 +169,8 @@ fn catch_up_concurrency(concurrency: usize) -> usize {
 }
 
 impl Ruler {
-    /// Loads the rule files, and runs until `stop` is cancelled. Those outside the tenants' directories must be valid.
+    /// Loads the rule files and starts the ruler, which runs until `stop` is cancelled. Fails if a rule file outside
+    /// the tenants' directories is invalid.
     pub fn start(
         parts: RulerParts,
         env: &Env,
@@ -175,7 +180,7 @@ impl Ruler {
         Self::start_with(parts, RulerOptions::default(), env, registry, stop)
     }
 
-    /// [`Self::start`] with options.
+    /// Like [`Self::start`], with additional options.
     pub fn start_with(
         parts: RulerParts,
         options: RulerOptions,
@@ -256,8 +261,8 @@ impl Ruler {
         Ok(ruler)
     }
 
-    /// Reads the rule files again. After an error in a tenant's directory, or in the other files, the previous rules from
-    /// there keep running.
+    /// Reads the rule files again. If a tenant's directory has an invalid file, that directory's previous rules keep
+    /// running. The files matched by patterns are treated as one such directory.
     pub async fn reload(self: &Arc<Self>) -> anyhow::Result<()> {
         let mut loaded = self.loaded.lock().await;
         let sources = self.files.read(&*self.env.fs).inspect_err(|error| {
@@ -296,7 +301,7 @@ impl Ruler {
                 self.env.clock.sleep(SETTLE).await;
                 if read() == found {
                     seen = found;
-                    // The error is logged.
+                    // `reload` has already logged any error.
                     let _ = self.reload().await;
                 }
             }
@@ -304,7 +309,7 @@ impl Ruler {
     }
 
     async fn follow_members(self: &Arc<Self>) {
-        // The sender is dropped only at shutdown.
+        // Ignore the error: waiting fails only if the sender is dropped, which happens only at shutdown.
         let _ = self.ready.clone().wait_for(|ready| *ready).await;
         let mut members = Members::default();
         loop {
@@ -316,7 +321,7 @@ impl Ruler {
         }
     }
 
-    /// Applies `change`, then starts, updates and stops tasks to match.
+    /// Applies `change` to the state, then starts, updates and stops the groups' tasks to match the new state.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let own = self
             .peers
@@ -353,7 +358,8 @@ impl Ruler {
         state.running = running;
     }
 
-    /// Like [`Self::update`], for a change of the loaded groups.
+    /// Like [`Self::update`], for a change of the loaded groups. Also recomputes the rule intervals, shared metric
+    /// names and watchdog count that derive from them.
     fn load(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let default_ms = self.context.options.interval.as_millis() as i64;
         self.update(|state| {
@@ -377,8 +383,9 @@ impl Ruler {
         });
     }
 
-    /// Reserves evaluation slots for tenants with nothing running: the spare slots if there are any, otherwise one per
-    /// additional tenant, up to half of all. One more tenant is assumed if the rules API is enabled.
+    /// Reserves evaluation slots that only tenants with no running evaluation may take. These are the spare slots, if
+    /// any are configured. Otherwise one slot is reserved for each tenant beyond the first, up to half of all slots. If
+    /// the rules API is enabled, one more tenant is assumed.
     fn reserve_slots(&self, tenants: usize) {
         let others = (tenants + usize::from(self.store.is_some())).saturating_sub(1);
         let reserved = |slots: usize, spare: usize| if spare > 0 { spare } else { others.min(slots / 2) };

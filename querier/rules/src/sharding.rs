@@ -18,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// asks for the state of that tenant's groups that the member evaluates.
 pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
-/// A pseudo group ID in a member's list of loaded groups, which means that it has read the bucket.
+/// A pseudo group ID. A member includes it in its list of loaded groups to signal that it has read the groups in the
+/// bucket.
 pub(crate) const SYNCED: u64 = 0;
 
 /// A marker in a member's list of loaded groups. If present, the three numbers of a [`Version`] follow it and end the
@@ -27,7 +28,7 @@ const VERSION: u64 = 1;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member keeps its groups until it has not responded for this long.
+/// After a member has not responded for this long, the other members take over its groups.
 const EXPIRY: Duration = Duration::from_secs(6);
 
 /// The other members of the ring.
@@ -42,7 +43,8 @@ pub trait Peers: Send + Sync {
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
-/// Identifies a group on all members, and places it within its interval.
+/// Returns the ID that identifies a group on all members. The ID also determines the group's evaluation offset within
+/// its interval.
 pub(crate) fn group_id(tenant: &Tenant, file: &str, name: &str) -> u64 {
     [tenant.as_str(), file, name]
         .iter()
@@ -75,7 +77,8 @@ fn decode(bytes: &[u8]) -> (HashSet<u64>, Option<Version>) {
     }
 }
 
-/// The response of each of `members` to the request for `tenant`.
+/// Sends the request for `tenant`'s groups to each of `members`, and returns their responses in order. A member that
+/// fails or times out yields `None`.
 pub(crate) async fn broadcast(
     peers: &dyn Peers,
     members: &[String],
@@ -89,7 +92,8 @@ pub(crate) async fn broadcast(
     join_all(members.iter().cloned().map(send)).await
 }
 
-/// The groups of each member that responded recently, when it did, and the version of its stored groups.
+/// The members that responded recently, by address. Each has the time of its last response, the IDs of its loaded
+/// groups, and the version of its copy of the stored groups.
 #[derive(Clone, Default)]
 pub(crate) struct Members(BTreeMap<String, (Duration, HashSet<u64>, Option<Version>)>);
 
@@ -133,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_has_one_owner_among_those_that_loaded_it() {
+    fn each_group_has_exactly_one_owner_among_the_members_that_loaded_it() {
         let loaded = [("a:1", 0..300), ("b:1", 0..300), ("c:1", 0..150)];
         let mut owned = [0; 3];
         for group in 0..300 {

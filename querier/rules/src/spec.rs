@@ -33,10 +33,12 @@ const RULE_KEYS: &[&str] = &[
 const FILE_BYTES_MAX: usize = 64 << 20;
 const STORED_GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// What a rule or a label counts towards those limits besides its text.
+/// Fixed overhead that each rule, label and annotation counts towards `FILE_BYTES_MAX` and `STORED_GROUP_BYTES_MAX`, in
+/// addition to its text.
 const ENTRY_BYTES: usize = 32;
 
-/// Memory besides the text, once a group is loaded and has its task, its state and its status.
+/// Estimated memory of a loaded group apart from its text, including its task, state and status. The next three
+/// constants are the same for each rule, label and matcher.
 const LOADED_GROUP_BYTES: usize = 8192;
 const LOADED_RULE_BYTES: usize = 2048;
 const LOADED_LABEL_BYTES: usize = 128;
@@ -45,9 +47,9 @@ const LOADED_MATCHER_BYTES: usize = 384;
 /// A validated rule group.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GroupSpec {
-    /// The file or namespace that defines it.
+    /// The rule file or API namespace that defines the group.
     pub file: String,
-    /// Unique within `file`.
+    /// The group's name, unique within `file`.
     pub name: String,
     pub(crate) interval_ms: Option<i64>,
     pub(crate) query_offset_ms: Option<i64>,
@@ -61,18 +63,18 @@ pub struct GroupSpec {
 #[derive(Debug, PartialEq)]
 pub(crate) struct RuleSpec {
     pub(crate) name: String,
-    /// As written. This is what is evaluated.
+    /// The expression as written in the rule. This text is what gets evaluated.
     pub(crate) expr: String,
-    /// In canonical form, for the API and for links.
+    /// The expression in canonical form, for the API and for links.
     pub(crate) formatted: String,
-    /// Those of the group, overridden by those of the rule. An empty value removes the label.
+    /// The group's labels, overridden by the rule's own. An empty value removes the label from the output.
     pub(crate) labels: Pairs,
     pub(crate) alerting: Option<AlertingSpec>,
     matcher_count: usize,
 }
 
 impl RuleSpec {
-    /// The lengths of the labels and annotations.
+    /// Yields the length in bytes of each label and annotation, name and value together.
     fn pair_lengths(&self) -> impl Iterator<Item = usize> {
         let annotations = self.alerting.iter().flat_map(|alerting| &alerting.annotations);
         (self.labels.iter().chain(annotations)).map(|(name, value)| name.len() + value.len())
@@ -96,9 +98,9 @@ pub(crate) struct AlertingSpec {
 
 pub(crate) type Pairs = std::collections::BTreeMap<String, String>;
 
-/// The pairs without those whose value is empty.
+/// Converts `pairs` to labels, omitting those with an empty value.
 pub(crate) fn labels_of(pairs: &Pairs) -> Labels {
-    // The names are distinct and not empty.
+    // This cannot fail, because the names are distinct and not empty.
     Labels::new(pairs).unwrap_or_default()
 }
 
@@ -109,7 +111,7 @@ impl GroupSpec {
     }
 }
 
-/// The groups of a rule file. An error names the line and the cause.
+/// Parses and validates the groups of a rule file. An error names the line and the cause.
 pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<GroupSpec>, Error> {
     let (root, ignored) = Node::parse_lenient(text)?;
     ignored.iter().for_each(|warning| tracing::warn!(file, "{warning}"));
@@ -125,7 +127,7 @@ pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<
     Ok(groups)
 }
 
-/// Bounds the size of parsed rules.
+/// Tracks the total size of the parsed rules against a limit.
 struct Room {
     bytes: usize,
     bytes_max: usize,
@@ -149,7 +151,7 @@ impl Room {
     }
 }
 
-/// A group of the rules API.
+/// Parses and validates a single group submitted through the rules API.
 pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Result<GroupSpec, Error> {
     if expanded_bytes(node) > STORED_GROUP_BYTES_MAX {
         return Err(node.error(format_args!(
@@ -159,7 +161,7 @@ pub(crate) fn parse_group(file: &str, node: &Node, options: ParserOptions) -> Re
     parse_group_within(file, node, options, &mut Room::new(STORED_GROUP_BYTES_MAX))
 }
 
-/// About the length of a value as text without aliases.
+/// Estimates the length of a YAML value as text, with all aliases expanded.
 pub(crate) fn expanded_bytes(node: &Node) -> usize {
     let entry = |(key, value): &(Node, Node)| expanded_bytes(key) + expanded_bytes(value);
     let bytes = (node.text().map(str::len))
@@ -181,7 +183,8 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
         _ => return Err(strategy.error("partial_response_strategy must be abort or warn")),
     };
     let labels = pairs(&node.get("labels"), false)?;
-    // Prometheus does not check these, so a mistake becomes the label's text.
+    // Only warn about invalid templates in group labels. Prometheus accepts them too, and the error becomes the label's
+    // value.
     for (label, error) in labels
         .iter()
         .filter_map(|(label, text)| Some((label, template::check(text).err()?)))
@@ -267,7 +270,7 @@ pub(crate) fn pairs(node: &Node, are_templates: bool) -> Result<Pairs, Error> {
     node.entries()?.iter().map(pair).collect()
 }
 
-/// A Prometheus duration in milliseconds; `None` if blank.
+/// Parses a Prometheus duration to milliseconds. Returns `None` if the node is blank.
 pub(crate) fn duration(node: &Node) -> Result<Option<i64>, Error> {
     match node.text()? {
         "" => Ok(None),

@@ -1,5 +1,5 @@
-//! The state of groups as JSON between ring members, so that any member can report all groups. Each record is an array
-//! of its fields.
+//! Encodes the state of groups as JSON for exchange between ring members, so that any member can report all groups.
+//! Each record is an array of its fields.
 
 use model::{
     label::Labels,
@@ -8,7 +8,8 @@ use model::{
 };
 use std::time::Duration;
 
-/// Sets external labels on rules as Thanos lists them: they replace a rule's own, and alerts do not get them.
+/// Adds the `external` labels to each rule's labels, as Thanos does in its rule listings. They override a rule's own
+/// labels, and are not added to its alerts.
 pub fn override_labels(groups: &mut [GroupStatus], external: &Labels) {
     for rule in groups.iter_mut().flat_map(|group| &mut group.rules) {
         rule.labels = rule.labels.overridden_by(external);

@@ -27,8 +27,9 @@ use std::{sync::Arc, time::Duration};
 
 const PREFIX: &str = "narthex-rules";
 
-/// An empty object that stays when the last group is deleted. A bucket that lacks both it and a known group is not the
-/// one that had the group, as when a volume is unmounted.
+/// Path of an empty marker object, which stays in the bucket even when the last group is deleted. If a known group and
+/// the marker are both missing, the group was not deleted: the bucket has lost its contents, as when a volume is
+/// unmounted.
 const MARKER: &str = "narthex-rules/in-use.marker";
 
 pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -40,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Reads and writes the stored groups.
 pub struct RuleStore(pub Arc<dyn ObjectStore>);
 
-/// Fails an operation on a bucket that hangs.
+/// Runs a bucket operation, and fails it if it does not finish within `TIMEOUT`.
 pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output = Result<T>>) -> Result<T> {
     let timed_out = || object_store::Error::Generic {
         store: "rule",
@@ -49,7 +50,7 @@ pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output 
     client::within(clock, TIMEOUT, operation).await.ok_or_else(timed_out)?
 }
 
-/// What a tenant is told while the bucket lacks its groups.
+/// Returns the message shown to a tenant while the bucket has lost its groups.
 pub(crate) fn lost_text() -> String {
     format!(
         "the bucket lacks known rule groups and the object {MARKER}; the groups keep running until it is restored, \
@@ -57,7 +58,7 @@ pub(crate) fn lost_text() -> String {
     )
 }
 
-/// Parses a group off the query threads. A panic makes it invalid.
+/// Parses a group off the query threads. If parsing panics, the group is reported as invalid.
 pub(crate) async fn parse(
     env: &Env,
     namespace: String,
@@ -71,7 +72,7 @@ pub(crate) async fn parse(
         .map_err(|error| error.to_string())
 }
 
-/// The path of a tenant, a namespace or a group.
+/// Returns the bucket path for `names`: a tenant, optionally followed by a namespace and a group name.
 pub(crate) fn path(names: &[&str]) -> Path {
     [PREFIX.to_owned()]
         .into_iter()
@@ -79,7 +80,7 @@ pub(crate) fn path(names: &[&str]) -> Path {
         .collect()
 }
 
-/// The tenant, namespace and group of an object.
+/// Decodes an object's path into its tenant, namespace and group name. Returns `None` for any other path.
 pub(crate) fn names(path: &Path) -> Option<[String; 3]> {
     let names = path
         .parts()
@@ -89,7 +90,7 @@ pub(crate) fn names(path: &Path) -> Option<[String; 3]> {
 }
 
 impl RuleStore {
-    /// The groups below `prefix`, sorted.
+    /// Lists the group objects below `prefix`, sorted by tenant, namespace and name.
     pub(crate) async fn list(&self, prefix: &Path) -> Result<Vec<ObjectMeta>> {
         Ok(self.list_with_marker(prefix).await?.0)
     }

@@ -1,7 +1,7 @@
 //! Go templates in the labels and annotations of alerts.
 //!
-//! Tenants write them, so this implementation counts every step and every value; see `docs/templates.md`. A module
-//! imports only from those above it.
+//! Tenants write these templates, so this implementation limits their execution steps and memory; see
+//! `docs/templates.md`. Each module declared here imports only from the modules declared before it.
 
 mod meter;
 mod literal;
@@ -36,10 +36,10 @@ const NAME_PREFIX: &str = "__alert_";
 /// The labels and annotations of an alerting rule. They are parsed in each evaluation that has an alert.
 pub(crate) struct Templates {
     name: String,
-    /// Names and templates: the labels, then the annotations.
+    /// Pairs of name and template text: first the labels, then the annotations.
     pairs: Vec<(String, String)>,
     label_count: usize,
-    /// Whether the last evaluation with alerts had a failure.
+    /// Whether a template failed to expand in the last evaluation that had alerts.
     is_failing: Arc<AtomicBool>,
 }
 

@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Follows Tokio's time, which a test may pause, from the epoch.
+/// A clock that starts at the Unix epoch and advances with Tokio's time, which a test may pause.
 pub(crate) struct Time {
     started: Instant,
     pub(crate) jumped_ms: AtomicI64,

@@ -134,7 +134,7 @@ impl Sink for Storage {
     }
 }
 
-/// What the tests of a file share.
+/// The rule groups and settings that all tests of one test file share.
 struct Suite<'a> {
     groups: Vec<Arc<GroupSpec>>,
     evaluation_interval: i64,
@@ -367,7 +367,7 @@ impl Suite<'_> {
     }
 }
 
-/// A number in any form of YAML 1.1, such as `.inf`, `1_000`, `0x10` or the octal `010`.
+/// Parses a number in any YAML 1.1 notation, such as `.inf`, `1_000`, `0x10` or the octal `010`.
 fn float(node: &Node) -> Result<f64, config::Error> {
     let text = node.text()?.replace('_', "").to_ascii_lowercase();
     let (sign, unsigned) = text

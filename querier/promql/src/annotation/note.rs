@@ -52,7 +52,7 @@ pub(crate) enum Kind {
     Histogram,
 }
 
-/// The bit pattern of a float, which implements `Eq` and `Hash`.
+/// A float stored as its bit pattern, so that it can implement `Eq` and `Hash`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Bits(u64);
 

@@ -12,7 +12,7 @@ pub struct DurationExpr {
     pub span: Span,
     /// The literal or operation.
     pub kind: DurationKind,
-    /// Whether it was written in parentheses.
+    /// Whether the duration was written in parentheses.
     pub parens: bool,
 }
 
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic_is_truncated_to_milliseconds() {
+    fn duration_arithmetic_is_truncated_to_milliseconds() {
         let times = DurationTimes {
             step_ms: 5000,
             range_ms: 10_000,

@@ -262,7 +262,7 @@ pub enum Cardinality {
     ManyToOne,
     /// `group_right`: the right side is the "many" side.
     OneToMany,
-    /// Set operators.
+    /// Any number of series may match on both sides. Used by the set operators.
     ManyToMany,
 }
 

@@ -40,8 +40,8 @@ impl Expr {
         }
     }
 
-    /// Calls `visit` on this expression and all its descendants, in pre-order. Descends into each node as `visit` left
-    /// it.
+    /// Calls `visit` on this expression and all its descendants, in pre-order. If `visit` changes a node, the walk
+    /// continues with its new children.
     pub fn walk_mut(&mut self, visit: &mut impl FnMut(&mut Expr)) {
         visit(self);
         for child in self.children_mut() {

@@ -15,7 +15,8 @@ use futures::channel::oneshot;
 use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Estimated memory of a selected series apart from its labels and chunks: the handle and the object behind it.
+/// Estimated memory of a selected series apart from its labels and chunks: the `Series` value and the sample source it
+/// points to.
 const SERIES_BYTES: usize = 160;
 
 /// Maximum number of series to preallocate for.
@@ -27,7 +28,7 @@ const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
 /// A loaded selection.
 pub(super) struct Part {
-    /// The series that are not in `partial`.
+    /// The selected series that have not been aggregated into `partial`.
     pub(super) selected: Selected,
     pub(super) partial: Option<Partial>,
     /// Warnings that the selection may be incomplete.
@@ -81,8 +82,8 @@ impl Aggregation for Running {
 }
 
 impl Loader<'_> {
-    /// Loads the selection. Incremental evaluation cannot handle series whose label sets may collide, so in that case
-    /// the selection is reloaded in full, with all labels.
+    /// Loads the selection. If label sets may collide, which aggregating during the load cannot handle, the selection
+    /// is read again with all labels and without early aggregation.
     pub(super) async fn load(mut self) -> Result<Part, QueryError> {
         let selection = &self.prepared.plan.selections[self.index];
         let mut request = SelectRequest {
@@ -100,7 +101,8 @@ impl Loader<'_> {
         part.ok_or_else(|| QueryError::Internal("a selection was not loaded".into()))
     }
 
-    /// Tries a distributed read, and falls back to a plain one if that is unavailable or a process fails during it.
+    /// Reads the selection, offering its aggregation to the processes that store the series. Falls back to a plain
+    /// select if the source does not support that or a process fails during the read.
     async fn read(&self, request: &SelectRequest) -> Result<Option<Part>, QueryError> {
         let running = self.start()?;
         let mut work = PushDown::default();
@@ -131,8 +133,9 @@ impl Loader<'_> {
         self.reduction.as_ref().map(start).transpose()
     }
 
-    /// Reads `set` to its end. Returns `None` if series of the reduction may collide. Series are charged on arrival, so
-    /// an oversized selection fails before it is fully loaded.
+    /// Reads `set` to its end. Returns `None` if series that are aggregated during the load may end up with the same
+    /// labels. Each series is charged to the query's budget on arrival, so an oversized selection fails before it is
+    /// fully loaded.
     async fn drain(
         &self,
         mut set: Box<dyn SeriesSet>,
@@ -154,7 +157,8 @@ impl Loader<'_> {
             charge.grow_bytes(bytes)?;
             buffered_bytes += bytes;
             series.append(&mut batch);
-            // A batch may end between the buckets of a classic histogram, so those are not aggregated early.
+            // A batch may end between the buckets of a classic histogram, so bucket series are not aggregated until all
+            // have arrived.
             let early = running.as_ref().filter(|running| !running.joins_buckets);
             let Some((running, reduction)) = early.zip(self.reduction.as_ref()) else {
                 continue;
@@ -172,7 +176,8 @@ impl Loader<'_> {
                 charge.grow_bytes(buffered_bytes)?;
             }
         }
-        // Only evaluation shows whether the remaining series collide with those already relabeled.
+        // If the operand changes labels, aggregate the remaining series now. Only evaluating them shows whether their
+        // new labels collide with those of the series already aggregated.
         let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
         if let Some(running) = running.as_ref().filter(has_begun)
             && self.reduction.as_ref().is_some_and(|of| of.operand.relabels)
@@ -184,7 +189,8 @@ impl Loader<'_> {
             charge = self.budget.empty_charge();
         }
         let mut partial = running.and_then(|running| running.partial().take());
-        // Without a running total, the order of the result follows the order of the series.
+        // A ranking aggregation such as `topk` keeps no running total, and its result follows the order of the input
+        // series. An empty partial result is therefore dropped for it, so that unordered series get sorted below.
         let keeps_total = self
             .reduction
             .as_ref()
@@ -214,7 +220,7 @@ impl Loader<'_> {
         }))
     }
 
-    /// Adds `series` to the reduction, on the runner's blocking thread.
+    /// Adds `series` to the running aggregation. The work runs on the runner's blocking thread.
     async fn aggregate(&self, running: &Arc<Running>, series: Vec<Series>) -> Result<(), QueryError> {
         let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
         let (budget, cancel) = (self.budget.clone(), self.runner.cancel.clone());

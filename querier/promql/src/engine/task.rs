@@ -16,10 +16,12 @@ use std::sync::Arc;
 /// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
 
-/// The longest query text that is sent for push-down, since every process parses it again for every selector.
+/// Maximum length of a query whose aggregations are sent to other processes. It is limited because every process parses
+/// the text again for every selector.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// Serialises the task for a reduction of `prepared`. Returns `None` if the query is too long to send.
+/// Serialises `reduction`, an aggregation in `prepared`, as a task for another process. Returns `None` if the query is
+/// too long to send.
 pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option<Vec<u8>> {
     let (options, grid) = (&prepared.options, prepared.plan.grid);
     (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
@@ -44,11 +46,11 @@ pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option
 /// An aggregation pushed down by another process, to be computed over this process's series.
 pub struct PartialAggregation {
     prepared: Prepared,
-    /// The index of its selection.
+    /// Index in the plan of the selection whose series are aggregated.
     index: usize,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// `PartialAggregation` is unwind safe in the released API, and callers may rely on that.
 impl std::panic::UnwindSafe for PartialAggregation {}
 impl std::panic::RefUnwindSafe for PartialAggregation {}
 
@@ -71,8 +73,8 @@ impl PartialAggregation {
         reduction.expect("it was found in this plan")
     }
 
-    /// Returns whether the partial result for series with these labels is smaller than their `chunk_bytes`, or small in
-    /// any case.
+    /// Returns whether aggregating here is better than sending the series with these `labels`. That is the case if the
+    /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
         Partial::pays_off(&self.reduction(), labels, chunk_bytes)
     }
@@ -115,7 +117,8 @@ fn read(task: &Value) -> Option<(Query, EngineOptions)> {
         samples_max: Some(number("samples_max")?.try_into().ok()?),
         stats_by_step: false,
     };
-    // The querier has accepted the syntax already.
+    // Enable all language features: the querier that sent the task has already checked the query against its own
+    // options.
     let options = EngineOptions {
         subquery_step_ms: number("subquery_step")?,
         delayed_name_removal: flag("delayed_name_removal")?,

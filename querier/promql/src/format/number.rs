@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn values_switch_to_exponents_where_go_does() {
+    fn sample_values_use_exponents_below_1e_minus_6_and_from_1e21() {
         let cases = [
             (0.0, "0"),
             (-0.0, "-0"),

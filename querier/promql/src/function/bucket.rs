@@ -10,7 +10,8 @@ pub(crate) struct Bucket {
     pub(crate) count: f64,
 }
 
-/// Relative differences between counts below this are treated as rounding errors, not as decreases.
+/// Counts of adjacent buckets whose relative difference is below this tolerance are treated as equal. Such a difference
+/// is a rounding error, not a decrease.
 const TOLERANCE: f64 = 1e-12;
 
 /// A summary of the corrections that made bucket counts monotonic.
@@ -45,7 +46,7 @@ pub(crate) fn quantile(phi: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Corr
         return (f64::NAN, None);
     }
     let rank = phi * observations;
-    // If the count or the rank is NaN, the bucket does not reach the rank.
+    // A comparison with NaN is false, so a NaN count or rank is treated as not reaching the rank.
     let reaches = |bucket: &Bucket| bucket.count >= rank;
     let index = buckets[..last].partition_point(|bucket| !reaches(bucket));
     if index == last {

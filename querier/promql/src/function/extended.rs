@@ -33,7 +33,7 @@ pub(crate) fn smoothed(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: Ra
 }
 
 fn extended(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind, smoothed: bool) -> Option<Point> {
-    // This check includes the samples in the lookback around the window.
+    // The check for mixed floats and histograms also covers the samples in the lookback around the window.
     if window.samples.is_mixed() {
         notes.floats_and_histograms();
         return None;
@@ -127,8 +127,8 @@ fn relevant_samples<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'
     Some(samples.slice(first[0]..end[0], first[1]..end[1]))
 }
 
-/// Returns the indexes of the samples used unchanged. In a smoothed window, a first or last sample outside the edges is
-/// only used for interpolation.
+/// Returns the range of sample indexes whose values are used without interpolation. In a smoothed window, this excludes
+/// a first or last sample that lies outside the edges.
 fn uninterpolated(
     times: impl Fn(usize) -> Timestamp,
     count: usize,
@@ -185,7 +185,7 @@ fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoot
 /// Interpolates linearly between two float samples. After a counter reset, interpolates from zero.
 pub(crate) fn interpolate(from: (Timestamp, f64), to: (Timestamp, f64), at: Timestamp, counter: bool) -> f64 {
     let begin = if counter && to.1 < from.1 { 0.0 } else { from.1 };
-    // Multiplying first rounds as Prometheus does.
+    // Multiply before dividing, so that the result is rounded as in Prometheus.
     begin + (to.1 - begin) * at.wrapping_sub(from.0) as f64 / to.0.wrapping_sub(from.0) as f64
 }
 
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn counter_restarts_from_zero_after_reset() {
+    fn extended_increase_restarts_from_zero_after_a_reset_but_delta_does_not() {
         let some = |values: &[f64]| values.iter().copied().map(Some).collect::<Vec<_>>();
         check(&some(&[5.0, 10.0, 3.0]), 30, (75, 75), INCREASE, false, Some(8.0));
         check(&some(&[5.0, 3.0]), 30, (30, 30), INCREASE, false, Some(3.0));

@@ -36,8 +36,8 @@ pub(crate) struct Extent {
     /// The counter's start timestamp, if it is inside the window and before the first sample. The counter was zero at
     /// that time.
     pub(crate) known_start: Option<Timestamp>,
-    /// The first value and the total increase, which determine where backward extrapolation reaches zero. `None` if the
-    /// first value is negative.
+    /// The first value and the total increase, used to find the time at which backward extrapolation reaches zero.
+    /// `None` if the first value is negative.
     pub(crate) from_zero: Option<(f64, f64)>,
 }
 
@@ -109,7 +109,7 @@ mod tests {
         // One edge is more than 1.1 intervals away.
         check(&[10_000, 20_000, 30_000], (-1_001, 30_000), None, 1.25);
         check(&[10_000, 20_000, 30_000], (10_000, 99_000), None, 1.25);
-        // The counter reaches zero 4 s before the first sample: 20 s * 4 / 20.
+        // The counter rises by 20 in 20 s and starts at 4, so extrapolation reaches zero 4 s before the first sample.
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((4.0, 20.0)), 1.2);
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((0.0, 20.0)), 1.0);
         check(&[10_000, 20_000, 30_000], (0, 30_000), Some((40.0, 20.0)), 1.5);

@@ -51,7 +51,8 @@ struct Increase<'a> {
     counter: bool,
     /// For each pair of consecutive samples, whether the counter was reset between them.
     resets: Vec<bool>,
-    /// The subtraction and the addition, if they had to reconcile custom bucket bounds.
+    /// The operations (one slot each for subtraction and addition) that had to reconcile differing custom bucket
+    /// bounds. Each yields an annotation.
     reconciled: [Option<HistogramOperation>; 2],
 }
 
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_and_exponential_buckets_mix_only_if_first_sample_is_reset() {
+    fn mixed_custom_and_exponential_buckets_are_rejected_unless_a_reset_discards_the_first_sample() {
         const CUSTOM: i32 = CUSTOM_BUCKETS_SCHEMA;
         check(&[(1.0, CUSTOM), (4.0, 0), (5.0, 0)], true, false, Some(5.0), &[]);
         check(

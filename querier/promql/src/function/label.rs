@@ -3,7 +3,7 @@
 use model::matcher::named_groups;
 use std::collections::BTreeMap;
 
-/// The indexes of the capture groups of each name.
+/// Maps each capture group name to the indexes of the groups with that name.
 pub(crate) type GroupNames<'a> = BTreeMap<&'a str, Vec<usize>>;
 
 pub(crate) fn group_names(regex: &regex::Regex) -> GroupNames<'_> {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_expanded_as_in_go() {
+    fn capture_group_references_are_expanded_as_in_go() {
         let regex = regex::Regex::new("(?P<first>[a-z]+)-([0-9]+)(x)?").unwrap();
         let captures = regex.captures("abc-42").unwrap();
         let check = |template: &str, expected: &str| {

@@ -120,7 +120,7 @@ pub(crate) fn greatest(left: f64, right: f64) -> f64 {
 
 /// Rounds `value` to the nearest multiple of `to`; ties round up.
 pub(crate) fn round(value: f64, to: f64) -> f64 {
-    // Working with the inverse reduces rounding errors.
+    // Multiply by the inverse of `to` instead of dividing by `to`, which reduces rounding errors.
     let inverse = 1.0 / to;
     (value * inverse + 0.5).floor() / inverse
 }
@@ -144,13 +144,15 @@ pub(crate) fn quantile(phi: f64, values: &[f64]) -> f64 {
     below * (1.0 - weight) + above * weight
 }
 
-/// Converts between the bits of a float and an integer that sorts in the same order. It is its own inverse.
+/// Converts between the bits of a float and an integer that sorts in the same order as the float. Applying the function
+/// twice returns the input.
 #[inline(always)]
 fn flipped(bits: i64) -> i64 {
     bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
-/// Returns the sort keys of `values` at two equal or adjacent positions in sorted order.
+/// Returns the sort keys that would be at indexes `lower` and `upper` if `values` were sorted. The indexes must be
+/// equal or adjacent.
 fn keys_at(values: &[f64], [lower, upper]: [usize; 2]) -> [i64; 2] {
     with_cpu_features(
         #[inline(always)]
@@ -178,7 +180,8 @@ fn sort_key(value: &f64) -> i64 {
     }
 }
 
-/// [`keys_at`] for at most `N` values. Comparing all pairs without branches is faster than a selection among so few.
+/// Like [`keys_at`], for at most `N` values. With so few values, ranking them by comparing all pairs without branches
+/// is faster than `select_nth_unstable`.
 #[inline(always)]
 fn keys_by_rank<const N: usize>(values: &[f64], positions: [usize; 2]) -> [i64; 2] {
     let (mut keys, mut ranks) = ([i64::MAX; N], [0_i64; N]);
@@ -267,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn sgn_and_date_functions_handle_special_values() {
+    fn sgn_and_date_functions_accept_nan_infinite_and_negative_inputs() {
         let sgn = unary_function(Function::Sgn).unwrap();
         assert_eq!((sgn(-3.0), sgn(0.0), sgn(f64::INFINITY)), (-1.0, 0.0, 1.0));
         assert!(sgn(f64::NAN).is_nan());

@@ -130,7 +130,7 @@ impl Mean {
         kahan_add(value / self.count, &mut self.value, &mut self.error);
     }
 
-    /// The whole state, for [`Self::from_parts`].
+    /// Returns the mean's internal state, from which [`Self::from_parts`] rebuilds it.
     pub(crate) fn to_parts(self) -> ([f64; 3], bool) {
         ([self.value, self.error, self.count], self.incremental)
     }
@@ -197,7 +197,7 @@ impl HistogramTotal {
         }
     }
 
-    /// Adds a histogram to a sum.
+    /// Adds a histogram to a total that will be read with `sum`.
     pub(crate) fn add_to_sum(&mut self, other: &Histogram) -> Result<(), IncompatibleSchemas> {
         self.hints.see(other.reset_hint);
         self.count += 1.0;
@@ -206,7 +206,8 @@ impl HistogramTotal {
         Ok(())
     }
 
-    /// Adds a histogram to a mean.
+    /// Adds a histogram to a total that will be read with `mean`. Switches to an incremental mean if the sum would
+    /// overflow.
     pub(crate) fn add_to_mean(&mut self, other: &Histogram) -> Result<(), IncompatibleSchemas> {
         self.hints.see(other.reset_hint);
         self.count += 1.0;
@@ -274,7 +275,7 @@ impl HistogramTotal {
         self.hints.conflict().into_iter().chain(reconciled)
     }
 
-    /// The sum.
+    /// Returns the sum of the added histograms.
     pub(crate) fn sum(self) -> Histogram {
         self.sum.finish()
     }
@@ -311,7 +312,8 @@ fn histogram_over_time(samples: &[HistogramSample], notes: &mut Notes<'_>, mean:
     })))
 }
 
-/// Returns the floats of a window, or `None` if it has none. Adds an info if histograms next to them are ignored.
+/// Returns the floats of a window, or `None` if it has none. If the window also has histograms, adds an info that they
+/// were ignored.
 fn floats_only<'a>(window: &Window<'a>, notes: &mut Notes<'_>) -> Option<&'a [f64]> {
     if window.samples.values.is_empty() {
         return None;
@@ -500,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn variance_deviation_and_quantile_over_time() {
+    fn variance_stddev_median_deviation_and_quantile_match_known_values() {
         check(variance, &[0.0, 8.0, 8.0, 2.0, 3.0], 10.56);
         check(deviation, &[1.5990505637277868; 3], 0.0);
         check(median_deviation, &[4.0, 6.0, 2.0, 1.0, 999.0, 1.0, 2.0], 1.0);

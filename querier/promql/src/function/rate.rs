@@ -101,8 +101,8 @@ fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind)
     Some(Point::Histogram(Arc::new(result)))
 }
 
-/// Returns `start`, the start timestamp of the sample at `first`, if the counter started inside the window. 0 means
-/// unknown.
+/// Returns `start` if the counter started inside the window and before its first sample. `start` is that sample's start
+/// timestamp (0 if unknown) and `first` is its timestamp.
 fn known_start(start: Timestamp, first: Timestamp, window: &Window<'_>) -> Option<Timestamp> {
     (start != 0 && start > window.start && start < first).then_some(start)
 }

@@ -165,7 +165,7 @@ impl Window<'_> {
     }
 }
 
-/// The sink for a kernel's annotations on the current series.
+/// Collects the annotations that a function raises while it evaluates one series.
 pub(crate) struct Notes<'a> {
     /// All notes of the evaluation.
     pub(crate) all: &'a mut Annotations,

@@ -11,7 +11,7 @@ pub(crate) fn parse_float(text: &str) -> Option<f64> {
             .filter(|value: &f64| !value.is_nan() || unsigned == text);
     }
     let magnitude = match unsigned.split_at_checked(2) {
-        // An underscore may follow the prefix, as it may a digit.
+        // An underscore may follow the `0x` prefix. Prepend a zero, so that such an underscore is between two digits.
         Some(("0x" | "0X", rest)) => hexadecimal(&without_underscores(&format!("0{rest}"), 16)?[1..])?,
         _ if unsigned.contains('_') => without_underscores(unsigned, 10)?.parse().ok()?,
         _ => unsigned.parse().ok()?,
@@ -41,12 +41,13 @@ fn hexadecimal(text: &str) -> Option<f64> {
         if mantissa >> 60 == 0 {
             mantissa = mantissa << 4 | digit;
         } else {
-            // Further digits only break rounding ties.
+            // The mantissa is full. Record only whether the remaining digits are nonzero, which breaks rounding ties.
             mantissa |= u64::from(digit != 0);
             exponent += 4;
         }
     }
-    // Two factors, because the power alone may be out of range when the product is not.
+    // Apply the power of two in two halves, because the full power may overflow or underflow even if the result does
+    // not.
     let exponent = exponent.clamp(-2000, 2000) as i32;
     Some(mantissa as f64 * 2f64.powi(exponent / 2) * 2f64.powi(exponent - exponent / 2))
 }
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn hexadecimal_floats_of_every_exponent_are_exact() {
+    fn hexadecimal_floats_parse_exactly_for_every_exponent() {
         for exponent in 1..2047u64 {
             let fraction = exponent.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 12;
             let text = format!("0x1.{fraction:013x}p{}", exponent as i64 - 1023);

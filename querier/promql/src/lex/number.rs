@@ -49,8 +49,8 @@ impl Scan<'_> {
         self.peek().is_some_and(|byte| is_alphanumeric(byte as char))
     }
 
-    /// Scans digits with an optional decimal point, exponent and underscores. Returns whether they form a whole number
-    /// token.
+    /// Scans digits with an optional decimal point, exponent and underscores. Returns whether they form a complete
+    /// number token.
     fn number(&mut self) -> bool {
         let mut hexadecimal = false;
         if !self.in_series && self.accept(b"0") && self.accept(b"xX") {

@@ -24,11 +24,11 @@ use std::sync::Arc;
 pub(super) enum Accumulator {
     Sum(Totals, Sums),
     Mean(Totals, Vec<Mean>),
-    /// Series count per step. The flag is true for `count` and false for `group`.
+    /// The state of `count` (flag is true) or `group` (flag is false): the number of series at each step.
     Count(Vec<u32>, bool),
-    /// Best value per step. The flag is true for `max` and false for `min`.
+    /// The state of `max` (flag is true) or `min` (flag is false): the extreme value at each step.
     Extreme(Vec<Option<f64>>, bool),
-    /// Variance state per step. The flag is true for `stddev` and false for `stdvar`.
+    /// The state of `stddev` (flag is true) or `stdvar` (flag is false): the running variance at each step.
     Variance(Vec<Variance>, bool),
 }
 
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn float_aggregates_are_the_same_for_any_split() {
+    fn float_aggregates_are_the_same_however_the_series_are_split_and_merged() {
         const NAN: f64 = f64::NAN;
         let columns: [&[f64]; 3] = [&[1.0, 1e100, NAN], &[2.0, 1.0, 2.0], &[6.0, -1e100]];
         check(AggregateOp::Sum, &columns, &[9.0, 1.0, NAN], &[]);

@@ -33,14 +33,15 @@ pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
 
-/// A part is charged each time it has grown by this many samples.
+/// Number of samples by which a thread's `Part` may grow before the growth is charged to the query's budget.
 const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
 
 /// Target number of cells per batch, 2 MiB of floats.
 const BATCH_CELLS: usize = 1 << 18;
 
 impl Evaluator<'_> {
-    /// Evaluates an aggregation. The callees are not inlined, so that the deepest nesting fits a worker thread's stack.
+    /// Evaluates an aggregation. The functions called here are not inlined, which keeps this stack frame small enough
+    /// for the most deeply nested query to fit a worker thread's stack.
     pub(super) fn aggregate(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         use AggregateOp as Op;
         match aggregate.op {
@@ -103,7 +104,8 @@ impl Evaluator<'_> {
                     groups.add_all(&matrix, &mut self.notes)?;
                 } else {
                     if drops_name && !delayed {
-                        // The items still have the labels that the function drops.
+                        // The input series still carry the name, type and unit labels that the function would drop, so
+                        // the grouping must ignore those labels.
                         groups.finder.ignore_metadata();
                     }
                     for batch in items.chunks(batch_series(grid)) {
@@ -157,8 +159,9 @@ impl Evaluator<'_> {
             .try_for_each(|part| groups.join(part, &mut self.notes))
     }
 
-    /// Fast path for the leading series of a batch that have a single sample readable without a buffer: adds them on
-    /// this thread, which is cheaper than parallel evaluation. Returns the remaining series.
+    /// Fast path for a grid with one step. Adds series to their groups on this thread for as long as their sample can
+    /// be read without a buffer, which is cheaper than parallel evaluation. Returns the rest of the batch, from the
+    /// first series that cannot be read that way.
     #[inline(never)]
     fn add_single_samples<'s>(
         &mut self,
@@ -369,8 +372,8 @@ impl Accumulation {
         Ok(total.get_or_insert_with(|| self.blank.clone()))
     }
 
-    /// Charges the groups created since the last call. Needed once their source series are released and no longer
-    /// charged.
+    /// Charges the groups created since the last call to the query's budget. This is needed once the series that the
+    /// groups came from are released, because the series' charge no longer covers them.
     pub(super) fn charge_groups(&mut self) -> Result<(), QueryError> {
         let new = &self.finder.labels()[self.charged..];
         self.charged += new.len();
@@ -401,8 +404,8 @@ impl Accumulation {
             total.join(&other);
             let before = input.0.len();
             total.add_encoded_histograms(input).ok_or_else(malformed)?;
-            // A group retains its first histograms and their compensation terms. Later ones are mostly added in place,
-            // so charge only the largest input.
+            // Estimate the group's histogram memory as twice the largest encoded input so far. The group keeps the
+            // first histograms plus their Kahan compensation terms, and later histograms are mostly added in place.
             let bytes = 2 * (before - input.0.len());
             let charged = &mut self.groups[group_index].histogram_bytes;
             self.charge.grow_bytes(bytes.saturating_sub(*charged))?;

@@ -15,7 +15,8 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Working memory for each step of a grid: a column on each of a few threads, or an empty accumulator.
+/// Working memory reserved per evaluation step. It covers one cell of a column on each of a few threads, or one step of
+/// an empty accumulator.
 const STEP_BYTES: usize = 32;
 
 /// Cap on a single charge: more memory than any process has, yet small enough that sums cannot overflow.
@@ -24,7 +25,8 @@ const WORKING_BYTES_MAX: usize = usize::MAX >> 20;
 /// Label text up to this length is covered by the fixed charge for each selected series and each column.
 const SHORT_LABELS_BYTES: usize = 256;
 
-/// Returns the extra bytes to charge for a label set of `text_len` bytes.
+/// Returns the bytes to charge for a label set of `text_len` bytes, beyond those that the fixed charge per series
+/// covers.
 #[inline]
 pub(crate) fn label_bytes(text_len: usize) -> usize {
     text_len.saturating_sub(SHORT_LABELS_BYTES)
@@ -40,9 +42,10 @@ pub(crate) struct Budget {
     pools: Vec<Arc<Pool>>,
     /// The memory lease of the read request that runs this query.
     lease: Option<Arc<Lease>>,
-    /// Number of steps of the longest grid so far, whose working memory is charged to the lease.
+    /// Number of steps of the longest grid evaluated so far. `lease` has been charged `STEP_BYTES` for each of them.
     steps: AtomicUsize,
-    /// The pool error behind a source's rejected charge. Saved here because sources pass on only its message.
+    /// The original error, if a shared pool rejected memory that a source asked for. It is saved here because sources
+    /// pass on only the error's message.
     pool_error: OnceLock<QueryError>,
 }
 
@@ -150,7 +153,7 @@ impl Account for Budget {
         self.charge_bytes(bytes).map_err(|error| {
             let text = error.to_string();
             if matches!(error, QueryError::PoolExhausted(_)) {
-                // If an error is already saved, it is equivalent.
+                // `set` fails only if an equivalent pool error is already saved.
                 let _ = self.pool_error.set(error);
             }
             SelectError::Limit(text)
@@ -164,7 +167,8 @@ impl Account for Budget {
 }
 
 impl Drop for Budget {
-    /// Releases what failed sources left charged, because the pools outlive the query.
+    /// Releases the bytes that failed sources left charged, and the per-step working memory, because the pools and the
+    /// lease outlive the query.
     fn drop(&mut self) {
         self.release_shared(self.bytes.used());
         let working = self.steps.load(Ordering::Relaxed) * STEP_BYTES;
@@ -178,7 +182,8 @@ pub(crate) struct Charge {
     budget: Option<Arc<Budget>>,
     samples: usize,
     bytes: usize,
-    /// Bytes of working memory, charged only to the lease.
+    /// Bytes of working memory. They count only against the request's memory lease, not against the query's limits or
+    /// the shared pools.
     working: usize,
 }
 
@@ -225,7 +230,7 @@ impl Charge {
         }
     }
 
-    /// Takes over the charge of `other`.
+    /// Moves everything that `other` has reserved into this charge.
     pub(crate) fn join(&mut self, mut other: Charge) {
         if self.budget.is_none() {
             *self = other;
@@ -268,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_have_a_separate_limit() {
+    fn byte_limit_is_enforced_separately_from_the_sample_limit() {
         let budget = Budget::new(10, 100, Vec::new());
         let mut charge = budget.empty_charge();
         charge.grow_bytes(100).unwrap();
@@ -289,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_share_a_pool() {
+    fn queries_that_share_a_pool_fail_when_their_combined_samples_exceed_it() {
         let pool = Pool::new("tenant a", 10);
         let budgets = [0, 1].map(|_| Budget::new(8, 100, vec![pool.clone()]));
         let first = budgets[0].charge_samples(8).unwrap();
@@ -314,7 +319,7 @@ mod tests {
         assert!(matches!(pool_error, QueryError::PoolExhausted(_)), "{pool_error}");
         assert!(matches!(other.hold(61), Err(SelectError::Limit(text)) if text == pool_error.to_string()));
         assert_eq!(other.underlying_error(QueryError::TooManySamples), pool_error);
-        // The other query's source never released its rejected charge; dropping the budget does.
+        // The 61 bytes of the rejected `hold` were never released. Dropping the budget `other` must release them.
         drop((charge, other));
         assert_eq!(pool.samples(), 0);
     }

@@ -263,7 +263,7 @@ impl Cells {
         let leading = self.values.iter().position(is_present).unwrap_or(0);
         self.values.drain(..leading);
         self.first += leading;
-        // The budget counts cells, not capacity.
+        // Free unused capacity, because the memory budget counts only the cells in use.
         if self.values.len() < self.values.capacity() / 2 {
             self.values.shrink_to_fit();
         }
@@ -295,11 +295,11 @@ impl Cells {
 
     /// Returns the number of samples to charge while the cells are built, including memory allocated for absent cells.
     pub(crate) fn weight(&self) -> usize {
-        // A sample is charged as 16 bytes and a cell takes 8.
+        // A sample is charged as 16 bytes and a cell takes 8, so two allocated cells count as one sample.
         self.samples().max(self.values.capacity() / 2)
     }
 
-    /// Returns the number of samples that the cells count as; see [`histogram_samples`].
+    /// Returns how many samples these cells count as against the sample limit; see [`histogram_samples`].
     pub(crate) fn samples(&self) -> usize {
         if self.histograms.is_empty() {
             return with_cpu_features(
@@ -311,7 +311,7 @@ impl Cells {
     }
 }
 
-/// Returns the number of samples that a cell counts as.
+/// Returns how many samples a cell counts as against the sample limit.
 pub(crate) fn cell_samples(cell: Cell<'_>) -> usize {
     match cell {
         Cell::Absent => 0,
@@ -338,7 +338,7 @@ pub(crate) struct Column {
 }
 
 impl Column {
-    /// Its memory, without shared histograms.
+    /// Returns the column's memory in bytes, excluding the shared histograms.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.labels.text_len() + self.cells.bytes()
     }
@@ -383,7 +383,7 @@ pub(crate) fn without_metadata(labels: &Labels) -> Labels {
 
 /// Iterates over the name, type and unit labels.
 pub(crate) fn metadata(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    // Labels are sorted by name and nearly all sort after these, so stop early.
+    // Labels are sorted by name and nearly all names sort after `__unit__`, so stop there.
     let candidates = labels.iter().take_while(|(name, _)| *name <= "__unit__");
     candidates.filter(|(name, _)| is_metadata(name))
 }
@@ -402,7 +402,8 @@ pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, Quer
     let mut indexes: HashMap<Labels, usize, foldhash::fast::RandomState> =
         HashMap::with_capacity_and_hasher(columns.len(), Default::default());
     let mut joined: Vec<Column> = Vec::with_capacity(columns.len());
-    // Merging short columns that are far apart in time allocates the gap between them.
+    // Merging short columns that are far apart in time allocates absent cells for the steps between them. Charge that
+    // memory to the quota.
     let mut padding = Hold::current();
     for column in columns {
         match indexes.entry(column.labels.clone()) {
@@ -465,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_are_floats_histograms_or_absent() {
+    fn cells_distinguish_floats_histograms_and_absent_steps() {
         let mut cells = Cells::default();
         cells.push_float(3, 1.0);
         cells.push_histogram(5, Arc::default());
@@ -488,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn combine_floats_uses_steps_present_on_both_sides() {
+    fn combining_two_columns_yields_values_only_at_steps_present_in_both() {
         let cells = |cells: &[(usize, f64)]| column(&[], cells).cells;
         let left = cells(&[(1, 1.0), (2, 2.0), (4, 4.0), (5, 5.0)]);
         let right = cells(&[(0, 10.0), (2, 20.0), (3, 30.0), (5, 50.0), (6, 60.0)]);
@@ -516,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn names_types_and_units_are_metadata() {
+    fn metadata_labels_are_stripped_from_series_and_compared_between_columns() {
         let labels = Labels::new([("__name__", "up"), ("__type__", "gauge"), ("job", "x")]).unwrap();
         assert_eq!(without_metadata(&labels).to_string(), "{job=\"x\"}");
         let of = |name| column(&[("__name__", name), ("job", "x")], &[(0, 1.0)]);

@@ -59,7 +59,8 @@ impl Counts {
         }
     }
 
-    /// Adds the samples read by a subquery. Its queryable samples are counted by the windows over it.
+    /// Adds a subquery's count of samples read. Its queryable samples are not added here, because the enclosing range
+    /// function counts them per window.
     pub(crate) fn add_read(&self, inner: &Counts) {
         self.add(0, inner.read());
         self.add_at(0, 0, inner.read());

@@ -1,4 +1,5 @@
-//! The wire primitives of a partial result. Numbers are 64-bit little-endian, and strings are length-prefixed.
+//! Binary encoding of the values in a partial aggregation result. Numbers are 64-bit little-endian, and strings are
+//! length-prefixed.
 
 use crate::query::QueryError;
 use model::{
@@ -6,7 +7,7 @@ use model::{
     label::Labels,
 };
 
-/// Reset hints by their number on the wire.
+/// The counter reset hints. A hint is encoded as its index in this array.
 const RESET_HINTS: [ResetHint; 4] = [
     ResetHint::Unknown,
     ResetHint::Reset,

@@ -62,7 +62,8 @@ pub(crate) fn value(evaluator: &mut Evaluator<'_>, plan: &Plan, instant: bool) -
 /// Estimated memory of a result series apart from its samples and label text.
 const ELEMENT_BYTES: usize = 160;
 
-/// Charges the result for as long as it is kept. The charges made during evaluation have been released by then.
+/// Charges the result's memory to `budget` until the returned `Held` is dropped. The charges made during evaluation
+/// have already been released when this is called.
 pub(crate) fn held(budget: &Arc<Budget>, value: &Value) -> Result<Held, QueryError> {
     let (mut samples, mut bytes) = (0, 0);
     match value {

@@ -40,7 +40,7 @@ enum Statistic {
 struct Classic<'a> {
     /// Labels of its series without `le`.
     labels: Labels,
-    /// Upper bounds, ascending, and their series.
+    /// The buckets as pairs of upper bound and series, sorted by upper bound.
     buckets: Vec<(f64, &'a Column)>,
 }
 

@@ -28,7 +28,7 @@ const IDENTIFYING: [&str; 2] = ["instance", "job"];
 struct InfoSeries {
     labels: Labels,
     times: Vec<Option<Timestamp>>,
-    /// The charge for `times` and for this series' entries in [`Current`].
+    /// Reserves the memory of `times` and of this series' entries in [`Current`].
     _charge: Charge,
 }
 
@@ -168,7 +168,7 @@ struct Current<'a> {
 }
 
 impl<'a> Current<'a> {
-    /// Picks the series with the newest sample at each step. A tie is an error.
+    /// Picks, at each step, the info series with the newest sample. Fails if two series are tied for the newest.
     fn new(info_index: &InfoIndex<'a>, grid: Grid) -> Result<Self, QueryError> {
         let mut by_identity: HashMap<Labels, Vec<_>, foldhash::fast::RandomState> = HashMap::default();
         for (identity, metrics) in info_index {

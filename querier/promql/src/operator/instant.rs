@@ -120,8 +120,8 @@ pub(super) fn series_cells(
     Ok(cells)
 }
 
-/// Evaluates the selector over the samples in the scratch buffer. If `only_floats` is set, the buffer must contain no
-/// histograms or stale markers.
+/// Evaluates the selector over the samples in the scratch buffer. The caller may set `only_floats` only if the buffer
+/// contains no histograms or stale markers.
 fn buffered_cells(
     shared: &Shared<'_>,
     series: &Series,

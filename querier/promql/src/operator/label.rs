@@ -25,7 +25,7 @@ impl Evaluator<'_> {
             return Err(QueryError::Internal("label_replace() takes five arguments".into()));
         };
         let (replacement, source, pattern) = (text(replacement)?, text(source)?, text(pattern)?);
-        // Evaluate the operand first, so that nested calls hold only one compiled regex at a time.
+        // Evaluate the operand before compiling the regex, so that nested calls hold only one compiled regex at a time.
         let matrix = self.vector(vector, grid)?;
         let regex = Capturing::new(pattern).map_err(|error| match error {
             RegexError::Exhausted(_) => QueryError::PoolExhausted(error.to_string()),
@@ -66,8 +66,8 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Sets the label `target` on each series for which `value` returns one, and charges the new labels. Setting the
-    /// metric name cancels its delayed removal.
+    /// Calls `value` for each series and, if it returns a string, sets the label `target` to that string. The new
+    /// labels are charged to the query's budget. Setting the metric name cancels its delayed removal.
     fn with_label(
         &mut self,
         matrix: Matrix,
@@ -78,7 +78,8 @@ impl Evaluator<'_> {
             mut columns,
             charge: before,
         } = matrix;
-        // New values combine existing values and query text, so nested calls can grow them exponentially.
+        // Charge the new labels to the budget. They combine existing values and query text, so nested calls can grow
+        // them exponentially.
         let mut charge = self.shared.budget.empty_charge();
         for column in &mut columns {
             self.shared.cancel.check()?;
@@ -104,7 +105,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Concatenates `pieces`. Charges the result before allocating it, twice, to cover its copy in the new label set.
+/// Concatenates `pieces`. Before allocating, charges twice the result's length: once for the string and once for its
+/// copy in the new label set.
 fn concat_charged<'a>(
     pieces: impl Iterator<Item = &'a str> + Clone,
     charge: &mut Charge,
@@ -130,7 +132,7 @@ mod tests {
         let budget = Budget::new(10, 5 << 20, Vec::new());
         let mut charge = budget.empty_charge();
         let long = "x".repeat(1 << 20);
-        // 1 TiB in total.
+        // 2^20 pieces of 1 MiB each would need 1 TiB.
         let rejected = concat_charged(std::iter::repeat_n(&*long, 1 << 20), &mut charge);
         assert_eq!(rejected.unwrap_err(), QueryError::TooManyBytes(5 << 20));
         drop(charge);

@@ -115,7 +115,8 @@ struct Group {
 /// The two operands of a vector match. The "one" side is the right operand, except with `group_right`.
 struct Sides<'a> {
     binary: &'a Binary,
-    /// Whether a `bool` comparison drops metric names immediately, so that results must differ in other labels.
+    /// Whether this is a `bool` comparison without delayed name removal. Its results lose their metric names
+    /// immediately, so they must differ in other labels.
     drops_names_now: bool,
     many: &'a [Column],
     one: &'a [Column],
@@ -128,7 +129,8 @@ struct Sides<'a> {
     fill_many: Option<f64>,
     /// Fill value for a missing series on the "one" side.
     fill_one: Option<f64>,
-    /// For each step, whether both sides have a value (with fill values, either side).
+    /// For each step, whether matching takes place: both sides have a value or, if a fill value is set, at least one
+    /// side has.
     active: Vec<bool>,
 }
 
@@ -244,7 +246,7 @@ impl<'a> Sides<'a> {
     /// Finds the first step at which several series on the "many" side match the same series on the "one" side although
     /// that is not allowed.
     ///
-    /// Pairs that a comparison filters out count; pairs with incompatible operands do not.
+    /// A pair counts as a match even if a comparison filters it out, but not if its operands have incompatible types.
     fn ambiguous_matches(&self, shared: &Shared<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
         let mut first: Option<usize> = None;
@@ -295,7 +297,7 @@ impl<'a> Sides<'a> {
         element(self.binary.op, left, right, &mut |_| {}).is_some()
     }
 
-    /// Returns the "many" and "one" cells as left and right operand.
+    /// Returns the cells of the "many" and "one" sides as `(left operand, right operand)`.
     fn in_order<'c>(&self, many: Cell<'c>, one: Cell<'c>) -> (Cell<'c>, Cell<'c>) {
         if self.is_swapped() { (one, many) } else { (many, one) }
     }
@@ -378,7 +380,8 @@ impl<'a> Sides<'a> {
         for (one, &group) in self.one.iter().zip(&self.one_groups) {
             check(&columns)?;
             let partners = &self.groups[group as usize].many;
-            // A partner with an incompatible type counts as missing.
+            // If the matching series on the "many" side has an incompatible sample type, treat it as missing, so that
+            // the fill value applies.
             let is_paired = |step| {
                 partners
                     .iter()
@@ -402,8 +405,8 @@ impl<'a> Sides<'a> {
         Some(left.combine_floats(right, |left, right| arithmetic(op, left, right)))
     }
 
-    /// Returns whether a pair's result is marked for name removal, which it inherits from the series that supplies its
-    /// name.
+    /// Returns whether the result for a pair of series is marked for delayed name removal. The result inherits the mark
+    /// from the series that supplies its metric name.
     fn drops_name(&self, many: &Column, one: &Column) -> bool {
         let is_of_one = self.binary.matching.include.iter().any(|name| name == METRIC_NAME);
         if is_of_one { one.drop_name } else { many.drop_name }

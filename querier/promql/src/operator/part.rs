@@ -7,7 +7,8 @@
 use crate::operator::{accumulate::Accumulator, budget::Charge, column::Cells};
 use model::label::Labels;
 
-/// Minimum number of series per part, large enough that a group usually gets several.
+/// Minimum number of series that one thread aggregates into a `Part`. It is large enough that a part usually has
+/// several series per group.
 pub(super) const PART_SERIES_MIN: usize = 64;
 
 /// The per-group partial aggregates of a few series.
@@ -15,12 +16,12 @@ pub(super) const PART_SERIES_MIN: usize = 64;
 pub(super) struct Part {
     /// Indexes of the groups in this part; few enough for a linear search.
     indexes: Vec<usize>,
-    /// One for each of `indexes`.
+    /// This part's contribution to each group, in the order of `indexes`.
     shares: Vec<Share>,
     /// Series with histograms, and their group indexes. These are added during the merge, so that their notes are
     /// raised in series order.
     pub(super) histogram_series: Vec<(usize, Labels, Cells)>,
-    /// The charge for the columns, released when the part is dropped.
+    /// Reserves the memory of the cells held by this part, until the part is dropped.
     pub(super) charge: Charge,
 }
 

@@ -23,7 +23,8 @@ use hashbrown::HashSet;
 use model::{label::Labels, select::Series};
 use std::sync::Arc;
 
-/// A partial result of at most this size is always cheap enough to send.
+/// A partial aggregation result up to this size is always cheap enough to send, even if the series it replaces are
+/// smaller.
 const SMALL_BYTES: usize = 64 << 10;
 
 /// Maximum encoded size of one step of a group.
@@ -49,13 +50,13 @@ pub(crate) struct Partial {
     pub(crate) is_unordered: bool,
     /// Number of series processed so far.
     pub(crate) series: usize,
-    /// Whether all series must belong to one metric.
+    /// Whether aggregating in batches is valid only if all series belong to one metric.
     needs_one_metric: bool,
     /// Name, type and unit of the first series.
     metric: Option<Labels>,
-    /// The hash of each series that a label function has returned.
+    /// Hashes of the label sets that label functions have produced so far, used to detect collisions between batches.
     relabeled: HashSet<u64, foldhash::fast::RandomState>,
-    /// The charge for `relabeled`.
+    /// Reserves the memory of `relabeled`.
     charge: Charge,
     /// Whether series of different batches may have collided, which requires evaluating them all together.
     may_collide: bool,
@@ -107,7 +108,9 @@ impl Partial {
         })
     }
 
-    /// Records the metrics of these series, and returns whether the aggregation can still be computed in batches.
+    /// Checks the labels of a new batch of series, and returns whether the aggregation can still be computed in
+    /// batches. That is impossible once series may collide, for example because they belong to several metrics whose
+    /// names are dropped.
     pub(crate) fn admits<'l>(&mut self, labels: impl Iterator<Item = &'l Labels>) -> bool {
         for labels in labels.filter(|_| self.needs_one_metric) {
             let metric = self.metric.get_or_insert_with(|| labels.filtered(is_metadata));
@@ -116,8 +119,8 @@ impl Partial {
         !self.may_collide
     }
 
-    /// Returns whether the partial result for series with these labels is smaller than their `chunk_bytes` or
-    /// `SMALL_BYTES`.
+    /// Returns whether the estimated size of the partial result for series with these `labels` is within `chunk_bytes`
+    /// (the size of their chunks) or `SMALL_BYTES`, whichever is larger.
     pub(crate) fn pays_off<'l>(
         reduction: &Reduction<'_>,
         mut labels: impl Iterator<Item = &'l Labels>,
@@ -180,8 +183,8 @@ impl Partial {
         Ok(())
     }
 
-    /// Encodes the partial result. Returns `None` if series may collide, histograms had incompatible schemas, or a note
-    /// counts occurrences.
+    /// Encodes the partial result. Returns `None` if series may collide, histograms had incompatible schemas, or an
+    /// annotation has an occurrence count, which the format cannot carry.
     pub(crate) fn encode(self) -> Option<Vec<u8>> {
         let mut out = Writer::default();
         for number in [self.series as u64, self.counts.queryable(), self.counts.read()] {
@@ -221,7 +224,8 @@ impl Partial {
         }
     }
 
-    /// Merges in the counts, metadata labels and notes of a partial result. Returns its hashes of relabeled series.
+    /// Reads the header of an encoded partial result and merges in its counts, metadata labels and notes. Returns the
+    /// header's hashes of relabeled series.
     fn add_header(&mut self, input: &mut Reader<'_>) -> Option<Vec<u64>> {
         self.series = self.series.saturating_add(input.number()?.try_into().ok()?);
         self.counts.add(input.number()?, input.number()?);
@@ -281,7 +285,7 @@ fn read_note(input: &mut Reader<'_>) -> Option<(RenderedNote, Option<Repair>)> {
     Some((note, Some(repair)))
 }
 
-/// Encodes a candidate of a ranking, which never contains histograms.
+/// Encodes a candidate series of `topk` or `bottomk`. Candidates never contain histograms.
 fn write_column(out: &mut Writer, column: &Column) {
     out.labels(&column.labels);
     out.flag(column.drop_name);

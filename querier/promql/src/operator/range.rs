@@ -85,7 +85,8 @@ impl Item<'_> {
         }
     }
 
-    /// Calls `evaluate` as [`Shared::for_each_run`] does. An ordinary series is a single run.
+    /// Loads the series' samples and calls `evaluate` for each run of steps that share those samples, like
+    /// [`Shared::for_each_run`]. Unless its samples are chosen per window, a series has one run that covers all steps.
     pub(super) fn for_each_run(
         &self,
         shared: &Shared<'_>,
@@ -187,7 +188,7 @@ pub(super) fn for_each_window(
         let end = frame.shift.apply(at);
         let start = end.saturating_sub(frame.range_ms);
         let (oldest, newest) = (start.saturating_sub(before), end.saturating_add(after));
-        // Windows move forward only.
+        // Windows only move forward in time, so continue from the previous window's indexes.
         while samples.times.get(floats.end).is_some_and(|&time| time <= newest) {
             floats.end += 1;
         }
@@ -263,7 +264,7 @@ fn weight(samples: &Samples<'_>) -> usize {
 }
 
 impl<'a> Evaluator<'a> {
-    /// Returns the source and frame of a range vector, evaluating it first if it is a subquery.
+    /// Returns the series of a range vector and the position of its windows. A subquery is evaluated first.
     pub(super) fn source(&mut self, node: &Node, grid: Grid) -> Result<(Source<'a>, Frame), QueryError> {
         match &node.kind {
             Kind::Window(window) => {
@@ -318,7 +319,8 @@ impl<'a> Evaluator<'a> {
         self.range_columns(&prepared, grid)
     }
 
-    /// Evaluates a range function's scalar arguments and subquery, and selects its kernel.
+    /// Evaluates a range function's scalar arguments and subquery, and picks the implementation to apply to each
+    /// window.
     pub(super) fn prepare_range_call(&mut self, call: &Call, grid: Grid) -> Result<RangeCall<'a>, QueryError> {
         let function = call.function;
         let mut range = None;
@@ -363,7 +365,8 @@ impl<'a> Evaluator<'a> {
         if call.keeps_name() {
             return self.matrix(columns);
         }
-        // Unlike other functions, these fail on equal label sets even if the series share no step.
+        // Unlike other functions, range functions fail if dropping the name leaves equal label sets, even if those
+        // series have no step in common.
         let count = columns.len();
         let matrix = self.without_names(columns)?;
         if matrix.columns.len() < count {
@@ -419,7 +422,8 @@ impl RangeCall<'_> {
         Ok(cells)
     }
 
-    /// `count_over_time` or `avg_over_time` of a downsampled series, whose samples are sums of `counts` raw samples.
+    /// Computes `count_over_time` or `avg_over_time` of a downsampled series. Each sample of `series` is a sum of raw
+    /// samples, and `counts` holds how many raw samples went into each sum.
     fn weighted_cells(
         &self,
         shared: &Shared<'_>,
@@ -512,7 +516,8 @@ impl RangeCall<'_> {
         Ok(cells)
     }
 
-    /// Evaluates any series one window at a time, over a `grid` that starts at step `first` of the query.
+    /// Evaluates the function one window at a time, which works for every kind of series. `grid` starts at step `first`
+    /// of the query.
     fn window_by_window(
         &self,
         shared: &Shared<'_>,

@@ -19,7 +19,7 @@ use model::label::Labels;
 use std::cmp::Ordering;
 use xxhash_rust::xxh64::xxh64;
 
-/// Working memory per selected cell and, in `STEP_BYTES`, for each step's list of best candidates.
+/// Bytes of working memory per selected cell. `STEP_BYTES` is the same for each step's list of best candidates.
 const CHOICE_BYTES: usize = 16;
 const STEP_BYTES: usize = 64;
 
@@ -189,8 +189,8 @@ fn first_of_groups(matrix: &Matrix, groups: &[Group], counts: &Scalars, grid: Gr
     chosen
 }
 
-/// Up to this k, a sorted list of the best candidates is kept per step. Above it, each step runs a selection over all
-/// series.
+/// Largest k for which `topk` and `bottomk` keep a sorted list of the best candidates per step. For a larger k, they
+/// partition all of the group's values at each step.
 const ORDERED_MAX: usize = 128;
 
 /// Selects the k series with the largest (if `greatest`) or smallest values in each group at each step. Ties are broken
@@ -216,7 +216,8 @@ fn rank(matrix: &Matrix, a: (f64, usize), b: (f64, usize), greatest: bool) -> Or
     by_number(a.0, b.0, greatest).then_with(|| matrix.columns[a.1].labels.cmp(&matrix.columns[b.1].labels))
 }
 
-/// Selects series by series, keeping a sorted list of the best candidates for each step.
+/// Finds the group's best k series at each step by visiting one series at a time and keeping a sorted list of the best
+/// candidates per step.
 fn best_in_order(
     matrix: &Matrix,
     group: &Group,
@@ -226,8 +227,8 @@ fn best_in_order(
     chosen: &mut [Vec<usize>],
 ) {
     let mut best: Vec<Vec<(f64, usize)>> = vec![Vec::new(); grid.count];
-    // For each step with a full list, the value of its worst candidate. Most series are rejected by this comparison
-    // alone.
+    // For each step that already has k candidates, the value of the worst one. Comparing with this threshold is enough
+    // to reject most series.
     let mut thresholds = vec![f64::NAN; grid.count];
     for &member in &group.members {
         for (step, value) in matrix.columns[member].cells.floats() {
@@ -258,7 +259,7 @@ fn best_in_order(
     }
 }
 
-/// Selects step by step, partitioning all of the group's values at each.
+/// Finds the group's best k series one step at a time, by partitioning all of the group's values at that step.
 fn best_by_step(
     matrix: &Matrix,
     group: &Group,
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn sorted_list_and_partition_select_the_same_series() {
+    fn both_topk_algorithms_select_the_same_series() {
         let mut seed = 7u64;
         let mut next = || {
             seed ^= seed << 13;

@@ -39,7 +39,7 @@ impl Evaluator<'_> {
             }
         };
         drop((left, right, working));
-        // The two sides of `or` may contribute different steps of the same series.
+        // The two sides of `or` may contribute different steps of the same series, so merge columns with equal labels.
         self.matrix(if binary.op == BinaryOp::Or {
             join_same_labels(columns)?
         } else {
@@ -48,8 +48,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// For each signature, a bitmap of the steps at which a column with that signature has a value. Empty if there is no
-/// such column.
+/// For each signature (the id of a set of matching label values), a bitmap of the steps at which a column with that
+/// signature has a value. The bitmap is empty if there is no such column.
 struct Marks {
     rows: Vec<Vec<u64>>,
 }
@@ -74,7 +74,8 @@ impl Marks {
     }
 }
 
-/// Filters the columns to the cells whose signature is marked at their step or, if `keep_marked` is false, is not.
+/// Keeps the cells at whose step `marks` has a mark for the column's signature. If `keep_marked` is false, keeps the
+/// other cells instead.
 fn filtered<'a>(
     columns: &'a [Column],
     signatures: &'a [u32],

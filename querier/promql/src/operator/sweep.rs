@@ -20,7 +20,8 @@ use std::ops::Range;
 /// Maximum number of timestamps cached for comparison with the next series.
 const KEPT_TIMES_MAX: usize = 1 << 16;
 
-/// If runs average fewer windows than this, a lookup per window is cheaper.
+/// Minimum average number of windows per `Run` for evaluation by runs to pay off. With shorter runs, it is cheaper to
+/// look up each window's bounds separately.
 const RUN_WINDOWS_MIN: usize = 16;
 
 /// Size of the cache of extrapolation factors, each of which takes several divisions to compute.
@@ -33,7 +34,7 @@ pub(crate) struct Series<'a> {
     pub(crate) values: &'a [f64],
 }
 
-/// Sample counts of a sweep, for statistics and limits.
+/// Sample counts of all windows of one series, for query statistics and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SweepStats {
     /// Sum of the sample counts of all windows.
@@ -61,7 +62,7 @@ pub(crate) enum Sweep {
     Folded(Fold),
 }
 
-/// The parameters of a sweep: the function and its windows.
+/// The parameters of a single-pass evaluation: the function and its windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SweepSpec {
     pub(crate) sweep: Sweep,
@@ -96,10 +97,10 @@ pub(crate) struct WindowCache {
     bounds: Vec<(usize, usize)>,
     /// The windows that have a result, in step order.
     runs: Vec<Run>,
-    /// The steps with a result, used instead of `runs` if those would be short. That happens when scrape jitter moves
-    /// samples across window edges.
+    /// The steps that have a result, if their windows are evaluated individually; otherwise empty. This replaces `runs`
+    /// when the runs would be short, as happens when scrape jitter moves samples across window edges.
     scattered: Range<usize>,
-    /// Whether [`Run::short_lead`] holds for all `scattered` windows.
+    /// Whether [`Run::short_lead`] holds for the windows of all steps in `scattered`.
     all_short_lead: bool,
     /// Cached extrapolation factors for `spec`, indexed by [`Layout::slot`].
     known: Vec<(Layout, f64)>,
@@ -148,7 +149,7 @@ impl Run {
 }
 
 impl WindowCache {
-    /// Returns the results for a series and its sample counts.
+    /// Evaluates all windows of `series`. Returns the results and the windows' sample counts.
     pub(crate) fn sweep(&mut self, series: Series<'_>, spec: SweepSpec) -> (Cells, SweepStats) {
         if self.spec != Some(spec) || self.times != series.times {
             self.rebuild(series.times, spec);
@@ -233,7 +234,7 @@ impl WindowCache {
         self.bounds.clear();
         self.bounds.extend((0..spec.grid.count).map(|step| {
             let (end, seen) = (spec.end(step), to);
-            // Windows move forward only.
+            // Windows only move forward in time, so continue from the previous window's indexes.
             let added = count_until(&times[to..], end, moved.1);
             let left = count_until(&times[from..], end.saturating_sub(spec.range_ms).min(end), added);
             breaks += usize::from((left != moved.0) | (added != moved.1));
@@ -247,8 +248,8 @@ impl WindowCache {
         breaks
     }
 
-    /// Prepares [`Self::gather`]. Returns `false` if it does not support the function, or if the steps with a result
-    /// are not contiguous.
+    /// Prepares [`Self::gather`], which evaluates windows individually instead of in runs. Returns `false` if `gather`
+    /// does not support the function, or if the steps with a result are not contiguous.
     fn scatter(&mut self, times: &[Timestamp], spec: SweepSpec) -> bool {
         let has_result = |(from, to): &(usize, usize)| to - from >= spec.samples_min();
         let first = self.bounds.iter().position(has_result).unwrap_or(0);
@@ -280,7 +281,7 @@ impl WindowCache {
         true
     }
 
-    /// Computes the results of the `scattered` steps.
+    /// Computes the result of each step in `scattered` from the bounds of that step's window.
     fn gather(&self, series: Series<'_>, spec: SweepSpec) -> Cells {
         let (values, first_step) = (series.values, self.scattered.start);
         let bounds = &self.bounds[self.scattered.clone()];
@@ -329,7 +330,8 @@ impl WindowCache {
         }
     }
 
-    /// Takes one sample from each window. `first` returns its index for the first window of a run.
+    /// Appends one sample value per window to `cells`. Given a run, `first` returns the index of the sample to take
+    /// from the run's first window.
     fn pick(&self, first: impl Fn(&Run) -> usize, values: &[f64], cells: &mut Cells) {
         for run in &self.runs {
             let values = &values[first(run)..];
@@ -389,7 +391,7 @@ impl WindowCache {
             resets = &resets[passed..];
             let in_window = resets.iter().take_while(|&&index| index < to);
             let increase = in_window.fold(last - first, |increase, &index| increase + values[index - 1]);
-            // The counter is too far above zero for extrapolation to reach it, so the cached factor applies.
+            // For a gauge, or a counter too far above zero for extrapolation to reach zero, the cached factor applies.
             if !rate_kind.counter || all_short_lead && first >= increase {
                 cells.push_float(step, increase * factor);
                 continue;
@@ -404,7 +406,8 @@ impl WindowCache {
     }
 }
 
-/// Returns how many of `times` are at most `bound`. With evenly spaced samples that is `guess`, and no scan is needed.
+/// Returns how many of the sorted `times` are at most `bound`. `guess` is the likely answer; if it is right, as with
+/// evenly spaced samples, no scan is needed.
 #[inline(always)]
 fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
     // Avoid branching on the count, which is unpredictable when samples lie near the window edges.
@@ -489,7 +492,8 @@ fn extent(times: &[Timestamp], from_zero: Option<(f64, f64)>) -> Extent {
 /// Returns the indexes of the values that are less than their predecessor.
 #[inline(always)]
 fn resets(values: &[f64]) -> Vec<usize> {
-    /// Values per vectorised test. Only a block with a reset is searched.
+    /// Number of values checked for a reset in one vectorised pass. Only a block that contains a reset is then searched
+    /// for its index.
     const BLOCK: usize = 256;
     let mut resets = Vec::new();
     let mut first = 1;
@@ -571,7 +575,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sweep_equals_window_by_window_evaluation(
+        fn single_pass_evaluation_equals_window_by_window_evaluation(
             gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 14_998i64..15_003, 1i64..60_000], 0..60),
             steps in prop::collection::vec(-5i64..50, 60),
             begin in 0.0f64..1e4,
@@ -634,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn resets_are_found_at_every_position() {
+    fn counter_reset_is_found_at_every_index_of_a_long_series() {
         for at in 1..600 {
             let values: Vec<f64> = (0..600)
                 .map(|index| if index < at { index + 1 } else { index - at } as f64)

@@ -20,9 +20,9 @@ const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
 pub(super) struct Reach<'a> {
     /// The `offset` and `@` modifiers, applied to the step's time in this order.
     pub(super) shifts: &'a [Shift],
-    /// Milliseconds before that time, exclusive.
+    /// How many milliseconds the range extends before the shifted time. This edge is exclusive.
     pub(super) before: i64,
-    /// Milliseconds after it, inclusive.
+    /// How many milliseconds the range extends after the shifted time. This edge is inclusive.
     pub(super) after: i64,
     pub(super) usage: WindowUse,
 }
@@ -40,8 +40,8 @@ pub(super) fn usage_of(function: Function) -> WindowUse {
 }
 
 impl Shared<'_> {
-    /// Calls `evaluate` for each run of steps that has samples, with the index of its first step and its grid. The
-    /// samples are in the scratch buffer.
+    /// Splits `grid` into runs of consecutive steps that use the same samples. For each run that has samples, loads
+    /// them into the scratch buffer and calls `evaluate` with the index of the run's first step and the run's grid.
     pub(super) fn for_each_run(
         &self,
         (selected, samples): (&Selected, &dyn WindowedSamples),

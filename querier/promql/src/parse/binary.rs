@@ -59,7 +59,8 @@ impl Parser<'_> {
 
     /// Parses `fill(v)`, or `fill_left(v)` and `fill_right(v)` in any order, each at most once.
     fn fill(&mut self, matching: &mut Matching) -> Parsed<()> {
-        // These keywords are also valid metric names, but a metric is never followed by a parenthesis.
+        // The fill keywords are also valid metric names. Treat one as a modifier only before a parenthesis, which never
+        // follows a metric name.
         while self.peek(1).kind == Kind::LeftParen {
             let (left, right) = match self.kind() {
                 Kind::Keyword(Keyword::Fill) => (true, true),

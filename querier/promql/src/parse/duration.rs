@@ -79,7 +79,8 @@ impl Parser<'_> {
             Kind::Op(BinaryOp::Add) => Some(false),
             Kind::LeftParen => {
                 let mut duration = self.duration(0, &mut operators)?;
-                // Printed without parentheses, it would parse differently.
+                // Keep a binary operation in parentheses, because an offset printed without them would parse
+                // differently.
                 duration.parens |= matches!(duration.kind, DurationKind::Binary(..));
                 return Ok(duration);
             }
@@ -171,7 +172,8 @@ impl Parser<'_> {
         }
         let mut inner = self.duration(0, operators)?;
         self.duration_token(Kind::RightParen)?;
-        // Only a negative literal needs its parentheses, as in `(-5m)^2`.
+        // Keep the parentheses unless they enclose a non-negative literal. A negative literal needs them, as in
+        // `(-5m)^2`.
         inner.parens = match &inner.kind {
             DurationKind::Number(number) => number.value.is_sign_negative(),
             _ => true,

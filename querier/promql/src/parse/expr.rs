@@ -5,7 +5,8 @@ use crate::ast::{Aggregate, AggregateOp, BinaryOp, Call, Expr, Function, Number,
 use crate::format::quote;
 use crate::lex::{Keyword, Kind, Token, parse_duration, parse_number};
 
-/// A unary sign has the precedence of `*`, so its operand may contain only operators that bind more tightly.
+/// Minimum operator precedence within the operand of a unary sign. The sign has the precedence of `*`, so its operand
+/// may contain only operators that bind more tightly.
 const UNARY_OPERAND: u8 = BinaryOp::Mul.precedence() + 1;
 
 impl Parser<'_> {

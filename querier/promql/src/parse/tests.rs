@@ -195,7 +195,7 @@ fn every_node_records_its_span() {
 }
 
 #[test]
-fn vector_matching_is_kept_only_between_two_vectors() {
+fn vector_matching_clause_is_kept_only_if_both_operands_are_vectors() {
     let Expr::Binary(node) = parse_ok("a + on(x) fill_left(-1) fill_right(Inf) b") else {
         panic!("no sum")
     };
@@ -314,7 +314,7 @@ fn nesting_depth_and_query_length_are_limited() {
 }
 
 #[test]
-fn parse_selector_and_parse_metric_accept_only_their_syntax() {
+fn selector_and_metric_parsers_reject_other_expressions() {
     let matchers = parse_selector("up{job=~\"a|b\"}").unwrap();
     assert_eq!(matchers.len(), 2);
     assert!(

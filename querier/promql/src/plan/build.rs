@@ -82,12 +82,12 @@ struct Context {
     hints: Hints,
     /// Which parts of histograms the ancestors need.
     stats: Stats,
-    /// Whether the labels in `hints` suffice only if all series belong to one metric.
+    /// If set, the labels listed in `hints` are enough only when all selected series belong to one metric.
     one_metric: bool,
 }
 
 impl Context {
-    /// Returns only the timing hints, which apply to all descendants.
+    /// Returns hints that contain only the timing fields (`step_ms` and `lead_ms`), which apply to all descendants.
     fn times(&self) -> Hints {
         Hints {
             step_ms: self.hints.step_ms,
@@ -100,11 +100,11 @@ impl Context {
 /// Which parts of histograms a query needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stats {
-    /// Whole histograms, unless a descendant function narrows that.
+    /// Whole histograms, unless a function further down the tree needs only count and sum.
     Full,
     /// Only count and sum.
     CountAndSum,
-    /// An ancestor needs the buckets, whatever its descendants need.
+    /// An ancestor needs the buckets, so no function further down the tree may reduce histograms to count and sum.
     NeedBuckets,
 }
 
@@ -140,8 +140,8 @@ impl Builder {
             Expr::Paren(paren) => return self.build(&paren.expr, context),
             Expr::Unary(unary) => {
                 let mut context = context.clone();
-                // For `max(-x)`, the hint would make a source return the maxima of downsampled windows where the minima
-                // are needed.
+                // Clear a `min` or `max` hint under a negation. For `max(-x)`, the hint would make a source return the
+                // maxima of downsampled windows where the minima are needed.
                 if unary.negative && matches!(context.hints.function.as_str(), "min" | "max") {
                     context.hints.function.clear();
                 }
@@ -196,7 +196,8 @@ impl Builder {
             },
         );
         let mut context = context.clone();
-        // With only count and sum, reset hints are derived from earlier samples, so those must be read too.
+        // The newest sample is not enough if histograms are reduced to count and sum, because their reset hints are
+        // then derived from earlier samples.
         context.hints.newest_only = ends.first == ends.last && !smoothed && context.stats != Stats::CountAndSum;
         let selection = self.select(&selector.matchers, range, &context);
         Ok(Instant {
@@ -274,7 +275,7 @@ impl Builder {
         }
         let ends = shift.apply_span(context.span);
         let grid = subquery_grid(ends, range_ms, step_ms);
-        // A subquery with `@` does not depend on the timing of its ancestors.
+        // A subquery with `@` does not depend on the timing of its ancestors, so it does not inherit their `lead_ms`.
         let lead_before = if shift.at.is_some() { 0 } else { context.hints.lead_ms };
         let own_lead = grid.start.saturating_sub(ends.first.saturating_sub(range_ms));
         let inner = self.build(
@@ -461,8 +462,8 @@ impl Builder {
         if binary.op.is_comparison() || matches!(binary.op, BinaryOp::TrimLower | BinaryOp::TrimUpper) {
             context.stats = Stats::NeedBuckets;
         } else if context.stats == Stats::CountAndSum {
-            // An operand may count bucket changes, and annotations on the result depend on both operands' bucket
-            // bounds.
+            // Read whole histograms below a binary operator: an operand may count bucket changes, and annotations on
+            // the result depend on both operands' bucket bounds.
             context.stats = Stats::Full;
         }
         let left = self.build(&binary.left, &context)?;

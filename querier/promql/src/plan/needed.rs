@@ -17,7 +17,7 @@ const METADATA: [&str; 3] = [METRIC_NAME, "__type__", "__unit__"];
 pub(super) struct Needed {
     /// The label names, sorted.
     pub(super) names: Arc<[String]>,
-    /// Whether these labels suffice only if all series belong to one metric. Series of several metrics may collide once
+    /// If set, `names` is enough only when all series belong to one metric. Series of several metrics may collide once
     /// their names are dropped, and detecting that error takes all labels.
     pub(super) one_metric: bool,
 }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn other_aggregations_need_all_labels() {
+    fn all_labels_are_needed_for_without_topk_quantile_and_complex_operands() {
         for query in [
             "sum without (job) (up)",
             "topk(1, up)",

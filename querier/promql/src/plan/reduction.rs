@@ -10,7 +10,7 @@ use super::{
 use crate::ast::{AggregateOp, Function, Span, ValueType};
 use model::{label::METRIC_NAME, matcher::MatchOp};
 
-/// An aggregation over one selection.
+/// An aggregation that can consume the series of its one selection in batches, as they load.
 pub(crate) struct Reduction<'a> {
     pub(crate) aggregate: &'a Aggregate,
     /// Position of the aggregation in the query.
@@ -74,7 +74,8 @@ impl Plan {
             }
         }
         for ((reduction, uses), selection) in found.iter_mut().zip(uses).zip(&self.selections) {
-            // With delayed name removal, a histogram function merges the series of several metrics.
+            // With delayed name removal, a histogram function merges the series of several metrics, so it cannot be
+            // evaluated in batches.
             reduction.take_if(|reduction| reduction.operand.joins_buckets && delayed_name_removal);
             reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !selection.is_one_name()));
         }
@@ -147,8 +148,8 @@ impl Aggregate {
                         _ => return None,
                     }
                 }
-                // Under a histogram function, a new label could turn series from different batches into buckets of one
-                // histogram.
+                // Do not batch a label function under a histogram function: its new label could turn series from
+                // different batches into buckets of one histogram.
                 Kind::Call(call) if matches!(call.function, Function::LabelReplace | Function::LabelJoin) => {
                     let is_own_label =
                         |target: &Node| matches!(&target.kind, Kind::Text(name) if !name.value.starts_with("__"));
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn only_aggregations_over_per_series_operands_are_planned_as_reductions() {
+    fn only_aggregations_over_per_series_operands_are_computed_in_batches() {
         for (query, expected) in [
             ("sum(a)", 1),
             ("count({job=\"x\"} == 1)", 1),

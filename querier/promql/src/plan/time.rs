@@ -68,7 +68,7 @@ pub(crate) struct Span {
 pub(crate) struct Shift {
     /// A fixed time that replaces the evaluation time.
     pub(crate) at: Option<Timestamp>,
-    /// The offset, subtracted from that time.
+    /// The offset, subtracted from `at` or, if `at` is unset, from the evaluation time.
     pub(crate) offset_ms: i64,
 }
 

@@ -50,7 +50,7 @@ pub fn json(expr: &Expr) -> Value {
     }
 }
 
-/// Moves the members into an object. `json!` would copy each subtree once for every level above it.
+/// Builds a JSON object by moving `members` into it. `json!` would copy each subtree once for every level above it.
 fn object<const N: usize>(members: [(&str, Value); N]) -> Value {
     members.into_iter().collect()
 }
@@ -78,7 +78,7 @@ fn binary(node: &Binary) -> Value {
     ])
 }
 
-/// JSON has no infinities and no NaN, so those are written as strings.
+/// Converts a float to JSON. Infinities and NaN become strings, because JSON numbers cannot represent them.
 fn float_or_string(value: f64) -> Value {
     if value.is_finite() {
         json!(value)

@@ -129,7 +129,7 @@ fn syntax_trees_serialise_to_json() {
 }
 
 #[test]
-fn duration_expressions_are_described_as_json() {
+fn duration_expressions_serialise_to_json_trees() {
     let tree = describe(&parse("up[(5m * 2):step()] offset 1m", ParserOptions::ALL).unwrap());
     let range = json!({
         "type": "durationExpr", "op": "*", "wrapped": true,

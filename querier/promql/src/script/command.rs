@@ -36,13 +36,13 @@ pub(super) struct Eval {
 /// The expected warnings, or the expected infos.
 #[derive(Default)]
 pub(super) struct Annotations {
-    /// Whether there must be none.
+    /// Whether the result must have no annotations of this kind.
     pub(super) none: bool,
     /// Every condition must match an annotation, and every annotation a condition. Not checked if empty.
     pub(super) some: Vec<TextMatch>,
 }
 
-/// A condition on a text.
+/// A condition that an error message or annotation must meet.
 pub(super) enum TextMatch {
     Any,
     Exact(String),
@@ -336,7 +336,7 @@ impl<'a> Words<'a> {
         if step_ms < 0 || end < start || (step_ms == 0 && end > start) {
             return Err("the range has no steps".to_owned());
         }
-        // The step of a single point does not matter.
+        // A range with a single point may have a step of 0. Any positive step gives the same point, so use 1.
         Ok((start, end, step_ms.max(1)))
     }
 }

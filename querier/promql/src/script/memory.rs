@@ -26,9 +26,9 @@ pub struct Memory {
 /// The samples of a series.
 #[derive(Default)]
 struct Column {
-    /// As loaded, with the reset hints of the script.
+    /// The samples as loaded, with the reset hints that the script gave them.
     loaded: SampleBuffer,
-    /// With the reset hints that chunk storage would return.
+    /// The same samples, with the reset hints that chunk storage would return.
     stored: SampleBuffer,
 }
 
@@ -171,7 +171,7 @@ impl Column {
         if firsts.into_iter().flatten().any(|first| Some(*first) <= last) {
             return false;
         }
-        // The hint of a histogram depends on the sample before it.
+        // Prepend the last stored histogram, because a histogram's reset hint depends on the sample before it.
         let mut tail = samples.clone();
         tail.histograms.splice(..0, last_histogram.cloned());
         let hinted = with_hints(&tail)
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_added_but_not_replaced() {
+    fn loading_adds_samples_but_rejects_a_different_value_at_an_existing_timestamp() {
         let mut memory = Memory::new();
         load(&mut memory, "m _ 1").unwrap();
         load(&mut memory, "m 0").unwrap();

@@ -85,7 +85,7 @@ fn check(script: &str, mut target: Canned) -> Result<(), String> {
 }
 
 #[test]
-fn eval_runs_as_instant_range_and_pinned_queries() {
+fn eval_command_runs_as_instant_query_range_query_and_with_at_modifiers() {
     let mut target = vector(&[("a", 1.0)]);
     let report = run_on("test", "eval instant at 1m x\n  {job=\"a\"} 1\n", &mut target);
     assert_eq!((report.passed, report.failed), (1, 0), "{report:?}");
@@ -250,7 +250,7 @@ fn range_vector_string_and_scalar_results_are_compared() {
 }
 
 #[test]
-fn load_spaces_samples_by_its_step() {
+fn load_command_spaces_samples_by_its_step() {
     let mut target = vector(&[]);
     let script =
         "load 10s\n  m{a=\"b\"} 7x5\n  m{a=\"b\"}@st _ -1s 0\n  m{a=\"b\"} 1+1x2\n  # closes the block\n  lost 1\n";

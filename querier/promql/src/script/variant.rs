@@ -32,7 +32,8 @@ pub(super) fn depends_on_query(text: &str) -> bool {
     parse(text, ParserOptions::ALL).is_ok_and(|expr| refers_to_query(&expr, true))
 }
 
-/// Pins all selectors. Pinning a subquery also fixes everything inside it.
+/// Adds an `@` modifier for the time `at` to every selector and subquery that has no fixed time. A subquery's contents
+/// are left alone, since its modifier fixes their times. Sets `depends_on_time` if a function uses the evaluation time.
 fn pin(expr: &mut Expr, at: Timestamp, depends_on_time: &mut bool) {
     match expr {
         Expr::Vector(selector) => return pin_shift(&mut selector.shift, at),
@@ -46,7 +47,8 @@ fn pin(expr: &mut Expr, at: Timestamp, depends_on_time: &mut bool) {
     }
 }
 
-/// Also replaces `@ start()` and `@ end()`, which equal the evaluation time in an instant query.
+/// Sets the `@` modifier to `at` unless it is already a fixed time. This also replaces `@ start()` and `@ end()`, which
+/// equal the evaluation time in an instant query.
 fn pin_shift(shift: &mut Shift, at: Timestamp) {
     if !matches!(shift.at, Some(At::Time(_))) {
         shift.at = Some(At::Time(at));

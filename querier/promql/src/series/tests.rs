@@ -19,7 +19,7 @@ fn floats(text: &str) -> Vec<Option<f64>> {
 }
 
 #[test]
-fn float_sequences_expand() {
+fn float_series_notation_expands_to_values_and_gaps() {
     let some = |values: &[f64]| values.iter().copied().map(Some).collect::<Vec<_>>();
     assert_eq!(floats("m"), []);
     assert_eq!(floats("m 1 -2\t.5 1e3"), some(&[1.0, -2.0, 0.5, 1000.0]));
@@ -48,7 +48,7 @@ fn quoted_label_names_and_values_may_contain_any_character() {
 }
 
 #[test]
-fn histogram_sequences_expand() {
+fn histogram_series_notation_expands_to_histograms() {
     let text = "m {{schema:1 sum:-0.3 count:3.1 z_bucket:7.1 z_bucket_w:0.05 buckets:[5.1 10] offset:-3 n_buckets:[4.1] \
                 n_offset:-5 counter_reset_hint:gauge}} {{}}x1 {{sum:1 count:2 buckets:[1 1]}}+{{sum:2 count:1 buckets:[1]}}x1";
     let series = parse_series(text).unwrap();
@@ -84,7 +84,7 @@ fn histogram_sequences_expand() {
 }
 
 #[test]
-fn start_timestamps_are_relative_durations() {
+fn start_timestamp_notation_parses_to_millisecond_offsets() {
     assert!(is_starts("m{a=\"@st\"}@st 0"));
     assert!(!is_starts("m{a=\"@st\"} 0"));
     let (labels, starts) = parse_starts("m@st _ -30s-1mx2 _x2 0 1ms -0msx1").unwrap();

@@ -210,7 +210,7 @@ fn invalid_queries_are_rejected_before_loading() {
 }
 
 #[test]
-fn sample_limit_is_enforced() {
+fn query_fails_when_it_holds_more_samples_than_the_limit() {
     let source = memory(10);
     let times = Times::Range {
         start: 0,
@@ -237,7 +237,8 @@ fn sample_limit_is_enforced() {
         limited("sum_over_time(vector(1)[1y:1ms])", 1000),
         Err(QueryError::TooManySamples)
     );
-    // Series that are aggregated as they are evaluated do not count against the limit.
+    // `sum` aggregates each series as it is evaluated, so the 110 input samples are never held at once and do not count
+    // against the limit.
     assert!(limited("sum(metric)", 30).is_ok());
     let text = QueryError::TooManySamples.to_string();
     assert_eq!(
@@ -278,7 +279,7 @@ fn stats_count_queryable_samples_and_series() {
     assert_eq!(stats_of("metric", Times::Instant(100_000)), (2, 2));
     assert_eq!(stats_of("metric", range), (12, 2));
     assert_eq!(stats_of("sum(metric)", range), (12, 2));
-    // Windows of 1, 3, 3, 3, 3 and 3 samples.
+    // The six steps have windows of 1, 3, 3, 3, 3 and 3 samples: 16 for each of the 2 series.
     assert_eq!(stats_of("sum_over_time(metric[30s])", range), (2 * 16, 2));
     assert_eq!(stats_of("rate(metric[30s])", range), (2 * 16, 2));
     assert_eq!(stats_of("metric[30s]", Times::Instant(100_000)), (6, 2));
@@ -363,7 +364,7 @@ fn parallel_aggregation_matches_direct_computation() {
 }
 
 #[test]
-fn metric_names_are_dropped_immediately_or_delayed() {
+fn metric_names_are_dropped_per_function_by_default_and_at_the_end_with_delayed_removal() {
     let mut source = Memory::new();
     for name in ["a", "b"] {
         let mut samples = SampleBuffer::default();
@@ -418,7 +419,7 @@ fn metric_names_are_dropped_immediately_or_delayed() {
 }
 
 #[test]
-fn signalling_nan_is_a_value_but_the_stale_marker_is_not() {
+fn signalling_nan_sample_is_returned_but_stale_marker_is_not() {
     let mut source = Memory::new();
     let mut samples = SampleBuffer::default();
     let signalling_nan = f64::from_bits(STALE_NAN.to_bits() + 1);
@@ -457,7 +458,7 @@ fn signalling_nan_is_a_value_but_the_stale_marker_is_not() {
 }
 
 #[test]
-fn end_is_the_requested_end_not_the_last_step() {
+fn end_function_returns_the_requested_end_time_not_the_last_step() {
     let source = memory(1);
     let times = Times::Range {
         start: 0,
@@ -523,7 +524,7 @@ fn ambiguous_matches_fail_regardless_of_comparison_result() {
 }
 
 #[test]
-fn result_stays_charged_until_it_is_dropped() {
+fn query_result_stays_charged_to_its_pool_until_dropped() {
     let (engine, memory) = (Engine::default(), memory(10));
     let range = Times::Range {
         start: 0,

@@ -16,7 +16,8 @@ fn exhausted_regex_memory_is_a_retryable_error() {
         samples_max: None,
         stats_by_step: false,
     };
-    // Each regex is charged 32 MiB because of its length, but actually uses little memory.
+    // Use up the regex memory budget with 16 regexes. Each is charged 32 MiB because of its length, but actually uses
+    // little memory.
     let long = format!("a+{}", "(?:)".repeat(33_000));
     let in_use: Vec<Matcher> = (0..16)
         .map(|_| Matcher::new(MatchOp::Regex, "job", &long).unwrap())

@@ -7,7 +7,7 @@ use super::{Inputs, milliseconds};
 use model::{backoff::Backoff, quota::Lease, time::Timestamp};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Memory for each missed evaluation.
+/// Estimated memory of one missed evaluation in the backlog.
 const ENTRY_BYTES: usize = 40;
 
 /// The longest pause between two rounds over evaluations that keep failing.
@@ -15,18 +15,18 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// Each missed time, with the last successful evaluation before it.
+    /// Maps the time of each missed evaluation to the time of the last successful evaluation before it.
     missed: BTreeMap<Timestamp, Timestamp>,
     /// The times of the last scheduled evaluation and of the last one that succeeded.
     present: Option<(Timestamp, Timestamp)>,
     /// Whether the last scheduled evaluation failed. Missed evaluations are not retried while it is set.
     pub(super) is_failing: bool,
-    /// The missed time at which an interrupted round continues.
+    /// The time from which the next attempt continues, if the pass over the missed evaluations was interrupted.
     cursor: Option<Timestamp>,
     failed_rounds: u32,
     retry_at: Option<Timestamp>,
-    /// For each gap whose input is still arriving: the number of series that are behind, and when that number last
-    /// fell.
+    /// The gaps whose input series are still arriving, keyed by the last successful evaluation before the gap. The
+    /// value is the number of series still incomplete, and when that number last fell.
     waiting: BTreeMap<Timestamp, (u64, Timestamp)>,
     lease: Option<Arc<Lease>>,
 }
@@ -43,8 +43,8 @@ impl Backlog {
         self.expire(at, inputs) + self.add((last, newest), success, at, inputs)
     }
 
-    /// Adds the scheduled times after `after` and up to `newest`. Returns how many were dropped for age or lack of
-    /// memory.
+    /// Adds the scheduled times in `(after, newest]` as missed evaluations; `success` is the last successful evaluation
+    /// before them. Returns how many were dropped for age or lack of memory.
     pub(super) fn add(
         &mut self,
         (after, newest): (Timestamp, Timestamp),
@@ -101,7 +101,8 @@ impl Backlog {
         self.missed.is_empty()
     }
 
-    /// The times to try at `now`, each with the last successful evaluation before it.
+    /// Returns the missed evaluation times to retry at `now`, each paired with the time of the last successful
+    /// evaluation before it.
     pub(super) fn due(&self, now: Timestamp) -> Vec<(Timestamp, Timestamp)> {
         if self.is_failing || self.retry_at > Some(now) {
             return Vec::new();
@@ -110,12 +111,14 @@ impl Backlog {
         rest.map(|(time, success)| (*time, *success)).collect()
     }
 
-    /// Continues after `time` at the next attempt, so that times that always fail do not hide later ones.
+    /// Makes the next attempt start with the missed evaluation after `time`, so that evaluations that always fail do
+    /// not block later ones.
     pub(super) fn interrupt(&mut self, time: Timestamp) {
         self.cursor = Some(time + 1).filter(|next| self.missed.range(next..).next().is_some());
     }
 
-    /// Ends an attempt. After failures, a new round starts only after a growing pause.
+    /// Records the end of a catch-up attempt. After a failure, the next pass over the missed evaluations starts only
+    /// after a pause, which grows with each failed pass.
     pub(super) fn end_attempt(&mut self, has_failed: bool, is_round_over: bool, now: Timestamp, inputs: &Inputs) {
         if is_round_over {
             self.cursor = None;
@@ -129,7 +132,8 @@ impl Backlog {
         }
     }
 
-    /// Returns for how long the number of `series` that the gap after `success` waits for has not decreased.
+    /// Records that the gap after the evaluation at `success` still waits for `series` input series. Returns the
+    /// milliseconds since that number last decreased.
     pub(super) fn stalled_ms(&mut self, success: Timestamp, series: u64, now: Timestamp) -> i64 {
         let waiting = self.waiting.entry(success).or_insert((series, now));
         if series < waiting.0 {
@@ -139,7 +143,7 @@ impl Backlog {
     }
 }
 
-/// The oldest time that is still caught up at `now`.
+/// Returns the time of the oldest missed evaluation that may still be repeated at `now`.
 fn oldest(now: Timestamp, inputs: &Inputs) -> Timestamp {
     match milliseconds(inputs.context.options.catch_up) {
         0 => Timestamp::MAX,

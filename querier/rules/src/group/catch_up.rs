@@ -1,7 +1,7 @@
-//! Repeats the evaluations that recording rules have missed, beside the evaluations on schedule.
+//! Repeats the evaluations that recording rules have missed, concurrently with the scheduled evaluations.
 //!
-//! A time is evaluated only once its input has arrived. Senders deliver each series in order, so a series is complete
-//! for a gap when it has a sample after it.
+//! A missed evaluation is repeated only once its input samples have arrived. Remote write senders deliver each series
+//! in order, so a series is complete for a gap once it has a sample after the gap.
 
 use super::{
     Counts, Group, Inputs,
@@ -20,10 +20,12 @@ use model::{admission::Permit, label::Labels, time::Timestamp, verdict::Reason};
 use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-/// A series that receives no late samples for this long, while others continue, is assumed to have ended.
+/// If an input series receives none of its delayed samples for this long while other series continue, catch-up assumes
+/// that the series has ended and stops waiting for it.
 const STALL_TIMEOUT_MS: i64 = 5 * 60_000;
 
-/// An attempt ends for a rule after this many failures, or gaps that still wait for samples.
+/// A rule's catch-up attempt ends after this many failed evaluations, or after this many gaps whose input has not
+/// arrived yet.
 const SETBACKS_MAX: u32 = 3;
 
 /// How far beyond the catch-up limit to look for earlier output, to tell a long outage from a new group.
@@ -44,7 +46,8 @@ struct Recording {
     spec: Arc<RuleSpec>,
     reads: Arc<Reads>,
     backlog: Arc<Mutex<Backlog>>,
-    /// The series that the rule currently produces; filled only while the gap before a restart is still to be found.
+    /// The series that the rule currently produces, used to recognise its earlier output in storage. Filled only until
+    /// the evaluations missed before a restart have been determined.
     series: Vec<Labels>,
 }
 
@@ -53,7 +56,8 @@ struct Recording {
 enum Evidence {
     /// Only the metric name matches; other groups and servers may record the metric too.
     Name,
-    /// The timestamps also fit the group's schedule, which changes when the group is renamed.
+    /// The metric name matches and the timestamps fit the group's evaluation schedule. Renaming a group changes its
+    /// schedule.
     Schedule,
     /// The rule currently produces the same series.
     Series,
@@ -62,11 +66,12 @@ enum Evidence {
 /// The state of one attempt to catch up one rule.
 struct Attempt<'a> {
     rule: &'a Recording,
-    /// Selectors of series that rules record, each with the interval of those rules.
+    /// The rule's selectors that read the output of recording rules, each with the interval of those rules in
+    /// milliseconds.
     recorded: Vec<(&'a Selector, i64)>,
-    /// Selectors of series that senders deliver.
+    /// The rule's selectors that read series delivered by remote write senders.
     sent: Vec<&'a Selector>,
-    /// The last time that was evaluated, and its series.
+    /// The time of the last evaluation that this attempt repeated, and the series it produced.
     previous: Option<(Timestamp, HashSet<Labels>)>,
     memory: RuleMemory,
 }
@@ -103,7 +108,7 @@ impl CatchUp {
         self.resumed.lock().is_none() && self.rules.iter().all(|rule| rule.backlog.lock().is_empty())
     }
 
-    /// Evaluates what can be evaluated at `now`, rule by rule and oldest first.
+    /// Repeats the missed evaluations whose input is available at `now`, rule by rule and oldest first.
     pub(crate) async fn run(&self, now: Timestamp) -> Counts {
         let mut counts = Counts::default();
         let resumed = *self.resumed.lock();
@@ -125,7 +130,8 @@ impl CatchUp {
         counts
     }
 
-    /// Waits for one of the concurrency slots reserved for catching up. A slot is taken for each step.
+    /// Waits for one of the concurrency slots reserved for catching up. Callers hold a slot for one query or one
+    /// repeated evaluation at a time.
     async fn slot(&self) -> Option<Permit> {
         let slots = self.inputs.services.catch_up_slots.as_ref()?;
         slots.enter(&self.inputs.tenant).await.ok()
@@ -136,8 +142,8 @@ impl CatchUp {
         self.inputs.number(expr, at).await
     }
 
-    /// Finds the last evaluation of `rule` before `resumed` in its stored output, with the evidence for it. `expr` must
-    /// return the newest timestamp of each series.
+    /// Searches the stored output of `rule` for its last evaluation before `resumed`. Returns the evidence that the
+    /// output is this rule's, and the evaluation's time. `expr` must return the newest timestamp of each series.
     async fn last_output(
         &self,
         rule: &Recording,
@@ -158,7 +164,8 @@ impl CatchUp {
         Ok(best.map(|(evidence, at)| (evidence, resumed + (at - end).div_euclid(interval) * interval)))
     }
 
-    /// Adds the evaluations between the stored output and `resumed` to the backlogs.
+    /// Finds the evaluations missed between each rule's last stored output and `resumed`, and adds them to the rules'
+    /// backlogs.
     async fn find_gap(&self, resumed: Timestamp, now: Timestamp, counts: &mut Counts) -> Result<(), Failure> {
         let (inputs, interval) = (&self.inputs, self.inputs.interval_ms());
         let times = |rule: &Recording| format!("timestamp({})", inputs.selector(&rule.spec.name, &rule.spec));
@@ -184,7 +191,7 @@ impl CatchUp {
         }
         let with_series = (self.rules.iter().zip(&mut found)).find(|(rule, _)| !rule.series.is_empty());
         if let (None, Some((rule, found))) = (best, with_series) {
-            // Looking this far back needs the bucket. If the query fails, the group counts as new.
+            // Looking this far back requires reading from object storage. If the query fails, treat the group as new.
             let expr = older(rule, range.saturating_add(OUTAGE_MAX_MS));
             best = self.last_output(rule, &expr, resumed).await.unwrap_or_default();
             *found = best;
@@ -192,7 +199,8 @@ impl CatchUp {
         let Some((best, last)) = best else { return Ok(()) };
         for (rule, found) in self.rules.iter().zip(found) {
             let found = found.filter(|(evidence, _)| *evidence >= best.min(Evidence::Schedule));
-            // The last evaluation of the group may have been cut short.
+            // The group's last evaluation may have stopped before reaching this rule. If the rule has no output of its
+            // own, count that evaluation as missed too.
             let success = found.map_or(last - interval, |(_, at)| at.min(last));
             counts.missed += (rule.backlog.lock()).add((success, resumed - interval), success, now, inputs);
         }
@@ -211,8 +219,8 @@ impl CatchUp {
             due.iter().for_each(|(time, _)| rule.backlog.lock().remove(*time));
             return counts.missed += due.len() as u64;
         }
-        // Find the rules of the group that this one reads. For a rule later in the group, it reads the previous
-        // evaluation.
+        // Find the rules of the group whose output this rule reads. If such a rule comes later in the group, this rule
+        // sees its output from the previous evaluation, one interval earlier.
         let others = (self.rules.iter().enumerate()).filter(|(other, _)| *other != index);
         let sources: Vec<_> = others
             .filter(|(_, other)| rule.reads.includes(&other.spec))
@@ -243,7 +251,8 @@ impl CatchUp {
                     Err(Failure::Temporary(_)) => failures += 1,
                     Err(Failure::Permanent(error)) => {
                         rule.backlog.lock().remove(time);
-                        // Another member has recorded it.
+                        // A duplicate timestamp means that another ring member has already recorded this evaluation, so
+                        // it does not count as missed.
                         if !error.contains(&Reason::DuplicateTimestamp.to_string()) {
                             counts.missed += 1;
                             tracing::debug!(?error, rule = ?rule.spec.name, "cannot repeat a missed evaluation");
@@ -289,7 +298,8 @@ impl CatchUp {
         }
     }
 
-    /// Whether the series that the evaluation at `success` saw have been delivered up to `end`.
+    /// Returns whether the rule's input from remote write senders is complete for a gap: the series that existed at the
+    /// evaluation at `success` have been delivered up to `end`, or are assumed to have ended.
     async fn has_arrived(
         &self,
         attempt: &Attempt<'_>,
@@ -331,8 +341,9 @@ impl CatchUp {
         Ok(true)
     }
 
-    /// Returns whether the rules that record this rule's input, on any node, have caught up to `time` for every series
-    /// that was current at `success`. Those rules may wait for their own input first, so the timeout is twice as long.
+    /// Returns whether the recording rules that produce this rule's input, on any node, have caught up to `time` for
+    /// every series that was current at `success`. Series that lag are waited for until they stall for twice
+    /// `STALL_TIMEOUT_MS`, because those rules may first wait for their own input.
     async fn is_recorded(&self, attempt: &Attempt<'_>, success: Timestamp, time: Timestamp, now: Timestamp) -> bool {
         let (before, at, mut behind) = (self.inputs.data_time(success), self.inputs.data_time(time), 0);
         for (selector, interval) in &attempt.recorded {
@@ -350,13 +361,15 @@ impl CatchUp {
             }
             behind += (times.filter(|newest| (before - 2 * interval..=at - interval).contains(newest))).count();
         }
-        // Use the key `success + 1`, because the wait for senders already uses `success`.
+        // Track this wait under the key `success + 1`, because `has_arrived` already uses `success` for its own wait.
         behind == 0 || attempt.rule.backlog.lock().stalled_ms(success + 1, behind as u64, now) >= 2 * STALL_TIMEOUT_MS
     }
 
-    /// Evaluates and writes the rule for `time`, with stale markers at that time and, at the end of a gap, after it.
-    /// Returns whether the output was delivered. Nothing more may be queued until then, or current output would wait
-    /// behind it.
+    /// Repeats the missed evaluation at `time` and writes its output. Series that ended get stale markers at `time`
+    /// and, at the end of a gap, at the next evaluation.
+    ///
+    /// Returns whether the output was delivered. The caller must not queue more until then, or the output of scheduled
+    /// evaluations would wait behind it.
     async fn step(&self, attempt: &mut Attempt<'_>, time: Timestamp) -> Result<bool, Failure> {
         let (inputs, interval, spec) = (&self.inputs, self.inputs.interval_ms(), &attempt.rule.spec);
         let (_slot, previous, memory) = (self.slot().await, attempt.previous.take(), &mut attempt.memory);

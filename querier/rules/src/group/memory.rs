@@ -1,13 +1,13 @@
-//! Charges the state and the output of a rule to the memory for rules.
+//! Accounts for the memory of a rule's state and output in the quota that all rules share.
 
 use crate::backend::Failure;
 use model::{label::Labels, quota::Lease};
 use std::sync::Arc;
 
-/// Memory of a series of the output besides its text: the sample, and its place in a set.
+/// Estimated memory of one output series apart from its label text: the sample and its entry in a hash set.
 const SERIES_BYTES: usize = 160;
 
-/// Memory of an alert besides its text.
+/// Estimated memory of an alert apart from the text of its labels and annotations.
 const ALERT_BYTES: usize = 384;
 
 pub(super) fn series_bytes(labels: &Labels) -> usize {
@@ -18,7 +18,7 @@ pub(super) fn alert_bytes(labels: &Labels, annotations: &Labels) -> usize {
     ALERT_BYTES + labels.text_len() + annotations.text_len()
 }
 
-/// The memory charged to one rule. Without a lease, nothing is refused.
+/// The memory charged to one rule. Without a lease, every charge succeeds.
 #[derive(Default)]
 pub(super) struct RuleMemory {
     pub(super) lease: Option<Arc<Lease>>,
@@ -40,7 +40,7 @@ impl RuleMemory {
         Ok(())
     }
 
-    /// Lowers the charge to what the rule keeps after an evaluation.
+    /// Lowers the charge to `kept`, the bytes that the rule retains after an evaluation.
     pub(super) fn settle(&mut self, kept: usize) {
         let freed = self.bytes.saturating_sub(kept);
         self.bytes -= freed;

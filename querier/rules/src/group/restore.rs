@@ -30,20 +30,24 @@ use std::{
 /// A gap of up to two intervals plus this counts as a handover between nodes, and does not delay pending alerts.
 const HANDOVER_MS: i64 = 30_000;
 
-/// Senders reconnect within this time. An alert that returns within it, or within one interval, keeps its state.
+/// Time allowed for remote write senders to reconnect after a gap. An alert that reappears within this time, or within
+/// one interval if that is longer, keeps its stored state.
 const RECONNECT_MS: i64 = 10_000;
 
-/// An alert that returns within this time keeps its state if late samples show that it was never gone.
+/// An alert that reappears within this time after a gap keeps its stored state if delayed samples show that its
+/// condition held in the meantime.
 const LATE_MS: i64 = 5 * 60_000;
 
-/// The first search for stored state goes back only this far, so that it needs only the head.
+/// The first search for stored alert state goes back only this far, so that it reads only recent, in-memory data (the
+/// TSDB head).
 const RECENT_MS: i64 = 5 * 60_000;
 
-/// The lower and upper bound of the timeout for reading state, which is half an interval. It doubles after each
-/// timeout.
+/// Minimum and maximum of the initial timeout for reading stored alert state. Within these bounds, the timeout is half
+/// the group's interval. It doubles after each timeout, at most three times.
 const READ_TIME_MS: (i64, i64) = (2_000, 10_000);
 
-/// The alerts of an evaluation, each with the labels of its sample.
+/// The alerts that an evaluation produced, by alert labels. Each is paired with the labels of the query sample that it
+/// came from.
 pub(super) type Found = BTreeMap<Labels, (Alert, Labels)>;
 
 /// One evaluation of an alerting rule.
@@ -57,11 +61,12 @@ pub(super) struct Evaluation<'a> {
 
 #[derive(Default)]
 pub(super) struct Restoration {
-    /// The last evaluation before the gap, if it was this process's.
+    /// The time of this process's last evaluation of the rule before the gap, if there was one.
     known: Option<Timestamp>,
-    /// The first evaluation after the gap.
+    /// The time of the first evaluation after the gap.
     resumed: Option<Timestamp>,
-    /// The first evaluation after an earlier gap, whose alerts may still return.
+    /// If an earlier gap was still being restored when this one began, the time of the first evaluation after that
+    /// earlier gap. Alerts from before it may still reappear.
     first_resumed: Option<Timestamp>,
     /// Whether the gap was a pause of this process, in which case the samples that it ingests arrive late.
     is_pause: bool,
@@ -79,13 +84,13 @@ pub(super) struct Restoration {
 #[derive(Default)]
 struct State {
     active_at: Stored,
-    /// The time of that evaluation.
+    /// The time of the last stored evaluation; `None` if none was found.
     last: Option<Timestamp>,
 }
 
 impl Restoration {
-    /// Starts a restoration for a gap after the evaluation at `known`. An earlier one whose state is still unread is
-    /// kept instead.
+    /// Starts restoring alert state for a gap that follows the evaluation at `known`. If `current` is an earlier
+    /// restoration that has yet to read the stored state, that one is kept instead.
     pub(super) fn begin(current: &mut Option<Self>, known: Option<Timestamp>, is_pause: bool) {
         match current {
             Some(unread) if unread.state.is_none() && (unread.resumed.is_none() || unread.retry_at > 0) => {
@@ -138,7 +143,8 @@ impl Restoration {
         }
     }
 
-    /// Whether no alert can get its state any more after this evaluation.
+    /// Returns whether the restoration can be discarded, because no alert can have its state restored after this
+    /// evaluation.
     pub(super) fn is_finished(&self, Evaluation { inputs, spec, at, .. }: Evaluation<'_>, alerts: &Alerts) -> bool {
         let age = at - self.resumed.unwrap_or(at);
         let is_over = age >= LATE_MS.max(window_ms(inputs)).max(spec.keep_firing_ms);
@@ -164,8 +170,8 @@ impl Restoration {
         else {
             return;
         };
-        // If no other member has evaluated the rule since this process did, the stored state is outdated: alerts that
-        // this process lacks had ended. Only alerts from before an earlier gap may still return.
+        // The stored state is outdated if no other member has evaluated the rule since this process did. A stored alert
+        // that this process lacks has then ended, and is not restored unless it dates from before an earlier gap.
         let is_outdated = self.known.is_some_and(|known| *last <= known);
         let resumed = match self.first_resumed {
             _ if !is_outdated => resumed,
@@ -181,7 +187,8 @@ impl Restoration {
             let seen = tracked.unwrap_or(at);
             alert.active_at = match (stored, self.known) {
                 (_, Some(known)) if seen <= known && is_outdated => continue,
-                // It ended while another member evaluated the rule.
+                // This process tracked the alert before the gap, but storage lacks it: it ended while another member
+                // evaluated the rule. Its `for` duration starts again.
                 (None, Some(known)) if seen <= known => resumed,
                 (None, _) => continue,
                 (Some(since), _) => {
@@ -213,7 +220,8 @@ impl Restoration {
         let tolerance = milliseconds(inputs.context.options.outage_tolerance).max(1);
         let recent = RECENT_MS.max(inputs.interval_ms().saturating_mul(2)).min(tolerance);
         let limit_ms = (inputs.interval_ms() / 2).clamp(READ_TIME_MS.0, READ_TIME_MS.1) << self.timeouts.min(3);
-        // After a timeout, the other rules of the group try only the recent range; after two, nothing.
+        // Limit the time that the group spends on slow state reads. After one timeout in this evaluation, its other
+        // rules query only the recent range. After two, they skip the read.
         let earlier_timeouts = *timeouts;
         let skipped = || Failure::Temporary("reading state is slow".to_owned());
         let read = async {
@@ -268,7 +276,8 @@ fn start(
     }
 }
 
-/// The series that the rule's expression now returns for both times.
+/// Evaluates the rule's expression again for the times `first` and `last`, and returns the series that are in both
+/// results.
 async fn present_at_both(
     Evaluation { inputs, rule, .. }: Evaluation<'_>,
     first: Timestamp,
@@ -284,7 +293,8 @@ async fn present_at_both(
     &series(first).await & &series(last).await
 }
 
-/// The state of the last evaluation within `range_ms` before `resumed`.
+/// Reads from `ALERTS_FOR_STATE` the alerts that were active at the last stored evaluation within `range_ms` before
+/// `resumed`.
 async fn read_state(evaluation: Evaluation<'_>, resumed: Timestamp, range_ms: i64) -> Result<State, Failure> {
     let Evaluation { inputs, rule, .. } = evaluation;
     let (selector, now, interval) = (
@@ -300,11 +310,13 @@ async fn read_state(evaluation: Evaluation<'_>, resumed: Timestamp, range_ms: i6
     let Some(last) = series.iter().filter_map(|series| Some(series.floats.last()?.0)).max() else {
         return Ok(State::default());
     };
-    // Beyond the lookback, a stale marker cannot be told from an outage.
+    // If the interval exceeds the lookback, the instant query below cannot see the next evaluation's stale markers.
+    // Alerts that ended then look like an outage, so restore nothing.
     if interval > LOOKBACK_MS && last + interval < now {
         return Ok(State::default());
     }
-    // Alerts that ended during an earlier gap have no stale marker.
+    // Alerts that ended during an earlier gap have no stale marker. Recognise them by a last sample that is well before
+    // the last evaluation.
     let is_old = |series: &&promql::value::MatrixSeries| {
         (series.floats.last()).is_some_and(|(at, _)| at + interval + HANDOVER_MS < last)
     };

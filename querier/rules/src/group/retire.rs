@@ -1,4 +1,4 @@
-//! Ends the series of a group that was removed.
+//! Writes stale markers for the series of a group that was removed.
 
 use super::{
     Group, Inputs,
@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 const DELIVERY_TIME: Duration = Duration::from_secs(30);
 
-/// Memory of a [`Remnant`] and its task besides their texts.
+/// Estimated memory of a [`Remnant`] and of the task that holds it, excluding its strings and series.
 const REMNANT_BYTES: usize = 4096;
 
 /// The series of one metric of a removed rule.

@@ -35,15 +35,15 @@ pub(super) struct Rule {
     pub(super) reads: Arc<Reads>,
     is_template_failing: Arc<AtomicBool>,
     pub(super) alerts: Arc<Mutex<Alerts>>,
-    /// The last evaluation that updated `alerts`.
+    /// The time of the last evaluation that updated `alerts`.
     updated: Option<Timestamp>,
     restoration: Option<Restoration>,
     memory: RuleMemory,
-    /// The series of the last output.
+    /// The series that the last evaluation wrote. Those missing from the next output get stale markers.
     pub(super) previous: HashSet<Labels>,
-    /// Another process may have written series that `previous` lacks.
+    /// Whether `previous` may be incomplete, because another process may have evaluated the rule in the meantime.
     is_previous_unknown: bool,
-    /// Whether a rule of the group may read the output.
+    /// Whether any rule of the group may read this rule's output.
     pub(super) is_read: bool,
     pub(super) backlog: Arc<Mutex<Backlog>>,
     last_error: Option<Failure>,
@@ -64,7 +64,7 @@ fn output(samples: Vec<VectorSample>) -> Result<Output, Failure> {
     }
 }
 
-/// Charges the result of a query, and the output with the rule's labels.
+/// Charges `memory` for the query result `samples`, and for the copy of it that gets the rule's name and labels.
 fn charge(samples: &[VectorSample], spec: &RuleSpec, memory: &mut RuleMemory) -> Result<(), Failure> {
     let labels = spec.labels.iter().map(|(name, value)| name.len() + value.len());
     let added = spec.name.len() + labels.sum::<usize>();
@@ -76,7 +76,7 @@ fn charge(samples: &[VectorSample], spec: &RuleSpec, memory: &mut RuleMemory) ->
     )
 }
 
-/// The output of a recording rule at `at`.
+/// Evaluates a recording rule at `at` and returns its output, without writing it.
 pub(super) async fn record(
     inputs: &Inputs,
     spec: &RuleSpec,
@@ -135,7 +135,8 @@ impl Rule {
         }
     }
 
-    /// Notes that another process may evaluate the rule before this one does again.
+    /// Records that another process may evaluate the rule before this process does again, so the rule's state must be
+    /// read back from storage.
     pub(super) fn interrupt(&mut self, is_pause: bool) {
         match self.spec.alerting {
             Some(_) => Restoration::begin(&mut self.restoration, self.updated, is_pause),
@@ -143,8 +144,9 @@ impl Rule {
         }
     }
 
-    /// Adds the series of the last stored evaluation to `previous`, so that those that have ended get stale markers.
-    /// Later rules would otherwise read them until the gap is caught up.
+    /// Adds the series of the last stored evaluation to `previous`, so that series that have since ended get stale
+    /// markers. Otherwise, later rules in the group would keep reading those series until the missed evaluations are
+    /// repeated.
     async fn recall_previous(&mut self, inputs: &Inputs, at: Timestamp, timeouts: &mut u32) {
         let (spec, memory, now) = (&self.spec, &mut self.memory, inputs.data_time(at));
         let recall = async {
@@ -216,7 +218,7 @@ impl Rule {
         outcome.map(|()| written)
     }
 
-    /// Updates the alerts, and returns their series.
+    /// Evaluates an alerting rule and updates its alerts. Returns their `ALERTS` and `ALERTS_FOR_STATE` samples.
     async fn alert(&mut self, evaluation: Evaluation<'_>, timeouts: &mut u32) -> Result<Vec<VectorSample>, Failure> {
         let Evaluation { inputs, rule, spec, at } = evaluation;
         let samples = inputs.vector(&rule.expr, inputs.data_time(at)).await?;
@@ -239,7 +241,7 @@ impl Rule {
         Ok(alerts.samples(inputs.data_time(at)))
     }
 
-    /// An alert for each sample, with the templates expanded.
+    /// Builds an alert for each sample, expanding the templates in the rule's labels and annotations.
     async fn expand(&mut self, inputs: &Inputs, samples: &[VectorSample], at: Timestamp) -> Result<Found, Failure> {
         let (options, mut found) = (&inputs.context.options, Found::new());
         let (rule, is_failing) = (&self.spec, self.is_template_failing.clone());

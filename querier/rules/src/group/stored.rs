@@ -12,13 +12,15 @@ use model::{
 use promql::value::Point;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-/// Just below the default lookback: an instant query this long after a sample still finds it.
+/// A duration safely below PromQL's default lookback of 5 minutes, so that an instant query this long after a sample
+/// still finds it.
 pub(super) const LOOKBACK_MS: i64 = 4 * 60_000;
 
-/// A rule waits for its input to be delivered for one interval, or this long if that is more.
+/// Minimum time that a rule waits for the output of an earlier rule to be delivered. The wait is one interval if that
+/// is longer.
 const DELIVERY_TIME_MIN: Duration = Duration::from_secs(10);
 
-/// What a Thanos receiver adds to every series.
+/// The labels that a Thanos receiver adds to every series.
 const RECEIVER_LABELS: [&str; 2] = [TENANT_LABEL, "receive_replica"];
 
 /// Formats a timestamp in seconds, as PromQL's `timestamp()` and `@` use it.
@@ -35,7 +37,7 @@ pub(super) struct Written {
 }
 
 impl Inputs {
-    /// Whether storage may set or remove the label.
+    /// Returns whether storage may set or remove the label `name`, so that its stored value may differ from the rule's.
     fn is_overwritten(&self, name: &str) -> bool {
         self.context.options.external_labels.get(name).is_some() || self.is_ignored(name)
     }
@@ -44,7 +46,7 @@ impl Inputs {
         self.services.ignored_labels.iter().any(|ignored| ignored == name)
     }
 
-    /// Selects what a rule stores under `metric`.
+    /// Returns a PromQL selector for the stored series that `rule` writes under the name `metric`.
     pub(super) fn selector(&self, metric: &str, rule: &RuleSpec) -> String {
         let fixed = (rule.labels.iter())
             .filter(|(name, value)| !value.contains("{{") && !self.is_overwritten(name))
@@ -59,7 +61,8 @@ impl Inputs {
         )
     }
 
-    /// The value of an aggregation at the data time `at`.
+    /// Evaluates `expr`, which must yield at most one series, and returns its float value. No query offset is
+    /// subtracted from `at`.
     pub(super) async fn number(&self, expr: &str, at: Timestamp) -> Result<Option<f64>, Failure> {
         Ok(match self.internal_vector(expr, at).await?.pop() {
             Some(sample) => match sample.value {
@@ -70,7 +73,8 @@ impl Inputs {
         })
     }
 
-    /// The series of an expression whose values are timestamps, at the data time `at`.
+    /// Evaluates `expr`, whose values must be timestamps in seconds, and returns each series with its value in
+    /// milliseconds. No query offset is subtracted from `at`.
     pub(super) async fn timestamps(&self, expr: &str, at: Timestamp) -> Result<Vec<(Labels, Timestamp)>, Failure> {
         let found = self.internal_vector(expr, at).await?.into_iter();
         let times = found.filter_map(|sample| match sample.value {
@@ -80,13 +84,13 @@ impl Inputs {
         Ok(times.collect())
     }
 
-    /// Whether the sink has delivered all that the tenant has written, right now.
+    /// Returns, without waiting, whether the sink has delivered everything that the tenant has written.
     pub(super) fn is_delivered(&self) -> bool {
         self.context.sink.delivered(&self.tenant).now_or_never() == Some(Ok(()))
     }
 
-    /// Waits until queries see what was `written` at `at`. One destination may be enough, since the
-    /// querier need not read the others.
+    /// Waits until the output `written` by the evaluation at `at` is visible to queries. It also polls with queries,
+    /// because the querier may read only some of the remote write destinations and need not wait for the others.
     pub(super) async fn await_output(&self, written: &Written, at: Timestamp) -> Result<(), Failure> {
         let limit = DELIVERY_TIME_MIN.max(Duration::from_millis(self.interval_ms() as u64));
         let poll = async {
@@ -118,8 +122,8 @@ impl Inputs {
             return false;
         };
         let is_selected = |labels: &&Labels| labels.metric_name() == metric;
-        // Shortcut that works however storage changes the labels. It does not apply if other rules write the metric at
-        // other times.
+        // Shortcut: the output is visible if enough series are stored and all are current. This works however storage
+        // changes the labels, but not if other rules write the same metric at other times.
         if times.len() >= series.iter().filter(is_selected).count() && times.iter().all(|(_, time)| *time >= at) {
             return true;
         }
@@ -130,7 +134,8 @@ impl Inputs {
     }
 }
 
-/// A value for each stored series, which is looked up by the labels that the rule gave it.
+/// Maps stored series to a timestamp each. Lookups use the labels that the rule gave a series, although storage may
+/// have added or changed some.
 #[derive(Default)]
 pub(super) struct Stored(HashMap<Labels, Vec<(Labels, Timestamp)>>);
 
@@ -147,8 +152,9 @@ impl Stored {
         self.0.values().flatten().map(|(labels, _)| labels)
     }
 
-    /// Returns the value of the stored series that fits `labels`. Among several, it prefers equal labels, then this
-    /// process's external labels, then the lowest value.
+    /// Returns the timestamp of the stored series that corresponds to the rule's `labels`. If several do, prefers the
+    /// one that differs least from `labels`, then from this process's external labels, then the one with the fewest
+    /// labels, then the earliest timestamp.
     pub(super) fn get(&self, labels: &Labels, inputs: &Inputs) -> Option<Timestamp> {
         let external = &inputs.context.options.external_labels;
         let own = || labels.iter().filter(|(name, _)| *name != METRIC_NAME);

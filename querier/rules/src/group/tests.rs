@@ -21,7 +21,7 @@ struct World {
     storage: Arc<Storage>,
     reads_fail: AtomicBool,
     writes_fail: AtomicBool,
-    /// Queries that contain this fail.
+    /// If set, queries whose expression contains this text fail.
     failing: Mutex<Option<&'static str>>,
     sent: Arc<Mutex<Vec<Notification>>>,
 }
@@ -121,8 +121,9 @@ async fn run(group: &mut Group, minutes: std::ops::Range<i64>) -> Option<i64> {
 }
 
 #[tokio::test]
-async fn a_restart_keeps_the_for_state() {
-    // Each case has the samples, the minutes of the stop and the restart, and the minute at which the alert must fire.
+async fn restart_restores_how_long_an_alert_has_been_pending() {
+    // Each case lists the samples of `up`, the minutes of the stop and of the restart, and the minute at which the
+    // alert must fire.
     for (up, stop, restart, fires) in [
         ("0x200", 3, 3, 5),
         ("0x200", 3, 4, 5),
@@ -164,7 +165,7 @@ async fn failing_queries_keep_an_alert_firing() {
 }
 
 #[tokio::test]
-async fn an_alert_on_a_failing_recording_is_not_resolved() {
+async fn alert_keeps_firing_while_the_recording_rule_it_reads_cannot_write() {
     let world = World::new("0x30").await;
     let mut group = world.start(&format!("{RECORD}, {{alert: A, expr: copy > 0}}"));
     run(&mut group, 0..2).await;
@@ -180,7 +181,7 @@ async fn an_alert_on_a_failing_recording_is_not_resolved() {
 }
 
 #[tokio::test]
-async fn missed_recordings_are_caught_up_within_the_bound() {
+async fn missed_recording_evaluations_are_repeated_only_within_the_catch_up_limit() {
     let world = World::new("0+1x300").await;
     run(&mut world.start(RECORD), 0..3).await;
     let mut group = world.start(RECORD);
@@ -200,7 +201,7 @@ async fn missed_recordings_are_caught_up_within_the_bound() {
 }
 
 #[tokio::test]
-async fn recordings_that_time_out_are_caught_up() {
+async fn recording_evaluations_that_time_out_are_repeated_later() {
     let world = World::new("0x30").await;
     let mut group = world.start(RECORD);
     run(&mut group, 0..2).await;
@@ -257,14 +258,14 @@ async fn failing_rule_does_not_block_rules_that_do_not_read_it() {
 }
 
 #[tokio::test]
-async fn unreadable_state_does_not_delay_a_group() {
+async fn alert_fires_on_time_when_its_stored_state_is_unreadable() {
     let world = World::new("0x30").await;
     *world.failing.lock() = Some("ALERTS_FOR_STATE");
     assert_eq!(run(&mut world.start(ALERT), 0..12).await, Some(5));
 }
 
 #[test]
-fn an_invalid_file_names_line_and_cause() {
+fn error_for_an_invalid_rule_file_names_the_line_and_cause() {
     for (rule, cause) in [
         ("{alert: A, expr: 'up =='}", "parse error"),
         ("{alert: A, record: b, expr: up}", "exactly one"),

@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 pub(super) struct Buckets {
     count: String,
     sum: String,
-    /// Boundary rule, lower bound, upper bound and count, ascending. Empty buckets are left out.
+    /// The non-empty buckets in ascending order, each as `(boundary rule, lower bound, upper bound, count)`. The
+    /// boundary rule says which bounds are inclusive.
     #[serde(default)]
     buckets: Vec<(u8, String, String, String)>,
 }
 
-/// What Narthex adds for `histogram_layout=true`.
+/// The bucket layout that a Narthex querier adds to each histogram if the request has `histogram_layout=true`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Layout {
@@ -27,15 +28,17 @@ pub(super) struct Layout {
 /// How well the layout of a histogram is known.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Certainty {
-    /// The server has reported it, or the sample is a float.
+    /// The server reported the layout, or the sample is a float.
     Reported,
     /// The buckets fit only one layout.
     Evident,
-    /// The buckets fit an exponential schema, but may also be these custom ones.
+    /// The buckets fit an exponential schema, but could also be custom buckets. The payload is the histogram read as
+    /// custom buckets.
     OrCustom(Box<Histogram>),
-    /// Empty custom buckets may hide further bounds.
+    /// The histogram has custom buckets, and may have further bounds that the response omits because their buckets are
+    /// empty.
     MissingBounds,
-    /// There is at most the zero bucket.
+    /// The histogram has no buckets other than the zero bucket, so nothing reveals its layout.
     NoBuckets,
 }
 
@@ -54,7 +57,7 @@ impl Decoded {
     }
 }
 
-/// Lower bound, upper bound and count.
+/// A bucket as `[lower bound, upper bound, count]`.
 type Bucket = [f64; 3];
 
 pub(super) fn rebuild(json: &Buckets, layout: Option<&Layout>) -> Option<(Histogram, Certainty)> {
@@ -67,7 +70,8 @@ pub(super) fn rebuild(json: &Buckets, layout: Option<&Layout>) -> Option<(Histog
         sum: json.sum.parse().ok()?,
         ..Histogram::default()
     };
-    // Only the zero bucket and the first custom bucket include both bounds.
+    // Find the zero bucket. Boundary rule 3 (both bounds inclusive) applies only to it and to the first custom bucket,
+    // which starts at -Inf.
     let is_zero = |index: &usize| json.buckets[*index].0 == 3 && all[*index][0].is_finite();
     let (mut buckets, mut zeroed) = (all.clone(), totals.clone());
     if let Some(index) = (0..all.len()).find(is_zero) {
@@ -122,7 +126,8 @@ fn cut_by_zero_bucket(buckets: &[Bucket], histogram: &Histogram) -> Option<Histo
 
 /// Builds an exponential histogram. Returns `None` unless all buckets fit `schema`.
 fn exponential(buckets: &[Bucket], schema: i32, totals: &Histogram) -> Option<Histogram> {
-    // The last bucket holds only infinite observations.
+    // Maps a bound to its bucket index in `schema`. An infinite bound belongs to an extra last bucket, which holds only
+    // infinite observations.
     let position = |bound: f64| bound.log2().min(1024.0) * 2f64.powi(schema) + f64::from(bound.is_infinite());
     let index = |bound: f64| {
         Some(position(bound))

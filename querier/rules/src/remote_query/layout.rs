@@ -1,7 +1,9 @@
-//! Makes the native histograms of a server that reports no layout fit to be recorded, or refuses them.
+//! Recovers the bucket layout of native histograms from a server that does not report it, so that they can be recorded.
+//! Fails if that is impossible.
 //!
-//! Prometheus's JSON has only the populated buckets. They reveal an exponential schema, but not in a histogram without
-//! any, such as the rate of an idle one, and never the custom bounds of empty buckets. Further queries fill in the rest.
+//! Prometheus's JSON lists only the populated buckets. These reveal an exponential schema, unless there are none, as in
+//! the rate of an idle histogram. They never reveal the custom bounds of empty buckets. Additional queries supply what
+//! they can of the missing information.
 
 use super::histogram::{Certainty, Decoded};
 use crate::backend::Failure;
@@ -15,7 +17,8 @@ use promql::{
 };
 use std::{collections::HashMap, sync::Arc};
 
-/// Adding an empty histogram of this schema to another changes nothing.
+/// The highest-resolution exponential schema. It is a safe default for an empty histogram, because adding such a
+/// histogram to another does not lower that one's resolution.
 const FINEST_SCHEMA: i32 = 8;
 
 /// Functions that turn counters into gauges, and idle histograms into empty ones.
@@ -51,7 +54,8 @@ fn refusal(labels: &Labels) -> Failure {
     ))
 }
 
-/// The result of `expr` with exact histograms. `query` runs another expression at the same time.
+/// Returns the samples of `result`, the result of `expr`, with the bucket layouts of its histograms recovered. `query`
+/// must evaluate another expression at the same timestamp.
 pub(super) async fn complete<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     expr: &str,
     mut result: Vec<Decoded>,
@@ -84,7 +88,8 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     {
         return Ok(());
     }
-    // A server without the function has no custom buckets either. The line break ends a comment.
+    // A server that lacks `histogram_stdvar` has no custom buckets either. The line break in the query ends any
+    // trailing comment in `expr`.
     let variances = match query(format!("histogram_stdvar({expr}\n)")).await {
         Err(Failure::Permanent(error)) if error.contains("unknown function") => Vec::new(),
         variances => variances?,
@@ -99,7 +104,8 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
         };
         let is_custom = matches!(variances.get(&key(&decoded.sample.labels)), Some(Point::Float(variance))
             if (custom.variance() - variance).abs() < (exponential.variance() - variance).abs());
-        // Complete custom buckets would reach infinity, which an ambiguous histogram does not, so bounds are missing.
+        // A complete set of custom buckets ends at +Inf. An ambiguous histogram has no such bucket, so if its buckets
+        // are custom, some bounds are missing.
         decoded.certainty = if is_custom {
             Certainty::MissingBounds
         } else {
@@ -109,7 +115,8 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     Ok(())
 }
 
-/// Gives each histogram without buckets the layout of its original. One that never had any gets the finest of the others.
+/// Gives each histogram without buckets the layout of the same series in `originals`, the histograms before `rate` or a
+/// similar function. If that series has no buckets either, uses the finest layout among the other histograms.
 fn fill_in(result: &mut [Decoded], originals: &[Decoded], are_gauges: bool) -> Result<(), Failure> {
     if let Some(partial) = result
         .iter()

@@ -1,4 +1,5 @@
-//! Counts the stores that a Thanos querier cannot reach. Within seconds, it omits them from queries without a warning.
+//! Counts the stores that a Thanos querier cannot reach. This matters because, seconds after losing a store, the
+//! querier omits it from queries without a warning.
 
 use super::PATH;
 use crate::client::{self, Client};
@@ -19,7 +20,8 @@ struct Store {
     last_error: Option<String>,
 }
 
-/// How many stores the server with the query URL `url` has lost; zero if it lists none. `None` if it does not respond.
+/// Returns how many stores the querier at the query URL `url` reports as unreachable; zero if it lists none. Returns
+/// `None` if the querier does not respond.
 pub(super) async fn lost(url: &str, client: &Client) -> Option<usize> {
     let url = format!("{}/api/v1/stores", url.strip_suffix(PATH).unwrap_or(url));
     let response = client.get(&url, |request| request.timeout(TIMEOUT)).await.ok()?;

@@ -9,7 +9,7 @@ use model::{
 use std::time::Duration;
 
 #[test]
-fn a_response_is_charged_before_it_is_decoded() {
+fn response_is_charged_to_the_memory_quota_before_it_is_decoded() {
     let quota = Quota::new(&model::memory::Budget::new(16 << 20), Consumer::Reads, 0);
     let received = |bytes: usize| {
         let response = axum::http::Response::new(vec![b' '; bytes]).into();
@@ -18,7 +18,8 @@ fn a_response_is_charged_before_it_is_decoded() {
     assert_eq!(received(500_000).unwrap().len(), 500_000);
     assert!(matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.starts_with("memory limit reached")));
 }
-/// Queries servers that respond as `respond` does for their number and the expression.
+/// Returns a `RemoteQuery` for `servers` mock queriers. `respond` maps a server's index and the queried expression to
+/// the response's status and body.
 async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> RemoteQuery {
     let handle = async move |uri: axum::http::Uri, body: String| {
         let expr = form_urlencoded::parse(body.as_bytes()).next().map(|(_, expr)| expr);
@@ -67,7 +68,7 @@ async fn recorded(expr: &str, respond: fn(usize, &str) -> (u16, String)) -> Resu
 }
 
 #[tokio::test]
-async fn a_lost_store_causes_failover() {
+async fn query_fails_over_to_the_next_querier_when_a_store_is_unreachable() {
     let respond = |server, expr: &str| match (server, expr) {
         (_, "wrong") => (422, "found duplicate series for the match group".to_owned()),
         (0, "partial") => (
@@ -110,7 +111,7 @@ async fn empty_rate_histogram_gets_the_schema_of_its_source_series() {
 }
 
 #[tokio::test]
-async fn custom_buckets_are_recorded_only_with_all_bounds() {
+async fn custom_bucket_histograms_are_recorded_only_if_all_bounds_are_known() {
     let respond = |_, expr: &str| {
         let variance = |value| format!(r#"{{"metric":{{"pod":"a"}},"value":[0,"{value}"]}}"#);
         let layout = r#"{"layout":{"schema":-53,"zeroThreshold":"0","gauge":true,"customValues":["1","2","4"]},"#;
@@ -197,7 +198,7 @@ async fn query_sends_a_custom_default_tenant_in_all_tenant_headers() {
 }
 
 #[tokio::test]
-async fn a_querier_that_has_dropped_a_store_is_avoided() {
+async fn querier_with_fewer_unreachable_stores_is_preferred() {
     let respond = |server, expr: &str| match (server, expr) {
         (0 | 1, "/stores") => (
             200,

@@ -27,7 +27,8 @@ const KEYS: &[&str] = &[
     "failed_request_logging",
 ];
 
-/// Ignoring one of these would send requests without their credentials.
+/// Authentication methods that are not supported. They are rejected, because ignoring them would send requests without
+/// their credentials.
 const UNSUPPORTED_KEYS: &[&str] = &["sigv4", "azuread", "google_iam", "oauth2"];
 
 const QUEUE_KEYS: &[&str] = &[
@@ -42,7 +43,7 @@ const QUEUE_KEYS: &[&str] = &[
     "sample_age_limit",
 ];
 
-/// Set for each request, and so refused in `headers`.
+/// Headers that the client sets on every request, and that therefore must not appear in the configured `headers`.
 const OWN_HEADERS: [&str; 4] = ["content-encoding", "content-length", "content-type", VERSION_HEADER];
 const VERSION_HEADER: &str = "x-prometheus-remote-write-version";
 
@@ -52,11 +53,11 @@ const BOUND_HEADER: &str = "x-narthex-tenant-bound";
 /// Parses `write_relabel_configs`.
 pub type ParseRelabel<'a> = &'a dyn Fn(&Node) -> anyhow::Result<Relabel>;
 
-/// A receiver that a `remote_write` document names.
+/// A remote write receiver, as configured by one entry of `remote_write`.
 pub struct Destination {
-    /// For logs and errors: its name, or else its host.
+    /// The name used in logs and errors: the entry's `name`, or else the host of its URL.
     pub(super) name: String,
-    /// Identifies its queue across restarts.
+    /// Identifies this destination's on-disk queue across restarts.
     pub(super) id: u64,
     pub(super) is_v2: bool,
     pub(super) concurrency: usize,
@@ -71,7 +72,7 @@ pub struct Destination {
     pub(super) client: Client,
 }
 
-/// The value of a key, or `default` if it is blank.
+/// Decodes `node`, or returns `default` if it is blank.
 fn or<T: serde::de::DeserializeOwned>(node: Node, default: T) -> Result<T, config::Error> {
     Ok(node.decode::<Option<T>>()?.unwrap_or(default))
 }
@@ -86,7 +87,7 @@ fn milliseconds(node: Node, default: u64) -> Result<u64, config::Error> {
     Ok(duration(&node)?.filter(|ms| *ms > 0).map_or(default, |ms| ms as u64))
 }
 
-/// Validates the keys that have no effect here, and warns of each.
+/// Validates the `remote_write` options that have no effect in the ruler, and logs a warning for each one that is set.
 fn warn_of_unused(entry: &Node, name: &str) -> anyhow::Result<()> {
     let (queue, metadata) = (entry.get("queue_config"), entry.get("metadata_config"));
     metadata.check_keys(&["send", "send_interval", "max_samples_per_send"])?;
@@ -158,7 +159,8 @@ impl Destination {
             .context("remote_write must have exactly one entry")
     }
 
-    /// Parses the `remote_write` section of a Prometheus configuration. Series get the `labels` that they lack.
+    /// Parses the `remote_write` section of a Prometheus configuration. Each of `labels` is added to the sent series
+    /// that have no label of that name.
     pub fn parse_all(text: &str, labels: &Labels, relabel: ParseRelabel<'_>, env: &Env) -> anyhow::Result<Vec<Self>> {
         let root = Node::parse(text)?;
         root.check_keys(&["remote_write"])?;
@@ -236,7 +238,8 @@ impl Destination {
         })
     }
 
-    /// Returns the samples with this destination's labels and relabelling applied, without those it does not accept.
+    /// Returns the samples with this destination's labels and relabelling applied. Omits series that relabelling drops,
+    /// and histograms if the destination does not accept them.
     pub(super) fn shape(&self, samples: &[VectorSample]) -> Vec<VectorSample> {
         let shape = |sample: &VectorSample| {
             let labels = self.relabel.apply(self.labels.overridden_by(&sample.labels))?;
@@ -255,8 +258,8 @@ impl Destination {
             .map(|samples| proto::compression::snappy(&backend::request(samples, self.is_v2)))
     }
 
-    /// Sends one request for `tenant`. The configuration may redirect it to another tenant only if it is the `default`
-    /// one.
+    /// Sends one request for `tenant`. A tenant named in the configured URL or headers takes precedence only if
+    /// `tenant` is the `default` tenant.
     pub(super) async fn send(
         &self,
         body: Vec<u8>,
@@ -284,14 +287,15 @@ impl Destination {
             name.as_str().starts_with("x-prometheus-remote-write-") && name.as_str().ends_with("-written")
         };
         match response.status().as_u16() {
-            // A receiver that knows only 1.0 finds no series in the request.
+            // A receiver that supports only remote write 1.0 finds no series in a 2.0 request and still reports
+            // success. So require the 2.0 confirmation headers.
             200..300 if is_v2 && !response.headers().keys().any(is_confirmed) => Err(Failure::Temporary(
                 "the receiver does not confirm remote write 2.0".to_owned(),
             )),
             200..300 => Ok(()),
             400 | 409 | 413 | 422 => Err(Failure::Permanent(client::refusal(response).await)),
             429 if !self.retries_429 => Err(Failure::Permanent(client::refusal(response).await)),
-            // Wrong credentials or a wrong path can be corrected, so the data is kept.
+            // Retry on any other status: wrong credentials or a wrong path can be corrected, so the data is kept.
             _ => Err(Failure::Temporary(client::refusal(response).await)),
         }
     }

@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 const QUEUE_BYTES_MAX: u64 = 1 << 30;
 const FILE_BYTES_MIN: u64 = 4096;
 
-/// Memory for each queued file. Its content stays on disk.
+/// Estimated memory of the in-memory entry for one queued file. The file's content stays on disk.
 const ENTRY_BYTES: usize = 128;
 
-/// What the queues of all destinations share.
+/// The settings, metrics and environment that the queues of all destinations share.
 pub(super) struct Shared {
     pub(super) tenancy: Tenancy,
     pub(super) bytes: Gauge,
@@ -68,7 +68,7 @@ struct TenantQueue {
 struct Progress {
     requests: VecDeque<Request>,
     bytes: u64,
-    /// Why the last attempt failed.
+    /// The error of the last attempt to send a request, if it failed.
     error: Option<String>,
 }
 
@@ -89,7 +89,7 @@ impl Request {
     }
 }
 
-/// The requests in `dir`, oldest first. Unfinished files are removed.
+/// Lists the queued requests in `dir`, oldest first, and deletes leftover temporary files.
 pub(super) fn scan(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<(Tenant, Request)>> {
     let mut found = Vec::new();
     for entry in fs.list(dir)? {
@@ -114,14 +114,14 @@ pub(super) fn scan(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<(Tenant, Request)>
     Ok(found)
 }
 
-/// Whether a tenant that has queued `own` of the `total` bytes may add more. It gets three quarters of what the others
-/// leave, so some space always remains.
+/// Returns whether a tenant may queue `bytes` more, given that it holds `own` of the queue's `total` bytes. A tenant
+/// may use three quarters of the space that other tenants leave free, so some space always remains.
 fn has_room(own: u64, total: u64, bytes: u64) -> bool {
     own + bytes <= QUEUE_BYTES_MAX.saturating_sub(total - own) / 4 * 3
 }
 
 impl Queue {
-    /// Opens the queue in `dir`, and moves the requests of `adopted` to its end.
+    /// Opens the queue in `dir`, and appends to it the requests found in the `adopted` directories.
     pub(super) fn open(
         dir: PathBuf,
         adopted: &[PathBuf],
@@ -163,7 +163,8 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Returns the tenant's queue, starting it if needed. Only tenants with rules get one, so they are never removed.
+    /// Returns the tenant's queue, creating it and its sender task if needed. Only tenants with rules get a queue, so
+    /// there is no need to remove queues.
     fn tenant_queue(self: &Arc<Self>, tenant: &Tenant) -> Arc<TenantQueue> {
         let start = || {
             let tenant_queue = Arc::new(TenantQueue {
@@ -195,7 +196,8 @@ impl Queue {
         tenant_queue.filled.notify_one();
     }
 
-    /// Returns once the request is durable. A full queue gives [`io::ErrorKind::QuotaExceeded`].
+    /// Appends a request to the tenant's queue, and returns once it is durable. Fails with
+    /// [`io::ErrorKind::QuotaExceeded`] if the queue is full.
     pub(super) async fn append(self: &Arc<Self>, tenant: &Tenant, body: Vec<u8>) -> io::Result<()> {
         let (tenant_queue, bytes) = (self.tenant_queue(tenant), (body.len() as u64).max(FILE_BYTES_MIN));
         let _appending = tenant_queue.appending.lock().await;
@@ -305,7 +307,7 @@ impl Queue {
                 progress.requests.pop_front();
                 (progress.bytes, progress.error) = (progress.bytes - request.bytes, None);
             });
-            // A file that stays is sent again after a restart, which is harmless.
+            // Ignore a failure to delete the file. It would be sent again after a restart, which is harmless.
             let _ = self
                 .with_file(&tenant_queue, request, |fs, path| fs.remove_file(path))
                 .await;
@@ -336,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_tenants_leave_room_for_another() {
+    fn tenants_that_fill_their_share_of_the_queue_leave_room_for_another() {
         let mut total = 0;
         for _tenant in 0..5 {
             let mut own = 0;

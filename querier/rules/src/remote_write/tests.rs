@@ -17,7 +17,8 @@ use tokio_util::sync::DropGuard;
 
 type Received = Arc<Mutex<Vec<(String, HeaderMap, Bytes)>>>;
 
-/// Accepts all but the tenants `limited` and `hanging`, and the path `/down`.
+/// Starts a mock remote write receiver, and returns its URL and a log of accepted requests. It responds with 429 to the
+/// tenant `limited`, never to the tenant `hanging`, and with 503 on the path `/down`.
 async fn receiver() -> (String, Received) {
     let received = Received::default();
     let log = received.clone();
@@ -64,7 +65,7 @@ async fn write(sink: &RemoteWrite, tenant: &str, team: &str) -> Result<(), Failu
 }
 
 #[tokio::test]
-async fn a_stuck_tenant_or_destination_delays_only_itself() {
+async fn stuck_tenant_or_destination_does_not_delay_other_writes() {
     let (url, received) = receiver().await;
     let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{url}/down'}}, {{url: '{url}/up'}}"));
     for tenant in ["limited", "hanging", "other", "other"] {
@@ -100,7 +101,7 @@ async fn output_cannot_be_redirected_to_another_tenant_by_label_or_header() {
 }
 
 #[tokio::test]
-async fn the_queue_survives_an_upgrade_a_power_loss_and_a_corrected_url() {
+async fn queued_requests_survive_the_old_directory_layout_a_power_loss_and_a_url_change() {
     let ((url, received), fs) = (receiver().await, MemoryFs::new());
     fs.create_dir(Path::new("/queue")).unwrap();
     storage::file::replace(&fs, Path::new("/queue/00000000000000000007.a.b.request"), b"old").unwrap();

@@ -1,4 +1,5 @@
-//! Follows the stored groups. Each tenant has its own reader, so groups that are slow to parse delay only their tenant.
+//! Keeps the rule groups stored in the bucket loaded and up to date. Each tenant has its own reader task, so groups
+//! that are slow to parse delay only their tenant.
 
 use super::Ruler;
 use crate::{
@@ -15,7 +16,8 @@ use std::{
 
 const BUCKET_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Groups that are read within this time are applied together, since that takes a pass over all groups.
+/// Minimum time between two updates of the running groups from the bucket. Changes are batched because each update
+/// takes a pass over all groups.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of failed reads after which a tenant's reader gives up. One unreadable object must not hide later ones,
@@ -23,7 +25,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 const READ_FAILURES_MAX: u32 = 2;
 
 impl Ruler {
-    /// Whether there is memory for a new group, or for a new version of one.
+    /// Fails if storing `new`, a new group or a new version of one, would exceed the tenant's memory limit for rule
+    /// groups.
     pub(crate) fn check_room(&self, tenant: &Tenant, new: &GroupSpec) -> Result<(), String> {
         let groups = &self.state.lock().bucket.groups;
         let old = (groups.iter()).find(|(owner, old)| (owner, &old.file, &old.name) == (tenant, &new.file, &new.name));
@@ -35,13 +38,15 @@ impl Ruler {
         checked.inspect_err(|_| _ = self.metrics.refused.inc())
     }
 
-    /// Whether the bucket has lost groups of `tenant`, or of any tenant.
+    /// Returns whether known groups of `tenant` (of any tenant, if `None`) have vanished from the bucket without being
+    /// deleted, as when a volume is unmounted.
     pub(crate) fn has_lost(&self, tenant: Option<&Tenant>) -> bool {
         let lost = &self.state.lock().bucket.lost;
         tenant.map_or(!lost.is_empty(), |tenant| lost.contains(tenant))
     }
 
-    /// Applies a change that the API has made in the bucket; `None` is a deletion.
+    /// Applies to the running groups the changes that the rules API has made in the bucket. A `None` entry is a deleted
+    /// group.
     pub(crate) async fn apply(self: &Arc<Self>, changes: Vec<(Path, Option<Parsed>)>) {
         let mut cache = self.cache.lock().await;
         cache.apply(changes).await;
@@ -97,7 +102,8 @@ impl Ruler {
         }
         drop(cache);
         if !is_marked && !is_empty {
-            // The next sync tries again, and the API does before it deletes a group.
+            // Ignore a failure to write the marker object. The next sync tries again, and the API also writes it before
+            // deleting a group.
             let _ = in_time(clock, store.mark()).await;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Lists the groups of this process and of its ring. A list that may lack groups has a warning.
+//! Lists the rule groups of this process and of the other ring members. A listing that may be incomplete carries a
+//! warning.
 
 use super::Ruler;
 use crate::{
@@ -45,7 +46,7 @@ impl Ruler {
         self.state.lock().loaded().map(|(_, owner, _)| owner.clone()).collect()
     }
 
-    /// [`Self::own_groups`], with a warning if the tenant may have groups that no member evaluates.
+    /// Like [`Self::own_groups`], but adds warnings if the tenant may have groups that no member evaluates.
     pub fn own_listing(&self, tenant: &Tenant) -> Listed<GroupStatus> {
         let items = self.own_groups(tenant);
         let state = self.state.lock();
@@ -71,7 +72,8 @@ impl Ruler {
         Listed { items, warnings }
     }
 
-    /// Adds the loaded groups that no member has reported, without any state.
+    /// Adds to `listed` the tenant's loaded groups that no member has reported. They are listed without alerts or
+    /// evaluation state.
     fn add_unreported(&self, tenant: &Tenant, listed: &mut Listed<GroupStatus>) {
         let reported: HashSet<_> = listed.items.iter().map(|group| (&group.file, &group.name)).collect();
         let unreported: Vec<_> = (self.state.lock().loaded())
@@ -106,7 +108,7 @@ impl RuleSource for Ruler {
                 }
             }
             self.add_unreported(tenant, &mut listed);
-            // During a handover two members report a group.
+            // During a handover, two members report the same group. Keep the report with the later evaluation.
             let items = &mut listed.items;
             items.sort_by(|a, b| (&a.file, &a.name, b.last_evaluation).cmp(&(&b.file, &b.name, a.last_evaluation)));
             items.dedup_by(|a, b| (&a.file, &a.name) == (&b.file, &b.name));

@@ -21,7 +21,7 @@ pub(super) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestam
     after - (after - offset).rem_euclid(interval_ms) + interval_ms
 }
 
-/// Counts the times that the process stood still, or its clock jumped ahead.
+/// Counts how often the process was paused or its clock jumped ahead.
 #[derive(Default)]
 pub(super) struct Pauses {
     last_seen: Option<Timestamp>,
@@ -35,12 +35,12 @@ impl Pauses {
     }
 }
 
-/// What the ruler and the task of a group share.
+/// The identity of a group's task, and the channel and status through which it communicates with the ruler.
 pub(super) struct Task {
     pub(super) id: u64,
     pub(super) tenant: Tenant,
-    /// New definitions of the group. `None` means that it was removed; a closed channel that it moved to another
-    /// member.
+    /// Receives new definitions of the group. `None` means that the group was removed. A closed channel means that it
+    /// moved to another member.
     pub(super) changes: watch::Receiver<Option<Arc<GroupSpec>>>,
     pub(super) status: Arc<Mutex<GroupStatus>>,
 }

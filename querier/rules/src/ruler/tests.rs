@@ -111,7 +111,7 @@ fn next_evaluation_time_keeps_a_fixed_offset_within_the_interval() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hanging_tenants_delay_only_themselves() {
+async fn tenants_whose_queries_hang_do_not_delay_another_tenants_rules() {
     for (tenants, spare_slots) in [(4, 0), (20, 24)] {
         let (site, fs) = (Site::new(), MemoryFs::new());
         site.disturb(|expr, _| (expr == "slow").then_some(Fault::Hang));
@@ -131,7 +131,7 @@ async fn hanging_tenants_delay_only_themselves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_tenant_gets_all_slots() {
+async fn single_tenant_can_use_all_evaluation_slots() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     site.disturb(|_, _| Some(Fault::Hang));
     let slow = (0..10).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
@@ -161,7 +161,7 @@ async fn hanging_catch_up_does_not_delay_scheduled_evaluations() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn firing_alerts_outlast_a_hanging_evaluation() {
+async fn firing_alerts_do_not_expire_while_an_evaluation_hangs() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     write(
         &fs,
@@ -197,7 +197,7 @@ async fn renamed_group_continues_its_series_and_removed_rule_goes_stale() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_alert_outlasts_a_pause_and_the_late_samples_after_it() {
+async fn firing_alert_keeps_its_state_across_a_process_pause_and_delayed_samples() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     write(
         &fs,
@@ -251,7 +251,7 @@ async fn listing_warns_until_the_bucket_has_been_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_local_copy_is_written_once_the_disk_has_space() {
+async fn local_copy_of_stored_groups_is_written_once_the_disk_has_space_again() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     put(&*bucket, "g", "").await;
     fs.set_capacity(Some(0));
@@ -303,10 +303,10 @@ async fn a_watchdog_expires_while_its_rule_fails_or_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_emptied_bucket_deletes_no_group() {
+async fn groups_keep_running_if_the_bucket_loses_them_together_with_its_marker() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     let (group, marker) = (store::path(&["a", "team", "g"]), "narthex-rules/in-use.marker".into());
-    // An earlier release wrote no marker.
+    // Start with a group but no marker object, as an earlier release would have left the bucket.
     put(&*bucket, "g", "").await;
     let (ruler, running) = start(&site, &fs, Some(bucket.clone())).await;
     pass(1).await;
@@ -332,7 +332,7 @@ async fn an_emptied_bucket_deletes_no_group() {
 #[tokio::test(start_paused = true)]
 async fn stored_groups_load_only_within_their_share_of_memory() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
-    // Each takes 4 MiB of the 10 that rules may use.
+    // Each group takes almost 4 MiB of the 10 MiB that rules may use, so only two of the three fit.
     let labels: String = (0..10)
         .map(|number| format!("l{number}: {},", "v".repeat(1000)))
         .collect();
@@ -380,7 +380,7 @@ async fn removed_group_frees_its_rules_at_once_and_its_series_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tenant_whose_groups_are_slow_to_load_delays_only_itself() {
+async fn tenant_whose_groups_are_slow_to_load_does_not_delay_other_tenants() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     put(&*bucket, "g", "").await;
     let other = store::path(&["b", "team", "h"]);
@@ -397,7 +397,7 @@ async fn a_tenant_whose_groups_are_slow_to_load_delays_only_itself() {
 }
 
 #[tokio::test]
-async fn a_change_by_the_api_overrides_what_was_listed_or_read_before_it() {
+async fn group_changed_through_the_api_is_not_overwritten_by_an_older_bucket_listing_or_read() {
     let (env, bucket) = (Site::new().time.env(MemoryFs::new()), InMemory::new());
     let (path, mut cache) = (store::path(&["a", "team", "g"]), Cache::new(None, &env));
     let version = async |limit: usize| {
@@ -442,7 +442,7 @@ async fn an_invalid_file_affects_only_its_tenant() {
     );
 }
 
-/// One of the two members `0` and `1`.
+/// One member of a two-member ring. The first field is its index, 0 or 1, which is also its address.
 struct Pair(usize, Arc<Mutex<[std::sync::Weak<Ruler>; 2]>>);
 
 impl Peers for Pair {
@@ -461,7 +461,7 @@ impl Peers for Pair {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_bucket_only_the_newer_copy_of_stored_groups_runs() {
+async fn while_the_bucket_is_unreachable_a_member_with_an_outdated_copy_runs_no_stored_groups() {
     for is_changed in [false, true] {
         let (site, disks, bucket) = (
             Site::new(),

@@ -1,6 +1,6 @@
-//! The stored groups as this process last knew them, and those that it has yet to read.
+//! Caches the rule groups stored in the bucket as this process last saw them, and queues those that it has yet to read.
 //!
-//! It neither uses the bucket nor parses, so its lock is never held for long.
+//! The cache neither accesses the bucket nor parses groups, so its lock is never held for long.
 
 use super::{LocalCopy, TENANT_GROUPS_MAX, Usage, Version, names};
 use crate::{files::Groups, spec::GroupSpec};
@@ -20,12 +20,14 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(crate) struct Cache {
     entries: BTreeMap<Path, Entry>,
-    /// What each tenant has to read. Each queue has a reader, which removes it once it is empty.
+    /// The groups still to be read, per tenant. Each queue has a reader task, which removes the queue once it is empty.
     queues: BTreeMap<Tenant, VecDeque<Job>>,
-    /// Counts the changes by the API. They override whatever was listed or read before them.
+    /// Incremented for each change made through the rules API. Such a change overrides any listing or read that began
+    /// at an earlier revision.
     pub(crate) revision: u64,
     version: Version,
-    /// When the last listing began, unless reading one of its groups has failed.
+    /// When the last bucket listing began. `None` if there was none, if reading one of its groups failed, or if the
+    /// bucket has lost groups.
     listing: Option<Timestamp>,
     clock: Arc<dyn Clock>,
     usage: Usage,
@@ -33,7 +35,7 @@ pub(crate) struct Cache {
     pub(crate) local: Option<LocalCopy>,
     is_listed: bool,
     is_complete: bool,
-    /// The last change of the local copy failed.
+    /// Whether the last update of the local copy on disk failed.
     is_local_failing: bool,
 }
 
@@ -42,7 +44,7 @@ struct Entry {
     tenant: Tenant,
     /// The object's metadata when it was read. If `None`, the next listing queues it to be read again.
     meta: Option<ObjectMeta>,
-    /// The last valid version.
+    /// The last valid version of the group.
     group: Option<Arc<GroupSpec>>,
     /// A hash of the group's path and text.
     digest: u64,
@@ -50,12 +52,12 @@ struct Entry {
     revision: u64,
     /// Whether the group existed when the process started and has not been read yet.
     is_awaited: bool,
-    /// Whether the local copy lacks `group`.
+    /// Whether `group` has yet to be written to the local copy on disk.
     is_unsaved: bool,
     /// Whether the group is missing from a bucket that also lacks the marker object, and so was lost rather than
     /// deleted.
     is_lost: bool,
-    /// The memory that the object needs, if it did not fit.
+    /// If the group was not loaded for lack of memory, the bytes that it needs.
     wanted_bytes: Option<usize>,
 }
 
@@ -68,7 +70,7 @@ impl Entry {
 /// A group to read.
 pub(crate) struct Job {
     pub(crate) path: Path,
-    /// `None` reads the local copy.
+    /// The bucket object to read. If `None`, the group is read from the local copy on disk.
     pub(crate) object: Option<ObjectMeta>,
     revision: u64,
 }
@@ -76,7 +78,7 @@ pub(crate) struct Job {
 /// The text of a group, and the outcome of parsing it.
 pub(crate) type Parsed = (String, Result<GroupSpec, String>);
 
-/// What a [`Cache`] holds at one moment.
+/// A snapshot of the contents of a [`Cache`].
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) groups: Groups,
@@ -97,8 +99,8 @@ fn tenant_of(path: &Path) -> Option<Tenant> {
 }
 
 impl Known {
-    /// Returns the version if the copy is complete and valid, so that this process can replace a member with an older
-    /// one.
+    /// Returns the version of this process's copy of the stored groups, if the copy is complete and valid. Only then
+    /// may this process take over from a member with an older copy.
     pub(crate) fn whole_version(&self) -> Option<Version> {
         let is_whole = self.is_complete && self.problems.is_empty() && self.awaited.is_empty() && self.lost.is_empty();
         is_whole.then_some(self.version)
@@ -145,8 +147,8 @@ impl Cache {
         self.entries.values().any(|entry| entry.is_lost)
     }
 
-    /// Queues the groups of the local copy, and returns the tenants that need a reader. A damaged file costs only its
-    /// own group.
+    /// Queues the groups of the local copy on disk for loading, and returns the tenants that need a reader task. A
+    /// damaged file is skipped without affecting the other groups.
     pub(crate) async fn open(&mut self) -> Vec<Tenant> {
         let (Some(local), mut idle) = (self.local.clone(), Vec::new()) else {
             return Vec::new();
@@ -198,7 +200,8 @@ impl Cache {
             let count = counts.entry(tenant.clone()).or_default();
             *count += 1;
             let entry = self.entry(&object.location, &tenant, !self.is_listed);
-            // Concurrent requests can exceed the limit of the API a little.
+            // Allow twice the API's limit on groups per tenant, because concurrent API requests can exceed that limit a
+            // little.
             if entry.group.is_none() && *count > 2 * TENANT_GROUPS_MAX {
                 let problem = format!("the tenant exceeds the limit of {TENANT_GROUPS_MAX} rule groups");
                 (entry.problem, entry.is_awaited) = (Some(problem), false);
@@ -250,7 +253,7 @@ impl Cache {
         None
     }
 
-    /// Applies what a job has read, unless the API has changed the group since.
+    /// Stores the group that `job` has read and parsed, unless the API has changed that group since the read began.
     pub(crate) async fn finish(&mut self, job: Job, parsed: Parsed) {
         let is_current = |entry: &Entry| entry.revision <= job.revision;
         if self.entries.get(&job.path).is_some_and(is_current) {
@@ -259,7 +262,7 @@ impl Cache {
         }
     }
 
-    /// Applies a change that this process has made in the bucket; `None` is a deletion.
+    /// Applies changes that this process has made in the bucket. A `None` entry is a deleted group.
     pub(crate) async fn apply(&mut self, changes: Vec<(Path, Option<Parsed>)>) {
         self.revision += 1;
         for (path, parsed) in changes {
@@ -319,7 +322,7 @@ impl Cache {
         }
     }
 
-    /// Frees the memory and the local copy of deleted groups.
+    /// Releases the memory charged for deleted groups, and removes their files from the local copy.
     pub(crate) async fn prune(&mut self) {
         self.usage.report(&self.charge);
         if let Some(begun) = self.listing.filter(|_| self.queues.is_empty()) {

@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const SUFFIX: &str = ".group";
 
-/// Exists once the copy has had every group of the bucket. It holds the times of its [`Version`].
+/// Name of the file that marks the local copy as holding every group of the bucket. The file contains the two
+/// timestamps of the copy's [`Version`].
 const COMPLETE: &str = "complete";
 
 #[derive(Clone)]
@@ -33,7 +34,7 @@ impl LocalCopy {
         done.unwrap_or_else(|| Err(io::Error::other("the operation panicked")))
     }
 
-    /// The names of the groups' files, and whether they are all.
+    /// Returns the names of the group files, and whether the copy is marked as complete.
     pub(super) async fn list(&self) -> io::Result<(Vec<String>, bool)> {
         let entries = match self.blocking(|this| this.env.fs.list(&this.dir)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -44,7 +45,7 @@ impl LocalCopy {
         Ok((names.filter(|name| name.ends_with(SUFFIX)).collect(), is_complete))
     }
 
-    /// When the copy last changed and was listed; zero if that is unknown.
+    /// Returns the `changed` and `listed` times of the copy's version, or zeros if they are unknown.
     pub(super) async fn times(&self) -> (Timestamp, Timestamp) {
         let bytes = self.blocking(|this| this.env.fs.read(&this.dir.join(COMPLETE))).await;
         serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
@@ -85,7 +86,8 @@ impl LocalCopy {
     /// Removes all groups except `kept`. With a `version` the copy is marked as complete, and otherwise as incomplete.
     pub(super) async fn retain(&self, kept: impl Iterator<Item = &Path>, version: Option<Version>) -> io::Result<()> {
         let (is_complete, (changed, listed)) = (version.is_some(), self.times().await);
-        // The file is not written for each listing, only for the first after a change.
+        // Rewrite the `COMPLETE` file only after a change and after the first listing that follows it, not after every
+        // listing.
         let is_new = version.is_some_and(|new| new.changed != changed || (listed <= changed && new.listed > listed));
         let kept: std::collections::HashSet<_> = kept.map(file_name).collect();
         let (mut removed, was_complete) = self.list().await?;

@@ -1,4 +1,4 @@
-//! The memory of the stored groups, and its limits.
+//! Tracks and limits the memory of the rule groups stored in the bucket.
 //!
 //! The limits depend only on the groups, not on what else the process holds, so the same groups load at every start.
 
@@ -34,14 +34,14 @@ impl Usage {
         charge.set(self.total);
     }
 
-    /// Whether the API accepts a group of `new` bytes in place of one of `old`. A tenant gets three quarters of what the
-    /// others leave, so some room always remains.
+    /// Checks whether the API may accept a group of `new` bytes in place of one of `old` bytes. A tenant may use three
+    /// quarters of the memory that other tenants leave free, so some always remains.
     pub(crate) fn check_new(&self, tenant: &Tenant, old: usize, new: usize) -> Result<(), String> {
         self.check(tenant, old, new, |others| self.share.saturating_sub(others) / 4 * 3)
     }
 
-    /// Like `check_new`, for a group that is already in the bucket. It allows more, since groups load in a different
-    /// order than they were accepted in, and several processes accept them at once.
+    /// Like `check_new`, for a group that is already in the bucket. The limit is more generous, because groups load in
+    /// a different order than they were accepted in, and several processes can accept groups at once.
     pub(super) fn check_stored(&self, tenant: &Tenant, old: usize, new: usize) -> Result<(), String> {
         self.check(tenant, old, new, |others| {
             (2 * self.share).saturating_sub(others).min(self.share)

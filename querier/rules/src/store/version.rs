@@ -2,19 +2,19 @@
 
 use model::time::Timestamp;
 
-/// The state of one process's copy.
+/// The version of one process's copy of the rule groups stored in the bucket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Version {
     /// A hash of the paths and texts of the groups.
     pub(crate) digest: u64,
-    /// When it last changed.
+    /// When the copy last changed.
     pub(crate) changed: Timestamp,
     /// The time up to which the copy has every change in the bucket.
     pub(crate) listed: Timestamp,
 }
 
 impl Version {
-    /// Whether this has all changes of `other`, and more.
+    /// Returns whether this copy is newer than `other`: it has all of that copy's changes, and more.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         self.digest != other.digest && self.changed.min(self.listed) > other.changed
     }

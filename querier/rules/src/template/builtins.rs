@@ -15,7 +15,8 @@ fn incompatible<T>(a: &Value, b: &Value) -> Outcome<T> {
     ))
 }
 
-/// The order of two numbers or strings of one kind; the inner `None` if one is NaN.
+/// Compares two integers, two floats or two strings. Returns `None` for any other combination of types, and
+/// `Some(None)` if a float is NaN.
 fn order(a: &Value, b: &Value, meter: &mut Meter) -> Outcome<Option<Option<Ordering>>> {
     Ok(match (a, b, a.as_str().zip(b.as_str())) {
         (Value::Int(a, _), Value::Int(b, _), _) => Some(a.partial_cmp(b)),
@@ -63,7 +64,7 @@ pub(super) fn length(value: &Value) -> Outcome<Value> {
     }
 }
 
-/// An index from 0 up to and including `length`.
+/// Converts `index` to a position from 0 up to and including `length`. Fails if it is not an integer in that range.
 fn position(index: &Value, length: usize) -> Outcome<usize> {
     match index {
         Value::Int(index, _) if (0..=length as i64).contains(index) => Ok(*index as usize),

@@ -12,10 +12,11 @@ use super::{
 use promql::{format::quote, value::VectorSample};
 use std::{fmt, rc::Rc};
 
-/// Nesting of blocks, pipelines and template calls together. It bounds the stack.
+/// Maximum combined nesting depth of blocks, pipelines and template calls. It bounds stack usage.
 const DEPTH_MAX: usize = 300;
 
-/// The text of `tree` for one sample. `name` is that of the template in error messages.
+/// Executes the template `tree` for one sample and returns its output. `name` identifies the template in error
+/// messages.
 pub(super) fn evaluate(
     tree: &Tree,
     name: &str,
@@ -67,14 +68,14 @@ enum Flow {
     Continue,
 }
 
-/// An offset in the source, and the syntax there.
+/// A location for error messages: a byte offset in the template source, and the syntax node at that offset.
 type Position<'t> = (usize, &'t dyn fmt::Display);
 
-/// The arguments that a command gives to its head.
+/// The arguments of a command: those written after the function or method name, and the one piped in.
 #[derive(Clone, Copy)]
 struct Given<'t, 'v> {
     written: &'t [Operand],
-    /// The result of the previous command.
+    /// The result of the previous command in the pipeline, which is passed as the last argument.
     piped: Option<&'v Value>,
 }
 
@@ -89,14 +90,14 @@ impl Given<'_, '_> {
     }
 }
 
-/// After an error, `template` and `position` tell where it occurred.
+/// The state of a template's execution. After an error, `template` and `position` tell where it occurred.
 struct Evaluator<'t, 'e, 'm> {
     tree: &'t Tree,
     environment: &'e mut Environment,
     meter: &'e mut Meter<'m>,
     out: Buffer,
     variables: Vec<(&'t str, Value)>,
-    /// The first of the variables of the current template.
+    /// Index in `variables` of the first variable that belongs to the currently executing template.
     frame: usize,
     depth: usize,
     template: &'t str,
@@ -322,7 +323,7 @@ impl<'t> Evaluator<'t, '_, '_> {
         }
     }
 
-    /// Follows the fields of `operand` from `value`.
+    /// Evaluates the chain of fields and methods of `operand`, such as `.A.B`, starting from `value`.
     fn select(&mut self, mut value: Value, operand: &'t Operand, given: Given<'t, '_>, dot: &Value) -> Outcome<Value> {
         // Whether the value came from a field or a map of type `any`.
         let mut is_interface = false;
@@ -350,7 +351,7 @@ impl<'t> Evaluator<'t, '_, '_> {
         Ok(value)
     }
 
-    /// A field, a map entry, or the result of a method without parameters.
+    /// Returns the member `name` of `value`: a field, a map entry, or the result of a method without parameters.
     fn member(&mut self, value: &Value, is_interface: bool, name: &str, has_arguments: bool) -> Outcome<Value> {
         let (entry, field) = (value.entry(name, self.meter)?, value.field(name, self.meter)?);
         match (value, entry, field) {
@@ -454,7 +455,8 @@ fn can_be_nil(parameter: &str) -> bool {
     matches!(parameter, ANY | SAMPLE_TYPE | SAMPLES_TYPE)
 }
 
-/// A constant takes the type of its parameter if it can.
+/// Converts a constant argument to the type of its `parameter`, as Go does for untyped constants. Fails if that is
+/// impossible.
 fn convert_constant(value: Value, operand: &Operand, parameter: &str) -> Outcome<Value> {
     let int_type = match parameter {
         "int" => Some(IntType::Int),

@@ -22,19 +22,21 @@ use std::{
     time::Duration,
 };
 
-/// Threads that expand templates at once. A tenant gets one.
+/// Maximum number of threads that expand templates at once. Each tenant uses at most one.
 const THREADS: usize = 4;
 
-/// Samples that a worker gets at a time.
+/// Maximum number of samples handed to a worker at a time.
 const BATCH: usize = 256;
 
-/// The total time of the queries that the labels of a rule run per evaluation, and of those of its annotations.
+/// Limit on the total time of the queries that a rule's label templates run in one evaluation. Its annotation templates
+/// have a separate limit of the same length.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Memory of a sample of a query result besides its text and buckets.
+/// Estimated memory of one sample in a query result, apart from its label text and histogram buckets.
 const SAMPLE_BYTES: usize = 128;
 
-/// Where the templates of a process run.
+/// The resources that all template expansions of a process share: the thread limit, the memory quota and the failure
+/// counter.
 pub(crate) struct Expander {
     env: Env,
     gate: Gate,
@@ -61,9 +63,9 @@ impl Expander {
     }
 }
 
-/// The circumstances of one evaluation of a rule.
+/// The context in which a rule's templates are expanded during one evaluation.
 pub(crate) struct Setting<'a> {
-    /// Without one, templates run in the caller, and neither time nor the memory budget limits them.
+    /// If `None`, templates run on the calling thread, without limits on time or the memory budget.
     pub(crate) expander: Option<&'a Expander>,
     pub(crate) tenant: &'a Tenant,
     pub(crate) file: &'a str,
@@ -77,9 +79,9 @@ pub(crate) struct Setting<'a> {
 pub(crate) struct Expansion<'a> {
     setting: Setting<'a>,
     templates: Arc<Templates>,
-    /// Those that the worker has not been given yet.
+    /// The samples that have not been handed to the worker yet.
     samples: &'a [VectorSample],
-    /// `None` during a time slice.
+    /// The worker that expands the templates; `None` while it has been moved out to run a time slice.
     worker: Option<Box<Worker>>,
     lease: Option<Arc<Lease>>,
     results_hold: Hold,
@@ -118,9 +120,9 @@ impl<'a> Expansion<'a> {
         }
     }
 
-    /// The labels and annotations for the next sample. The labels are the sample's without its name, overridden by the
-    /// rule's. As in Prometheus, the error of a template becomes its text. Fails if there is no memory for the texts,
-    /// or if a label cannot be expanded for now.
+    /// Returns the expanded labels and annotations for the next sample. The labels are the sample's without its metric
+    /// name, overridden by the rule's. As in Prometheus, a template that fails yields its error message as its text.
+    /// Fails if there is no memory for the texts, or if a query in a label template fails temporarily.
     pub(crate) async fn next<F: Future<Output = Result<Vec<VectorSample>, Failure>>>(
         &mut self,
         query: impl Fn(String) -> F,
@@ -150,7 +152,8 @@ impl<'a> Expansion<'a> {
                 Pause::Unavailable(error) => {
                     return Err(Failure::Temporary(format!("the query of a label failed: {error}")));
                 }
-                // Run the query and store its result. The template then starts again and finds it there.
+                // Run the query and cache its result. The template is then executed again from the start, and finds the
+                // result in the cache.
                 Pause::Query(expr) => {
                     self.results_hold.grow(SAMPLE_BYTES + expr.len()).map_err(refused)?;
                     let result = self.query(query(expr.clone()), worker.environment.is_label).await;
@@ -222,7 +225,8 @@ impl<'a> Expansion<'a> {
         held.map(|()| samples.into()).map_err(refused)
     }
 
-    /// Counts failures. A rule logs its first, and another only after an evaluation without any.
+    /// Adds the worker's template failures to the failure counter. Only a rule's first failure is logged, until it has
+    /// had an evaluation without failures.
     fn report(&self, worker: &mut Worker) {
         let failures = std::mem::take(&mut worker.failures);
         if let Some(expander) = self.setting.expander {

@@ -3,7 +3,8 @@
 /// A float has no further non-zero decimal digits beyond this precision.
 const EXACT_PRECISION: usize = 1100;
 
-/// A finite, non-negative `value` by a verb of `printf`. Without a precision, it has the fewest digits that read back.
+/// Formats a finite, non-negative `value` according to a `printf` verb. Without a precision, uses the fewest digits
+/// that round-trip.
 pub(super) fn format(value: f64, verb: char, precision: Option<usize>) -> String {
     let text = match verb {
         'b' => {
@@ -30,7 +31,7 @@ pub(super) fn format(value: f64, verb: char, precision: Option<usize>) -> String
     }
 }
 
-/// Go's `%.4g`.
+/// Formats `value` like Go's `%.4g`.
 pub(super) fn four_digits(value: f64) -> String {
     match value {
         _ if !value.is_finite() => promql::format::float_g(value),
@@ -65,7 +66,7 @@ fn general(value: f64, precision: Option<usize>) -> String {
     }
 }
 
-/// The 53 bits of the mantissa, and the exponent of the first of them.
+/// Splits a float into its 53-bit mantissa and the binary exponent of the mantissa's highest bit.
 fn decompose(value: f64) -> (u64, i32) {
     let (fraction, exponent) = (value.to_bits() & ((1 << 52) - 1), (value.to_bits() >> 52) as i32);
     match exponent {

@@ -16,23 +16,23 @@ use model::{
 use promql::{format::quote, value::VectorSample};
 use std::{collections::HashMap, sync::Arc};
 
-/// Distinct queries that the templates of a rule may run per evaluation.
+/// Maximum number of distinct queries that a rule's templates may run per evaluation.
 const QUERIES_MAX: usize = 1000;
 
-/// What the templates of a rule share during one evaluation.
+/// The state that all templates of a rule share during one evaluation.
 #[derive(Default)]
 pub(super) struct Environment {
     pub(super) at: Timestamp,
     pub(super) external_labels: Labels,
     pub(super) external_url: Arc<str>,
-    /// The results of the queries so far.
+    /// The results of the queries run so far, by expression.
     pub(super) results: HashMap<String, Result<Arc<[VectorSample]>, Failure>>,
-    /// Whether the current template is a label.
+    /// Whether the template being expanded belongs to a label rather than an annotation.
     pub(super) is_label: bool,
     pub(super) patterns: Patterns,
 }
 
-/// The type of a parameter that takes every value.
+/// The Go type name of a parameter that accepts any value.
 pub(super) const ANY: &str = "interface {}";
 const STRING: &str = "string";
 
@@ -58,7 +58,7 @@ const fn variadic(name: &'static str, parameters: &'static [&'static str]) -> Fu
     }
 }
 
-/// Sorted by name.
+/// All template functions, sorted by name for binary search.
 pub(super) const FUNCTIONS: &[Function] = &[
     variadic("and", &[ANY]),
     variadic("args", &[]),
@@ -252,7 +252,7 @@ fn number(value: &Value, meter: &mut Meter) -> Outcome<f64> {
     }
 }
 
-/// A Prometheus duration in seconds, which may be negative.
+/// Parses a Prometheus duration, which may be negative, and returns it in seconds.
 fn duration(text: &str) -> Outcome<f64> {
     let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
     match (text, parse_duration(text)) {

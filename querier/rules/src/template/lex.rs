@@ -155,7 +155,7 @@ impl<'t> Lexer<'t> {
         }
     }
 
-    /// A name that follows `prefix` bytes.
+    /// Reads a name token. `prefix` is the length in bytes of its leading `.` or `$`, if any.
     fn name(&mut self, kind: Kind, prefix: usize) -> Result<Token<'t>, String> {
         let after = self.rest()[prefix..].trim_start_matches(is_word);
         match after.chars().next() {
@@ -166,7 +166,7 @@ impl<'t> Lexer<'t> {
         }
     }
 
-    /// Everything that may belong to a number; the parser checks its syntax.
+    /// Reads a number token, taking every character that may belong to a number. The parser checks the syntax.
     fn number(&mut self) -> Token<'t> {
         let rest = self.rest();
         let ends = |(at, c): &(usize, char)| {

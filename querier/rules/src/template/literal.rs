@@ -5,7 +5,7 @@
 pub(super) enum Number {
     Int(i64),
     Float(f64),
-    /// Fits only an unsigned integer. Using it is an error.
+    /// An integer that fits `u64` but not `i64`. It parses, but evaluating it is an error.
     TooLarge,
 }
 
@@ -52,7 +52,7 @@ fn integer(text: &str) -> Option<i128> {
     Some(if is_negative { -value } else { value })
 }
 
-/// As `strconv.ParseFloat`. The error is Go's reason.
+/// Parses a float like Go's `strconv.ParseFloat`. The error is the reason that Go would give.
 pub(super) fn float(text: &str) -> Result<f64, &'static str> {
     const SYNTAX: &str = "invalid syntax";
     let (is_negative, unsigned) = split_sign(text);
@@ -145,7 +145,7 @@ pub(super) fn character(quoted: &str) -> Option<Number> {
     rest.is_empty().then_some(Number::Int(code))
 }
 
-/// Replaces each byte that is not UTF-8, as Go does when it sends a string as JSON.
+/// Converts bytes to a string, replacing each invalid byte with U+FFFD, as Go does when it encodes a string as JSON.
 pub(super) fn lossy(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

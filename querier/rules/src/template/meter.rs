@@ -6,16 +6,16 @@ use model::{
 };
 use std::{cell::Cell, ops::Deref, rc::Rc, time::Duration};
 
-/// The longest template, string value and output.
+/// Maximum length of a template's source, of any string value, and of its output.
 pub(super) const TEXT_BYTES_MAX: usize = 64 << 10;
 
 pub(super) const STEPS_MAX: u64 = 2_000_000;
 const TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The most that the values of an expansion may hold at once.
+/// Maximum total memory of the values that one template expansion holds at once.
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
-/// Memory of a value besides its content.
+/// Estimated memory of a template value apart from its content.
 const VALUE_OVERHEAD_BYTES: usize = 64;
 
 const BYTES_PER_STEP: usize = 16;
@@ -28,9 +28,9 @@ const STEPS_PER_CLOCK_CHECK: u64 = 4096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stop {
     Error(String),
-    /// The memory budget has no room.
+    /// The memory budget refused an allocation.
     Refused(Refusal),
-    /// The result of this query is needed.
+    /// The template needs the result of this query. The caller must run it and then restart the expansion.
     Query(String),
     /// A label's template needs a query that is failing temporarily.
     Unavailable(String),
@@ -73,7 +73,7 @@ impl<'a> Meter<'a> {
         self.steps.min(STEPS_MAX)
     }
 
-    /// Counts work before it is done.
+    /// Counts `count` steps, and fails if that exceeds the step or time limit. Call this before doing the work.
     pub(super) fn step(&mut self, count: usize) -> Outcome<()> {
         self.steps = self.steps.saturating_add(count as u64);
         if self.steps > STEPS_MAX {
@@ -88,12 +88,13 @@ impl<'a> Meter<'a> {
         Ok(())
     }
 
-    /// Counts reading or copying `bytes`.
+    /// Counts the steps needed to read or copy `bytes` bytes.
     pub(super) fn scan(&mut self, bytes: usize) -> Outcome<()> {
         self.step(bytes / BYTES_PER_STEP)
     }
 
-    /// Charges `bytes`, then calls `make`. They count as in use until the value is dropped.
+    /// Charges `bytes` to the memory limits, then calls `make` to build the value. The bytes count as in use until the
+    /// value is dropped.
     pub(super) fn allocate<T>(&mut self, bytes: usize, make: impl FnOnce() -> T) -> Outcome<Rc<Charged<T>>> {
         self.scan(bytes)?;
         let bytes = bytes + VALUE_OVERHEAD_BYTES;
@@ -115,7 +116,7 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// The content of a value, counted by its [`Meter`].
+/// The content of a template value. Its size counts against the memory limit of its [`Meter`] until it is dropped.
 pub(super) struct Charged<T> {
     content: T,
     bytes: usize,

@@ -9,11 +9,12 @@ use super::{
 };
 use std::collections::HashMap;
 
-/// What Prometheus puts before each template. Columns in error messages include it.
+/// The variable definitions that Prometheus prepends to every template. Column numbers in error messages include this
+/// text.
 const PRELUDE: &str =
     "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}{{$value := .Value}}";
 
-/// Nesting of blocks and parentheses together.
+/// Maximum combined nesting depth of blocks and parentheses.
 const NESTING_MAX: usize = 100;
 
 /// An upper bound for the memory of the tree of `text`.
@@ -33,16 +34,16 @@ pub(super) fn parse(text: &str) -> Result<Tree, String> {
 
 type Parsed<T> = Result<T, SyntaxError>;
 
-/// What ended a list of nodes.
+/// The token that ended a list of nodes.
 #[derive(PartialEq, Eq)]
 enum Ending {
     Input,
     End,
-    /// Only the keyword has been read.
+    /// An `else`. Only the keyword has been consumed, not the rest of its action.
     Else,
 }
 
-/// What the parser knows within one template definition.
+/// The parser's state within one template definition.
 #[derive(Default)]
 struct Definition<'t> {
     /// The variables in scope, in the order of their declaration.
@@ -151,7 +152,7 @@ impl<'t> Parser<'t> {
         Ok((nodes.into(), ending))
     }
 
-    /// The nodes up to `{{end}}`.
+    /// Parses the nodes up to `{{end}}`. An `{{else}}` is an error here.
     fn last_list(&mut self) -> Parsed<List> {
         match self.list()? {
             (list, Ending::End) => Ok(list),
@@ -160,7 +161,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// The `else` part of a block whose body ended with `ending`.
+    /// Parses the optional `else` part of a block whose body ended with `ending`.
     fn otherwise(&mut self, ending: Ending) -> Parsed<List> {
         match ending {
             Ending::Input => self.error("unexpected EOF"),
@@ -266,7 +267,8 @@ impl<'t> Parser<'t> {
     /// Reads a pipeline and the token `end`.
     fn pipeline(&mut self, context: &str, end: &str) -> Parsed<Pipeline> {
         let (at, mut variables, mut assigns) = (self.token.at, Vec::new(), false);
-        // A variable that turned out to begin the first command.
+        // Holds a variable token that was consumed as a possible declaration, but turned out to begin the first
+        // command.
         let mut first = None;
         while self.token.kind == Kind::Variable {
             let variable = self.advance()?;

@@ -10,15 +10,17 @@ use std::collections::HashMap;
 
 const PATTERN_BYTES_MAX: usize = 16 << 10;
 
-/// The smallest size limit for compiling a pattern. It is doubled up to `SIZE_MAX` until the pattern fits, which gives
-/// an estimate of the cost of a search.
+/// The initial size limit for compiling a pattern. The limit is doubled, up to `SIZE_MAX`, until the pattern fits. The
+/// final limit serves as an estimate of the compiled size, and so of the cost of a search.
 const SIZE_MIN: usize = 4 << 10;
 const SIZE_MAX: usize = 4 << 20;
 
-/// Compiled bytes that are kept for the later alerts of an evaluation.
+/// Once the cached compiled patterns exceed this many bytes, the cache is cleared. The cache lets the alerts of one
+/// evaluation share patterns.
 const CACHED_BYTES_MAX: usize = 8 << 20;
 
-/// The search cost that counts as one step. The worst-case cost is the compiled size times the length of the text.
+/// Units of search cost that count as one template step. A search's worst-case cost is the compiled size times the
+/// length of the text.
 const COST_PER_STEP: usize = 8 << 10;
 
 pub(super) struct Pattern {
@@ -27,7 +29,7 @@ pub(super) struct Pattern {
     hold: Hold,
 }
 
-/// Compiled patterns by their text.
+/// A cache of compiled patterns by their text, and their total size in bytes.
 #[derive(Default)]
 pub(super) struct Patterns(HashMap<String, Pattern>, usize);
 
@@ -49,7 +51,8 @@ impl Patterns {
 /// Translates a Go pattern to the syntax of the `regex` crate, by using the translation for PromQL matchers and
 /// removing its anchors.
 fn translate(text: &str) -> Result<String, RegexError> {
-    // `\Q` quotes up to the end of the pattern, but must not take in the anchors.
+    // An unterminated `\Q` quotes the rest of the pattern, which would include the added anchor. If parsing fails,
+    // retry with a closing `\E`.
     let anchored = Capturing::new(text).or_else(|error| match text.contains("\\Q") {
         true => Capturing::new(&format!("{text}\\E")).map_err(|_| error),
         false => Err(error),
@@ -80,7 +83,7 @@ impl Pattern {
         let (mut size, mut hold) = (SIZE_MIN, Hold::current());
         loop {
             meter.step(size / 8)?;
-            // The forward and the reverse automaton, and their caches.
+            // Reserve memory for the forward and reverse automata and their caches.
             hold.set(text.len() + 8 * size)?;
             match RegexBuilder::new(&translated)
                 .size_limit(size)
@@ -88,7 +91,8 @@ impl Pattern {
                 .build()
             {
                 Ok(regex) => {
-                    // A search keeps the positions of all groups for each state.
+                    // Reserve more memory for capture groups: a search keeps the positions of all groups for each
+                    // automaton state.
                     hold.grow(size * (regex.captures_len() - 1))?;
                     size *= 1 + regex.captures_len() / 16;
                     return Ok(Self { regex, size, hold });
@@ -112,8 +116,8 @@ impl Pattern {
         meter.step(self.search_steps(text.len()))?;
         let (mut out, mut end) = (Buffer::default(), 0);
         for found in self.regex.captures_iter(text) {
-            // Charge only a fraction of the worst case, in which each search reads all remaining text; the time limit
-            // covers that.
+            // In the worst case, each search reads all the remaining text. Count only a fraction of that in steps, and
+            // rely on the time limit to stop such a case.
             meter.step(4 + replacement.len() + self.search_steps(text.len() - end) / 256)?;
             let whole = found.get_match();
             out.push(&text[end..whole.start()])?;
@@ -124,7 +128,8 @@ impl Pattern {
         Ok(out)
     }
 
-    /// Replaces `$name`, `${name}` and `$$`. Any other `$` stays.
+    /// Writes `replacement` to `out`, expanding `$name` and `${name}` to capture groups and `$$` to `$`. Any other `$`
+    /// is kept.
     fn expand(&self, mut replacement: &str, found: &Captures, out: &mut Buffer, meter: &mut Meter) -> Outcome<()> {
         while let Some((before, rest)) = replacement.split_once('$') {
             out.push(before)?;

@@ -8,7 +8,7 @@ use super::{
 };
 use promql::format::{quote, quote_char};
 
-/// Go reads no larger width or precision.
+/// The largest width or precision that Go accepts in a format.
 const WIDTH_MAX: usize = 1_000_000;
 
 /// The flags, width and precision of a verb.
@@ -19,9 +19,9 @@ struct Style {
     sharp: bool,
     space: bool,
     zero: bool,
-    /// `%+v`
+    /// Whether to print struct field names, as `%+v` does.
     field_names: bool,
-    /// `%#v`
+    /// Whether to print values in Go syntax, as `%#v` does.
     go_syntax: bool,
     width: Option<usize>,
     precision: Option<usize>,
@@ -34,7 +34,7 @@ pub(super) struct Printer<'p, 'm> {
     style: Style,
 }
 
-/// A format and its arguments, as far as they have been read.
+/// The read position within a format string and its arguments.
 struct Cursor<'f> {
     rest: &'f str,
     arguments: &'f [Value],
@@ -53,7 +53,7 @@ impl Cursor<'_> {
         let after = self.rest.trim_start_matches(|c: char| c.is_ascii_digit());
         let digits = &self.rest[..self.rest.len() - after.len()];
         let number = digits.parse().ok().filter(|number| number / 10 <= WIDTH_MAX);
-        // A number that is too large swallows the rest of the format.
+        // As in Go, a number that is too large makes the parser skip the rest of the format string.
         self.rest = if number.is_none() && !digits.is_empty() {
             ""
         } else {
@@ -82,7 +82,8 @@ impl Cursor<'_> {
         index.is_some()
     }
 
-    /// The argument of a `*`.
+    /// Consumes the next argument as the width or precision for a `*`. Returns `None` if it is missing, not an integer,
+    /// or too large.
     fn star(&mut self) -> Option<i64> {
         let argument = self.arguments.get(self.next)?;
         self.next += 1;
@@ -99,7 +100,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         Self { out, meter, style }
     }
 
-    /// Writes a value as an action does.
+    /// Writes a value as a template action such as `{{ .Value }}` prints it.
     pub(super) fn action(&mut self, value: &Value) -> Outcome<()> {
         match value {
             Value::Nil => self.out.push("<no value>"),
@@ -108,7 +109,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         }
     }
 
-    /// Separates two values by a space unless one is a string.
+    /// Writes values like Go's `fmt.Sprint`, with a space between two values unless one of them is a string.
     pub(super) fn print(&mut self, values: &[Value]) -> Outcome<()> {
         for (index, value) in values.iter().enumerate() {
             if index > 0 && value.as_str().is_none() && values[index - 1].as_str().is_none() {
@@ -155,7 +156,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         Ok(())
     }
 
-    /// Reads and writes what follows a `%`.
+    /// Parses the format directive that follows a `%`, and writes its formatted argument.
     fn verb(&mut self, cursor: &mut Cursor) -> Outcome<()> {
         let after_flags = cursor.rest.trim_start_matches(['+', '-', '#', ' ', '0']);
         let flags = &cursor.rest[..cursor.rest.len() - after_flags.len()];
@@ -343,7 +344,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         }
     }
 
-    /// With the flag `+`, only ASCII is left unescaped.
+    /// Writes an already quoted string. With the `+` flag, also escapes all non-ASCII characters.
     fn quoted(&mut self, quoted: String) -> Outcome<()> {
         let escape = |c: char| match c as u32 {
             ..0x80 => c.to_string(),
@@ -386,7 +387,7 @@ impl<'p, 'm> Printer<'p, 'm> {
         }
     }
 
-    /// `digits` with leading zeros.
+    /// Pads `digits` with leading zeros to at least `count` characters.
     fn at_least(&self, count: usize, digits: String) -> Outcome<String> {
         check_length(count)?;
         Ok("0".repeat(count.saturating_sub(digits.len())) + &digits)
@@ -401,7 +402,8 @@ impl<'p, 'm> Printer<'p, 'm> {
         }
     }
 
-    /// The width that a number with `sign` is filled to with zeros.
+    /// Returns the width to which the `0` flag pads a number's digits, leaving room for `sign`. Returns 0 if zero
+    /// padding does not apply.
     fn zero_width(&self, sign: &str) -> usize {
         let width = self.style.width.filter(|_| self.style.zero && !self.style.minus);
         width.unwrap_or(0).saturating_sub(sign.len())
@@ -448,7 +450,8 @@ impl<'p, 'm> Printer<'p, 'm> {
     }
 }
 
-/// The form of the flag `#`: always with a decimal point, and for `%g` with trailing zeros.
+/// Applies the `#` flag to a formatted float: always include a decimal point and, for `%g` and `%x`, keep trailing
+/// zeros.
 fn with_point(digits: &str, verb: char, precision: Option<usize>) -> String {
     let markers = if matches!(verb, 'x' | 'X') {
         ['p', 'P']
@@ -473,7 +476,7 @@ fn with_point(digits: &str, verb: char, precision: Option<usize>) -> String {
     )
 }
 
-/// Go's `unicode.IsPrint`.
+/// Returns whether `c` is printable, like Go's `unicode.IsPrint`.
 pub(super) fn is_printable(c: char) -> bool {
     matches!(c, '\\' | '\'') || !quote_char(c).contains('\\')
 }

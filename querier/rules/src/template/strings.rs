@@ -23,7 +23,8 @@ pub(super) fn title(text: &str) -> String {
     output
 }
 
-/// Maps each character to one character, as Go does: `ß` stays.
+/// Converts to upper case as Go does, mapping each character to exactly one character. So `ß`, whose upper case is
+/// `SS`, is unchanged.
 pub(super) fn upper(text: &str) -> String {
     let upper = |c: char| {
         Some(c.to_uppercase())
@@ -67,7 +68,7 @@ pub(super) fn js_escape(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
-/// The path of the query page for `expr`; `tab` 0 is the graph and 1 the table.
+/// Returns the path of the query page for `expr`. `tab` is 0 for the graph view and 1 for the table view.
 pub(crate) fn expression_link(expr: &str, tab: u8) -> String {
     format!("/graph?g0.expr={}&g0.tab={tab}", query_escape(expr))
 }

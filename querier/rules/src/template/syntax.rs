@@ -8,7 +8,7 @@ pub(super) type List = Box<[Node]>;
 
 /// A parsed template.
 pub(super) struct Tree {
-    /// The text that the offsets refer to.
+    /// The template's source text, which the `at` offsets of the nodes refer to.
     pub(super) source: String,
     pub(super) main: List,
     pub(super) defined: HashMap<Name, List>,

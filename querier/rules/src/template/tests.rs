@@ -1,4 +1,4 @@
-//! Templates against the behaviour of Prometheus 3.14, and their bounds.
+//! Tests that templates behave as in Prometheus 3.14, and that their resource limits hold.
 
 use super::*;
 use crate::backend::{Failure, float};
@@ -33,7 +33,7 @@ fn templates(label: &str, annotation: &str) -> Arc<Templates> {
     Templates::new("A", &pairs(label), &pairs(annotation), Arc::default())
 }
 
-/// The label and the annotation for each of `count` alerts.
+/// Expands `templates` for `count` alerts, and returns each alert's label text and annotation text.
 async fn expand_all(
     templates: &Arc<Templates>,
     count: usize,
@@ -187,7 +187,7 @@ fn templates_expand_as_in_prometheus() {
 }
 
 #[test]
-fn syntax_formats_and_patterns_are_those_of_go() {
+fn template_syntax_printf_and_regexes_behave_as_in_go() {
     for (text, expected) in [
         (
             r#"{{ reReplaceAll "^([\\w-]{1,30})\\..*" "$1" "db-1.example.org" }}"#,
@@ -339,7 +339,7 @@ fn runaway_templates_end_with_an_error_on_a_small_stack() {
             assert!(output.len() < 1200);
         }
     };
-    // Half the stack of a blocking thread; unoptimised code needs more.
+    // Use half the stack size of a blocking thread. Debug builds need more stack, so they get 8 MiB.
     let stack = if cfg!(debug_assertions) { 8 << 20 } else { 1 << 20 };
     std::thread::Builder::new()
         .stack_size(stack)
@@ -355,7 +355,7 @@ fn runaway_templates_end_with_an_error_on_a_small_stack() {
 }
 
 #[tokio::test]
-async fn each_alert_gets_its_text_and_failures_are_counted() {
+async fn each_alert_gets_its_own_expanded_text_and_failed_expansions_are_counted() {
     let (env, mut registry) = (env(1 << 30), Registry::default());
     let expander = expander(&env, &mut registry);
     let templates = templates(
@@ -374,7 +374,7 @@ async fn each_alert_gets_its_text_and_failures_are_counted() {
 }
 
 #[tokio::test]
-async fn a_slow_tenant_blocks_neither_the_runtime_nor_another_tenant() {
+async fn tenant_with_slow_templates_blocks_neither_the_async_runtime_nor_another_tenant() {
     let expander = expander(&env(1 << 30), &mut Registry::default());
     let (slow, quick) = (templates("", ENDLESS), templates("", "{{ 1 }}"));
     let slow = (0..16).map(|_| Box::pin(expand_all(&slow, 3, Some(&expander), "slow")));
@@ -386,7 +386,7 @@ async fn a_slow_tenant_blocks_neither_the_runtime_nor_another_tenant() {
 }
 
 #[tokio::test]
-async fn time_is_limited_for_a_template_its_rule_and_its_queries() {
+async fn time_limits_apply_per_template_per_rule_and_to_template_queries() {
     let env = Env {
         clock: Arc::new(HurriedClock(0.into(), Duration::from_millis(100))),
         ..env(1 << 30)
@@ -419,7 +419,7 @@ async fn time_is_limited_for_a_template_its_rule_and_its_queries() {
 }
 
 #[tokio::test]
-async fn values_and_query_results_are_charged_to_the_budget() {
+async fn template_values_and_query_results_count_against_the_memory_budget() {
     let env = env(10 << 20);
     let expander = expander(&env, &mut Registry::default());
     let values = format!(r#"{{{{ len (args {}) }}}}"#, r#"(printf "%60000d" 1) "#.repeat(50));
@@ -428,7 +428,8 @@ async fn values_and_query_results_are_charged_to_the_budget() {
         let texts = expand_all(&templates("", text), 1, Some(&expander), "a").await.unwrap();
         assert!(texts[0][1].contains("memory limit reached"), "{:?}", texts[0]);
     }
-    // An error text in a label would resolve the alert and fire another.
+    // If a label template is temporarily refused memory, the evaluation fails. An error text as the label's value would
+    // resolve the alert and fire a different one.
     let taken = env.memory().charge(Consumer::Series);
     taken.set(10 << 20);
     let refused = expand_all(&templates("{{ 1 }}", ""), 1, Some(&expander), "a").await;

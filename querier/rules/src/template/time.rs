@@ -14,7 +14,7 @@ const SECOND: i64 = 1_000_000_000;
 const MONTHS: &str = "January February March April May June July August September October November December";
 const WEEKDAYS: &str = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday";
 
-/// Seconds from the year 1, from which Go rounds times, to the epoch.
+/// Seconds from the start of year 1 to the Unix epoch. Go rounds and truncates times relative to year 1.
 const EPOCH_SECONDS: i128 = 62_135_596_800;
 
 pub(super) fn month_name(month: i64) -> &'static str {
@@ -25,7 +25,7 @@ pub(super) fn weekday_name(day: i64) -> &'static str {
     WEEKDAYS.split(' ').nth(day as usize).unwrap_or_default()
 }
 
-/// The nanoseconds of a time in seconds, truncated to milliseconds.
+/// Converts a Unix time in seconds to nanoseconds, truncated to whole milliseconds.
 pub(super) fn from_seconds(seconds: f64) -> Outcome<i64> {
     match seconds * 1e9 {
         _ if !seconds.is_finite() => fail("value is NaN or Inf"),
@@ -58,7 +58,8 @@ pub(super) fn duration_text(nanoseconds: i64) -> String {
     }
 }
 
-/// The elements of a layout. Of two that begin alike, the longer comes first.
+/// The placeholders of a Go time layout. If one is a prefix of another, the longer comes first so that it matches
+/// first.
 const ELEMENTS: [&str; 33] = [
     "January",
     "Jan",
@@ -95,7 +96,7 @@ const ELEMENTS: [&str; 33] = [
     "Z07",
 ];
 
-/// The element that `layout` begins with, or else its first character.
+/// Returns the placeholder that `layout` begins with or, if there is none, its first character.
 fn next_element(layout: &str) -> &str {
     let first = &layout[..layout.ceil_char_boundary(1)];
     if let ("." | ",", Some(digit @ ('0' | '9'))) = (first, layout[first.len()..].chars().next()) {

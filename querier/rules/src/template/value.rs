@@ -5,7 +5,7 @@ use model::{histogram::Histogram, label::Labels};
 use promql::value::{Point, VectorSample};
 use std::{cell::RefCell, ops::Range, rc::Rc, sync::Arc};
 
-/// How deep `args` may be nested. Printing and dropping a value recurse.
+/// Maximum nesting depth of values built by `args`. It is limited because printing and dropping a value are recursive.
 const NESTING_MAX: usize = 32;
 
 pub(super) type Text = Rc<Charged<Box<str>>>;
@@ -19,9 +19,10 @@ pub(super) enum Value {
     String(Text),
     /// The result of `safeHtml`.
     Html(Text),
-    /// The result of `toDuration`, in nanoseconds. Being a pointer, it is not a number.
+    /// The result of `toDuration`, in nanoseconds. In Go it is a `*time.Duration`, so templates cannot use it as a
+    /// number.
     DurationPointer(i64),
-    /// Nanoseconds since the epoch, in UTC. `toTime` returns a pointer.
+    /// A time in nanoseconds since the epoch, in UTC. `is_pointer` marks a Go `*time.Time`, as `toTime` returns.
     Time {
         nanoseconds: i64,
         is_pointer: bool,
@@ -48,7 +49,7 @@ pub(super) enum IntType {
     Weekday,
 }
 
-/// The result of `args`: a map from `arg0`, `arg1` and so on.
+/// The result of the `args` function: a map whose keys `arg0`, `arg1` and so on hold the arguments.
 pub(super) struct Arguments {
     values: Box<[Value]>,
     nesting: usize,
@@ -114,7 +115,7 @@ impl Value {
         meter.allocate(0, || Samples { all, order, range }).map(Self::Samples)
     }
 
-    /// The text of a string of either type.
+    /// Returns the text of a `String` or `Html` value, and `None` for other values.
     pub(super) fn as_str(&self) -> Option<&str> {
         match self {
             Self::String(text) | Self::Html(text) => Some(text),
@@ -173,7 +174,7 @@ impl Value {
         }
     }
 
-    /// What a pointer to a time or duration points to; any other value unchanged.
+    /// Dereferences a pointer to a time or duration. Any other value is returned unchanged.
     pub(super) fn dereferenced(self) -> Self {
         match self {
             Self::DurationPointer(nanoseconds) => Self::Int(nanoseconds, IntType::Duration),
@@ -185,7 +186,8 @@ impl Value {
         }
     }
 
-    /// The value of a key of a map, or its zero value. `None` if this is not a map.
+    /// Looks up `key` in a map, returning Go's zero value if the key is missing. Returns `None` if this value is not a
+    /// map.
     pub(super) fn entry(&self, key: &str, meter: &mut Meter) -> Outcome<Option<Self>> {
         meter.scan(key.len())?;
         match self {
@@ -203,7 +205,7 @@ impl Value {
         }
     }
 
-    /// A field of a struct.
+    /// Returns the struct field `name`, or `None` if this value has no such field.
     pub(super) fn field(&self, name: &str, meter: &mut Meter) -> Outcome<Option<Self>> {
         Ok(Some(match (self, name) {
             (Self::Alert(alert), "Labels") => Self::Labels(alert.labels.clone()),

@@ -1,4 +1,4 @@
-//! Expands the templates of a rule for sample after sample, in short time slices.
+//! Expands a rule's templates for one sample after another, in short time slices.
 
 use super::{
     Templates, abbreviated,
@@ -22,16 +22,16 @@ use std::{
     time::Duration,
 };
 
-/// The steps of one template over all alerts of an evaluation.
+/// Maximum number of steps that one template may take in total over all alerts of an evaluation.
 const TEMPLATE_STEPS_MAX: u64 = 25 * STEPS_MAX;
 
-/// The time that the templates of a rule may compute per evaluation.
+/// Maximum time that a rule's templates may spend computing in one evaluation, excluding their queries.
 const RULE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A time slice counts as no longer than this, so that a paused process does not use up [`RULE_TIME_MAX`].
+/// Cap on the duration counted for one time slice, so that a paused process does not use up [`RULE_TIME_MAX`].
 const SLICE_TIME_COUNTED_MAX: Duration = Duration::from_secs(3);
 
-/// A time slice ends with the template in which it reaches this.
+/// Step budget of one time slice. Once it is reached, the slice ends as soon as the current template finishes.
 const SLICE_STEPS: u64 = 100_000;
 
 const ERROR_BYTES_MAX: usize = 1024;
@@ -40,9 +40,9 @@ const ERROR_BYTES_MAX: usize = 1024;
 pub(super) enum Pause {
     /// The time slice is used up, or no sample is pending.
     Yield,
-    /// The result of this query is needed.
+    /// A template needs the result of this query before it can continue.
     Query(String),
-    /// A label's template was temporarily refused memory, or there is none for the expanded text.
+    /// A label's template was temporarily refused memory, or there is no memory to keep an expanded text.
     Refused(Refusal),
     /// A label's template needs a query that is failing temporarily.
     Unavailable(String),
@@ -55,25 +55,26 @@ pub(super) struct Expanded {
     _hold: Hold,
 }
 
-/// A template during one evaluation.
+/// The state of one template during one evaluation: its syntax tree, once parsed, and the steps it has used.
 #[derive(Default)]
 struct Progress {
     tree: Option<(Tree, Hold)>,
     steps: u64,
 }
 
-/// The state of one evaluation's templates. Its memory is charged to the lease under which a time slice runs.
+/// Expands a rule's templates during one evaluation. Its memory is charged to the lease that is current while a time
+/// slice runs.
 pub(super) struct Worker {
     templates: Arc<Templates>,
     pub(super) environment: Environment,
     pub(super) pending: VecDeque<VectorSample>,
     pub(super) done: VecDeque<Expanded>,
-    /// Failed expansions that have not been counted yet.
+    /// Number of failed expansions that have not been added to the failure metric yet.
     pub(super) failures: u64,
     /// The index of the first template that failed, and its error.
     pub(super) first_failure: Option<(usize, String)>,
     progress: Vec<Progress>,
-    /// The texts so far for the first pending sample.
+    /// The texts of the templates already expanded for the first sample in `pending`.
     texts: Vec<String>,
     texts_hold: Option<Hold>,
     time: Duration,
@@ -95,7 +96,8 @@ impl Worker {
         }
     }
 
-    /// Moves samples from `pending` to `done` for a few milliseconds, or for as long as one template takes.
+    /// Runs one time slice, expanding samples from `pending` into `done`. A slice lasts a few milliseconds, or longer
+    /// if a single template does.
     pub(super) fn run_slice(&mut self, clock: Option<&dyn Clock>) -> Pause {
         let begun = clock.map(Clock::monotonic);
         let pause = self.work(clock);
@@ -188,7 +190,7 @@ impl Worker {
         let mut expanded = names.zip(self.texts.iter().map(String::as_str));
         let mut labels: BTreeMap<_, _> = sample.labels.iter().filter(|(name, _)| *name != METRIC_NAME).collect();
         labels.extend(expanded.by_ref().take(self.templates.label_count));
-        // The names are distinct and not empty.
+        // `Labels::new` cannot fail here, because the names are distinct and not empty.
         self.done.push_back(Expanded {
             labels: Labels::new(labels).unwrap_or_default(),
             annotations: Labels::new(expanded).unwrap_or_default(),

@@ -13,15 +13,17 @@ pub(super) struct Input {
     series: BTreeMap<Labels, Vec<Item>>,
     start: Timestamp,
     step_ms: i64,
-    /// How many values of each series have been taken.
+    /// Number of values of each series that `take` has already passed.
     taken: usize,
 }
 
 impl Input {
-    /// Reads the values up to `duration_ms` after `start`. Of a series that is listed twice, the last entry counts.
+    /// Parses the `input_series` list, keeping the values up to `duration_ms` after `start`. If a series is listed
+    /// twice, the last entry wins.
     pub(super) fn parse(list: &Node, start: Timestamp, step_ms: i64, duration_ms: i64) -> anyhow::Result<Self> {
         let (entries, mut series) = (list.items()?, BTreeMap::new());
-        // promtool joins the entries to a script with one series per line, which ends at an empty line.
+        // promtool joins the entries into a script with one series per line, and stops reading it at the first empty
+        // line. Do the same.
         'script: for (index, entry) in entries.iter().enumerate() {
             entry.check_keys(&["series", "values"])?;
             let text = format!("{} {}", entry.get("series").text()?, entry.get("values").text()?);
@@ -51,7 +53,7 @@ impl Input {
         })
     }
 
-    /// The samples of each series up to `until` that have not been taken yet.
+    /// Returns each series' samples up to `until`, omitting those that an earlier call returned.
     pub(super) fn take(&mut self, until: Timestamp) -> Vec<(Labels, Vec<(Timestamp, Point)>)> {
         let end = ((until - self.start) / self.step_ms) as usize + 1;
         let begin = std::mem::replace(&mut self.taken, end);

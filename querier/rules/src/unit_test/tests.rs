@@ -24,13 +24,13 @@ async fn failures(rules: &str, test: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn input_is_loaded_as_promtool_loads_it() {
+async fn input_series_are_loaded_as_in_promtool() {
     for (values, expr, at, expected) in [
         (&["1x9", "5x9"][..], "depth", "3m", "5"),
         (&["2x30000000000"], "depth", "3m", "2"),
         (&["_x2000000 1"], "absent(depth) * 0x10", "3m", "0x10"),
         (&["1x9\\n", "5x9"], "depth", "3m", "1"),
-        // Samples after the last evaluation are not there.
+        // Input samples later than the last rule evaluation are not loaded, so these queries cannot see them.
         (&["0+1x99"], "depth", "3m45s", "6"),
         (&["0+1x99"], "depth offset -1m", "3m", "6"),
         (&["Inf"], "-depth * -1", "0", ".inf"),
@@ -50,7 +50,7 @@ async fn input_is_loaded_as_promtool_loads_it() {
 }
 
 #[tokio::test]
-async fn a_rule_file_is_read_as_prometheus_reads_it() {
+async fn rule_file_may_use_the_lenient_yaml_that_prometheus_accepts() {
     let rules = "groups:\n- name: g\n  rules:\n  -\n  - alert: Down\n    expr: vector(1)\n    annotations:\n      \
                  text: \"one\n      {{ $value }}\"\n      tagged: !note two\n---\nsecond: document\n";
     let test = "alert_rule_test: [{alertname: Down, exp_alerts: [{exp_annotations: {text: one 1, tagged: two}}]}]";
@@ -68,7 +68,7 @@ fn group_whose_labels_expand_beyond_the_size_limit_is_rejected() {
 }
 
 #[tokio::test]
-async fn rules_that_give_a_series_two_values_fail() {
+async fn two_rules_that_record_different_values_for_one_series_fail_the_test() {
     let test =
         "input_series: [{series: m, values: 1x5}]\npromql_expr_test: [{expr: r, exp_samples: [{labels: r, value: 1}]}]";
     for (second, expected) in [("m", 0), ("m + 1", 1)] {

@@ -20,7 +20,7 @@ pub(crate) enum Fold {
 /// Number of windows processed in lockstep; few enough that their state stays in the L1 cache.
 const TILE: usize = 64;
 
-/// Number of windows whose sums fit in registers.
+/// Number of windows summed together in `accumulate_wide`; few enough that their sums fit in registers.
 const GROUP: usize = 8;
 
 /// Appends the results for a run of windows.
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mean_of_long_windows_equals_per_window_mean() {
+    fn single_pass_mean_of_long_windows_equals_per_window_mean() {
         let mut values = Vec::from_iter((0..4000).map(|index| f64::from(index).sin() * 10f64.powi(index % 17)));
         (values[100], values[900]) = (f64::INFINITY, f64::NAN);
         let (run, mut cells) = (

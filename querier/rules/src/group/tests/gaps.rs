@@ -1,4 +1,5 @@
-//! What a group restores and catches up after a gap. One step is one minute.
+//! Tests of restoring alert state and repeating missed recordings after a gap in a group's evaluations. One step is one
+//! minute.
 
 use super::*;
 use model::rules::AlertState::{Firing, Pending};
@@ -20,7 +21,7 @@ async fn count(site: &Site, metric: &str, minute: i64) -> Option<f64> {
 }
 
 #[tokio::test]
-async fn an_alert_that_returns_late_keeps_its_state_only_if_it_was_never_gone() {
+async fn alert_reappearing_after_a_restart_keeps_its_state_only_if_its_condition_held_meanwhile() {
     // The samples from minute `from` on arrive just before the evaluation at minute `arrival`.
     for (from, arrival, expected) in [(11, 11, Firing), (8, 13, Firing), (13, 13, Pending), (8, 17, Pending)] {
         let site = Site::new();
@@ -81,7 +82,7 @@ async fn paused_member_restores_the_alert_state_written_by_another_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recent_state_is_restored_while_older_data_hangs() {
+async fn recent_alert_state_is_restored_even_if_queries_for_older_state_hang() {
     let site = Site::new();
     load(&site, "up 0x20", 0).await;
     let rules = format!("{{alert: New, expr: 'vector(time()) > 500'}}, {DOWN}");
@@ -93,7 +94,7 @@ async fn recent_state_is_restored_while_older_data_hangs() {
 }
 
 #[tokio::test]
-async fn state_that_becomes_readable_later_is_still_applied() {
+async fn alert_state_is_restored_once_queries_for_it_stop_failing() {
     let site = Site::new();
     load(&site, "up 0x20", 0).await;
     run(&mut start(&site, DOWN), 0..8).await;
@@ -124,7 +125,7 @@ async fn catching_up_waits_until_all_input_series_have_arrived() {
 }
 
 #[tokio::test]
-async fn a_series_that_has_ended_delays_catching_up_only_for_a_while() {
+async fn catch_up_stops_waiting_for_an_input_series_that_has_ended() {
     let site = Site::new();
     load(&site, "level{n='a'} 1x40", 0).await;
     load(&site, "level{n='b'} 1x2", 0).await;
@@ -134,7 +135,7 @@ async fn a_series_that_has_ended_delays_catching_up_only_for_a_while() {
 }
 
 #[tokio::test]
-async fn always_failing_evaluations_block_only_themselves_and_dependent_rules() {
+async fn missed_evaluations_that_keep_failing_do_not_block_catching_up_on_later_ones() {
     let site = Site::new();
     load(&site, "level 1x90", 0).await;
     let mut group = start(&site, &format!("{COPY}, {{record: double, expr: 2 * copy}}"));
@@ -180,7 +181,7 @@ async fn catching_up_waits_for_the_group_that_records_the_input() {
 }
 
 #[tokio::test]
-async fn a_rule_that_reads_itself_is_not_caught_up() {
+async fn missed_evaluations_of_a_rule_that_reads_its_own_output_are_not_repeated() {
     let site = Site::new();
     let mut group = start(&site, "{record: total, expr: (sum(total) or vector(0)) + 1}");
     run(&mut group, 0..2).await;
@@ -189,7 +190,7 @@ async fn a_rule_that_reads_itself_is_not_caught_up() {
 }
 
 #[tokio::test]
-async fn an_alert_that_fires_after_a_restart_is_no_longer_pending() {
+async fn pending_alerts_series_goes_stale_when_the_alert_fires_after_a_restart() {
     let site = Site::new();
     load(&site, "up 0x20", 0).await;
     run(&mut start(&site, DOWN), 0..5).await;
@@ -198,7 +199,7 @@ async fn an_alert_that_fires_after_a_restart_is_no_longer_pending() {
 }
 
 #[tokio::test]
-async fn a_rule_does_not_read_output_that_ended_during_a_restart() {
+async fn later_rule_does_not_see_recorded_series_that_ended_during_a_restart() {
     let site = Site::new();
     load(&site, "level{n='a'} 1x9", 0).await;
     load(&site, "level{n='b'} 1x2 stale", 0).await;
@@ -210,7 +211,8 @@ async fn a_rule_does_not_read_output_that_ended_during_a_restart() {
 
 #[tokio::test]
 async fn failed_queries_do_not_revive_an_alert_that_ended_during_a_restart() {
-    // Queries fail from the minute after the restart, or much later, until the alert is back.
+    // The group restarts at minute 9. Its queries fail for the two minutes before minute `back`, at which the alert's
+    // condition holds again.
     for (up, back, expected) in [
         ("0x7 1x21 0x9", 30, Pending),
         ("0x7 1x3 0x9", 12, Pending),
@@ -231,7 +233,7 @@ async fn failed_queries_do_not_revive_an_alert_that_ended_during_a_restart() {
 }
 
 #[tokio::test]
-async fn a_failed_query_in_a_label_resolves_no_alert() {
+async fn failed_query_in_a_label_template_does_not_resolve_the_alert() {
     let site = Site::new();
     load(&site, "owner{team='db'} 1x20", 0).await;
     let label = r#"{{ query "owner" | first | label "team" }}"#;
@@ -245,7 +247,8 @@ async fn a_failed_query_in_a_label_resolves_no_alert() {
     assert!(site.sent.lock().iter().all(|alert| alert.ends_at > 7 * MINUTE));
 }
 
-/// Has a second destination that is down. The first one loses stale markers if the flag is set.
+/// A sink with two destinations: the `Site` and one that is down, so `delivered` always fails. If the flag is set,
+/// stale markers do not reach the `Site` either.
 struct HalfDown(Arc<Site>, bool);
 
 impl Sink for HalfDown {
@@ -278,7 +281,7 @@ async fn dependent_rule_runs_once_all_output_is_visible_even_if_a_destination_is
 }
 
 #[tokio::test]
-async fn a_group_waits_for_every_group_that_records_its_input() {
+async fn catch_up_waits_for_every_group_that_records_the_input_metric() {
     let site = Site::new();
     load(&site, "level 0+1x40", 0).await;
     let services = Arc::new(Services::default());
@@ -328,7 +331,7 @@ async fn alert_state_is_restored_when_the_rule_sets_its_own_alertname_label() {
     assert_eq!(run(&mut start(&site, rule), 9..10).await, Some(9));
 }
 
-/// Queues all writes, and delivers none.
+/// A sink that counts its writes and never delivers any.
 struct Stuck(Mutex<usize>);
 
 impl Sink for Stuck {
@@ -343,7 +346,7 @@ impl Sink for Stuck {
 }
 
 #[tokio::test(start_paused = true)]
-async fn catching_up_queues_one_evaluation_at_a_time() {
+async fn catch_up_writes_one_evaluation_and_waits_for_its_delivery() {
     let (site, sink) = (Site::new(), Arc::new(Stuck(Mutex::default())));
     let context = Context {
         sink: sink.clone(),
@@ -360,7 +363,7 @@ async fn catching_up_queues_one_evaluation_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_restart_after_a_long_outage_catches_up_within_the_bound_and_counts_the_rest() {
+async fn restart_after_a_long_outage_repeats_evaluations_within_the_limit_and_counts_the_rest_as_missed() {
     let site = Site::new();
     load(&site, "level 1x300", 0).await;
     run(&mut start(&site, COPY), 0..3).await;
