@@ -28,13 +28,13 @@ fn main() -> io::Result<()> {
     embed_ui()
 }
 
-/// Returns the abbreviated commit, and has Cargo run this script again when it changes.
+/// Returns the abbreviated hash of the current commit, and tells Cargo to rerun this script when the commit changes.
 fn commit() -> Option<String> {
     println!("cargo::rerun-if-env-changed=NARTHEX_COMMIT");
     if let Some(commit) = env::var("NARTHEX_COMMIT").ok().filter(|commit| !commit.is_empty()) {
         return Some(commit);
     }
-    // A source archive may have been unpacked inside another repository.
+    // Require this repository's own `.git`, because a source archive may have been unpacked inside another repository.
     fs::metadata("../../.git").ok()?;
     let git = |arguments: &[&str]| {
         let output = Command::new("git").args(arguments).output().ok();

@@ -95,7 +95,8 @@ fn round(is_separate: bool) -> Result<[f64; 3]> {
     let processes = Vec::from_iter(frontend.iter().chain([&node]));
     let mut end = history.end() + 10 * STEP_MS;
     write(&node, &history, history.end(), end)?;
-    // This also warms the gateway's caches, so that the first load pays for evaluation alone.
+    // Load once without the result cache. This warms the gateway's caches, so that the measured loads include only
+    // evaluation.
     let bypass = "Cache-Control: no-store\r\n";
     load(&processes, end, bypass)?;
     let (uncached, first) = (load(&processes, end, bypass)?.1, load(&processes, end, "")?.1);

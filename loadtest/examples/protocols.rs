@@ -183,7 +183,8 @@ fn export(scrape: &Scrape, temporality: Option<AggregationTemporality>) -> Vec<u
         }
     });
     let resource_metrics = vec![ResourceMetrics {
-        // VictoriaMetrics copies every resource attribute to every series. With only these, both store as many labels.
+        // VictoriaMetrics copies every resource attribute to every series. With only these two attributes, it stores as
+        // many labels as Narthex.
         resource: Some(Resource {
             attributes: vec![
                 attribute("service.name", "app"),

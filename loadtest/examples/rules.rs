@@ -115,7 +115,7 @@ fn round(prometheus: &Path) -> Result<[f64; 4]> {
     for number in 0.. {
         let wait = start + number * INTERVAL_MS - now_ms();
         std::thread::sleep(Duration::from_millis(wait.max(0) as u64));
-        // Measuring starts one interval after the history has caught up with the clock.
+        // Start measuring one interval after the backfilled scrapes have caught up with the real time.
         if wait > 0 {
             first = first.min(number + 1);
         }

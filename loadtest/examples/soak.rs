@@ -45,12 +45,14 @@ const CYCLE_MS: i64 = SCRAPES as i64 * STEP_MS;
 const RETENTION: &str = "--retention=16h";
 const WARM_UP_MIN: usize = 16;
 
-/// The ages, in cycles, at which a ledger is read back: from the head, from new blocks and from compacted ones.
+/// The ages, in cycles, at which a cycle's samples are read back and verified: from the head, from new blocks and from
+/// compacted ones.
 const VERIFIED_AGES: [usize; 3] = [0, 2, 6];
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// Each resource, with the relative and the absolute growth allowed for its mean; the larger applies.
+/// Each measured resource, with the relative and the absolute growth allowed for its mean. The larger allowance
+/// applies.
 const RESOURCES: [(&str, f64, f64); 3] = [
     ("memory MiB", 0.1, 1.0),
     ("descriptors", 0.0, 2.0),

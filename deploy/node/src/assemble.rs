@@ -104,7 +104,7 @@ impl Assembly {
     }
 }
 
-/// [`assemble_server`] with the defaults of all flags outside [`Settings`].
+/// Calls [`assemble_server`], using the default for every flag that is not part of [`Settings`].
 pub async fn assemble(
     role: impl Into<Role>,
     settings: &Settings,
@@ -126,7 +126,7 @@ pub async fn assemble_server(
     assemble_on_bucket(role, settings, addresses, env, None, stop).await
 }
 
-/// [`assemble_server`]; `bucket` replaces the one that the settings name, for simulations.
+/// Like [`assemble_server`], but uses `bucket`, if given, instead of the configured bucket. Meant for simulations.
 pub async fn assemble_on_bucket(
     role: impl Into<Role>,
     settings: &ServerSettings,

@@ -29,7 +29,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The assumed fastest growth of memory that is not charged to the budget. It determines the time between measurements.
+/// The assumed maximum growth rate of memory that is not charged to the budget. The monitor measures again before this
+/// rate could use up the available memory.
 const GROWTH_BYTES_PER_MS: usize = 4 << 20;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
@@ -38,7 +39,8 @@ const INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How often freed memory is returned to the system while memory is short, so that it does not count as used.
 const PURGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of consecutive measurements at which freed memory is returned to the system after a large request.
+/// After a large request ends, freed memory is returned to the system in this many consecutive rounds of the monitor,
+/// if memory is short.
 const PURGES_AFTER_REQUEST: u32 = 3;
 
 /// The least time between two warnings about the same kind of refusal.
@@ -88,8 +90,8 @@ fn monitor(budget: &Weak<Budget>) {
     while let Some(budget) = budget.upgrade() {
         let requests = budget.charged(Consumer::Reads) + budget.charged(Consumer::Writes);
         requests_peak = requests.max(requests_peak);
-        // Purge after a large release so that the next request is not refused. Repeat, as threads give up memory with a
-        // delay.
+        // When requests have released much memory, purge it so that the next request is not refused. Purge several
+        // times, because threads give up freed memory with a delay.
         if requests_peak - requests > budget.small_bytes() {
             (requests_peak, follow_ups) = (requests, PURGES_AFTER_REQUEST);
         }

@@ -186,7 +186,8 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
     serve(role, settings, fits_both)
 }
 
-/// On a Thanos command line, an unusable tracing configuration costs only the traces: earlier releases ignored it.
+/// Starts exporting traces. On a Thanos command line, an unusable tracing configuration only causes a warning, so that
+/// command lines accepted by earlier releases still start.
 fn start_tracing(settings: &mut ServerSettings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
     let is_optional = settings.is_thanos() && !settings.tracing.is_on();
     let started = settings.tracing.load().and_then(|notes| {
@@ -213,7 +214,8 @@ fn warn(warnings: &[String]) {
 fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) -> ServerSettings {
     warn(&arguments.warnings);
     warn(&settings::unknown_variables(&CommandLine::command()));
-    // The parser has warned about the flags that the other roles ignore.
+    // Only queriers, receivers, rulers and store gateways need this check. For the other roles, the parser has already
+    // warned about ignored flags.
     for flag in arguments.given.iter().filter(|_| role.queries() || role == Role::Store) {
         let is_idle = !settings.rules.has_rules() && settings::rules::is_rule_flag(flag);
         let is_untraced = flag == "tracing.sample-ratio" && !settings.tracing.is_on();
@@ -338,7 +340,8 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     }
     banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown);
     stop_on_signal(stop.clone(), hangup, assembly.ruler.clone())?;
-    // The main thread allocates almost nothing once the server runs.
+    // Return the main thread's free memory now. It allocates almost nothing once the server runs, so it would not do so
+    // later.
     memory::collect(true);
     server::serve_rpc(
         rpc_listener,
@@ -358,8 +361,10 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
+/// Opens the listener for Cap'n Proto replication, if one is needed.
+///
 /// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has neither TLS nor
-/// authentication, so it is not opened by default if another listener may have them.
+/// authentication, so it is not opened by default if another listener may be protected.
 fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result<Option<TcpListener>> {
     const FLAG: &str = "--cluster.capnproto-address";
     let is_required = settings.capnproto.cluster_capnproto_peers;
@@ -372,7 +377,8 @@ fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result
     let default = (is_required || is_default).then(|| (settings.grpc_address.ip(), CAPNPROTO_PORT).into());
     let address = settings.capnproto.cluster_capnproto_address.or(default);
     match address.filter(|_| role.ingests()).map(|address| listen(address, FLAG)) {
-        // A command line that replicates over gRPC does not depend on the port.
+        // Failing to bind is not fatal if the Thanos command line replicates over gRPC, because the port is then
+        // optional.
         Some(Err(error)) if settings.is_thanos() && !is_required => {
             tracing::warn!("Cap'n Proto replication is not accepted: {error}");
             Ok(None)
@@ -381,7 +387,7 @@ fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result
     }
 }
 
-/// Runs one pass, or with `--wait` keeps running until SIGTERM or SIGINT.
+/// Runs one compaction pass, or with `--wait` keeps compacting until SIGTERM or SIGINT.
 async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &compact.pass.settings)?;
     if fits_both {
@@ -417,7 +423,8 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Connections that may wait to be accepted, as after a restart; `net.core.somaxconn` lowers it.
+/// The listen backlog: how many connections may wait to be accepted, for example after a restart. The kernel caps it at
+/// `net.core.somaxconn`.
 const BACKLOG: u32 = 65_535;
 
 fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
@@ -473,7 +480,7 @@ fn stop_on_signal(
                     "SIGHUP reloads the rule files; limits, credentials and relabel rules reload automatically"
                 );
                 if let Some(ruler) = &ruler {
-                    // The error is logged.
+                    // `reload` logs its own errors.
                     let _ = ruler.reload().await;
                 }
             }

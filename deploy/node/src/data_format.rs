@@ -41,7 +41,8 @@ pub(crate) fn check(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Records this binary's version, before the first record that needs it. Until then, an older release can run again.
+/// Writes the current format version to `dir`. Call it just before the first record in the new format is written, so
+/// that a downgrade stays possible until then.
 pub(crate) fn raise(fs: &dyn Fs, dir: &Path) -> std::io::Result<()> {
     storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes())
 }
@@ -64,7 +65,7 @@ mod tests {
     use model::env::memory::MemoryFs;
 
     #[test]
-    fn a_power_loss_while_recording_leaves_a_directory_that_opens() {
+    fn power_loss_while_writing_the_format_version_leaves_a_usable_directory() {
         let dir = Path::new("/data");
         for stop in 0..10 {
             let fs = MemoryFs::new();

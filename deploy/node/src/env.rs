@@ -151,7 +151,7 @@ fn lower_priority() {
     }
 }
 
-// Released name.
+// Alias that keeps the name from an earlier release working.
 #[doc(hidden)]
 pub use with_query_runtime as with_questions;
 

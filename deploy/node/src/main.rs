@@ -9,20 +9,23 @@ use std::{io::Write as _, process::ExitCode, thread, time::Duration};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The number of mimalloc 3's option `purge_delay`: how long freed memory is kept, in milliseconds.
+/// The index of the option `purge_delay` in mimalloc 3. The option sets how long freed memory is kept, in milliseconds.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// A store gateway returns freed memory at once, at no measurable cost: after one large query it may not need the
-/// memory for hours. Roles that ingest do better with a delay, since the next request needs the same memory again.
+/// The purge delay of a store gateway. It returns freed memory at once, at no measurable cost, because after one large
+/// query it may not need the memory for hours. Roles that ingest do better with a delay, since the next request needs
+/// the same memory again.
 const STORE_PURGE_DELAY_MS: std::ffi::c_long = 0;
 
-/// How often the other roles return freed memory to the system; about mimalloc's default.
+/// How often roles other than the store gateway return freed memory to the system; about mimalloc's default.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The purge delay of the other roles: a day, so that in practice only the purge thread returns memory.
+/// The purge delay of roles other than the store gateway: a day, so that in practice only the purge thread returns
+/// memory.
 const LONG_PURGE_DELAY_MS: std::ffi::c_long = 86_400_000;
 
-/// The number of mimalloc 3's option `arena_reserve`, in KiB: how much address space it takes at a time.
+/// The index of the option `arena_reserve` in mimalloc 3. The option sets how much address space is reserved at a time,
+/// in KiB.
 const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
 
 fn main() -> ExitCode {
@@ -41,8 +44,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Under `ulimit -v` or `ulimit -d`, keeps the allocators from reserving what the memory budget counts on: mimalloc
-/// takes 1 GiB at a time, and glibc 64 MiB for each thread. It must run before the first allocation.
+/// Under `ulimit -v` or `ulimit -d`, makes the allocators reserve less address space, which would otherwise use up the
+/// limit. By default mimalloc reserves 1 GiB at a time, and glibc 64 MiB for each thread. Must run before the first
+/// allocation.
 #[expect(unsafe_code, reason = "the allocators have only C interfaces")]
 fn save_address_space() {
     use rustix::process::{Resource, getrlimit};

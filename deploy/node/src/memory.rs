@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The least time between two collections by a runtime's thread.
+/// The minimum time between two collections of free pages by the same Tokio thread.
 const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Replaces `RUNTIME_INTERVAL` while memory is short.
@@ -24,8 +24,8 @@ static IS_SHORT: AtomicBool = AtomicBool::new(false);
 /// The time between collections on the compute threads. It is long because each collection wakes them all.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an idle blocking thread lives. Work goes to these threads in turn, so with tokio's ten seconds a light load
-/// keeps every thread of an earlier burst alive, each with a heap of its own.
+/// How long an idle thread of Tokio's blocking pool lives. The pool uses its threads in turn, so with the default of
+/// ten seconds a light load keeps every thread of an earlier burst alive, each with a heap of its own.
 pub(crate) const BLOCKING_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// Collects the free pages of this thread. With `purge`, they return to the system at once.

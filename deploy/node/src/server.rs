@@ -199,7 +199,8 @@ async fn serve_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
 /// The response to plain HTTP on a TLS listener. A TLS alert would reach the user as garbage.
 const USE_HTTPS: &str = "This server uses TLS; connect with https://.\n";
 
-/// Responds with 426, which names the cause, or with 503 to a POST: a sender drops its samples after a 4xx.
+/// Answers plain HTTP on a TLS listener with 426 Upgrade Required. A POST, PUT or PATCH gets 503 instead, because a
+/// sender drops its samples after a 4xx.
 async fn refuse_plain_http(mut stream: TcpStream) -> io::Result<()> {
     let status = if stream.read_u8().await? == b'P' {
         "503 Service Unavailable"
@@ -272,7 +273,7 @@ where
         }
         let tracked = |body| TrackedBody::new(body, connection.clone());
         let request = request.map(|body| Body::new(TimeoutBody::new(BODY_SILENCE_MAX, tracked(body))));
-        // HTTP/2 has no header that closes a connection.
+        // HTTP/2 has no header that closes a connection, so start a graceful shutdown of the connection instead.
         let finish = (version >= Version::HTTP_2).then(|| Arc::clone(&finish));
         let finish = move |response: Response| {
             let is_misdirected = response.extensions().get::<Misdirected>().is_some();
@@ -301,7 +302,7 @@ where
     }
 }
 
-/// Whether a request is one by which the process is monitored, below any route prefix.
+/// Returns whether the request is a health probe or a metrics scrape, with or without a route prefix.
 fn is_probe<B>(request: &Request<B>) -> bool {
     let is_path = |probe: &&str| request.uri().path().ends_with(probe);
     matches!(*request.method(), Method::GET | Method::HEAD)
@@ -381,7 +382,8 @@ mod tests {
         String::from_utf8_lossy(&bytes[..len.unwrap_or(0)]).into_owned()
     }
 
-    /// A server with room for `max` connections, and a count of its requests that never end.
+    /// Starts a server limited to `max` connections. Returns its address and the number of requests to `/hang`, which
+    /// never responds.
     async fn limited_server(max: usize, env: Env) -> (SocketAddr, watch::Receiver<usize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, (count, hanging)) = (listener.local_addr().unwrap(), watch::channel(0));

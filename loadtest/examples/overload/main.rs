@@ -31,7 +31,7 @@ use std::{
 
 const LIMIT: u64 = 512 << 20;
 
-/// Each phase is divided into this many parts, and reports the median of their figures.
+/// Each phase is divided into this many rounds. A reported figure is the median over the rounds.
 const ROUNDS: usize = 3;
 
 /// How often the quiet tenant adds a working pod and one that is down.

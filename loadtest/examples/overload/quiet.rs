@@ -81,7 +81,7 @@ impl Quiet {
         ]
     }
 
-    /// Starts one Prometheus for each of the first nodes.
+    /// Starts one Prometheus for each name in `SENDERS`, each writing to a different node.
     pub(crate) fn start_senders(&mut self, nodes: &[Server]) -> Result<()> {
         let targets = self.dir.join("pods.json");
         fs::write(&targets, "[]")?;

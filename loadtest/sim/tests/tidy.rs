@@ -289,7 +289,7 @@ fn every_crate_starts_with_a_doc_comment() {
 }
 
 #[test]
-fn checks_detect_violations() {
+fn forbidden_dependencies_and_module_order_violations_are_detected() {
     let manifest = "[package]\nname = \"promql\"\n\n[dependencies]\nmodel.workspace = true\nstorage.workspace = true\nprost = \"1\"\n\n[dev-dependencies]\nnode.workspace = true\n";
     let violations = dependency_violations("promql", &["model"], manifest);
     assert_eq!(violations.len(), 2, "{violations:?}");

@@ -27,7 +27,7 @@ const NAMES: [&str; 4] = [
 /// Executions of a query in one round.
 const REPEATS: u32 = 5;
 
-/// Scrapes in the comparison of memory, which has ten times the series.
+/// The number of scrapes in the memory comparison, which uses ten times as many series.
 const MEMORY_SCRAPES: u64 = 4;
 
 /// For each query its CPU time in milliseconds, and the sum of the values in its result.

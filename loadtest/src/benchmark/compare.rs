@@ -44,7 +44,8 @@ pub struct Row {
     pub user_per_million: f64,
     /// CPU seconds per million samples in kernel mode, until the last acknowledgement.
     pub system_per_million: f64,
-    /// Total CPU seconds per million samples once every series exists; `None` if the load ends there or has churn.
+    /// Total CPU seconds per million samples after every series has been created; `None` if the load ends at that point
+    /// or has churn.
     pub known_per_million: Option<f64>,
     /// Total CPU seconds per million samples, including the settling time after the last acknowledgement.
     pub settled_per_million: f64,
@@ -223,8 +224,8 @@ fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duratio
 
 /// Separates the CPU time spent creating series from the time spent appending to existing ones.
 struct SeriesCreation {
-    /// Samples sent until every series exists. Connections are only roughly in step, so the last few new series arrive
-    /// slightly later and count as existing.
+    /// The number of samples after which every series exists. Connections are only roughly in step, so the last few new
+    /// series arrive slightly later and count as existing.
     samples: u64,
     /// Samples in completed requests.
     ended: AtomicU64,

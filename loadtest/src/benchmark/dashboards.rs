@@ -16,7 +16,7 @@ use std::{ops::Range, path::Path};
 
 const NAMES: [&str; 4] = ["VictoriaMetrics", "one node", "ring", "restarted ring"];
 
-/// The columns whose ratio is reported.
+/// Pairs of indexes into `NAMES`. The report gives the ratio of the first deployment's cost to the second's.
 const RATIOS: [(usize, usize); 3] = [(1, 0), (2, 0), (3, 2)];
 
 /// Scrapes that a member misses while it restarts.
@@ -94,7 +94,7 @@ fn measure(deployments: &[Deployment<'_>], request: &str) -> anyhow::Result<Vec<
     Ok(rounds.into_iter().map(median).collect())
 }
 
-/// Runs in temporary directories below `dir`, and returns the report.
+/// Runs the benchmark in temporary directories below `dir`, and returns the report.
 pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -> anyhow::Result<String> {
     let needed = 14 * MISSED_SCRAPES;
     ensure!(

@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const SPAN_MS: i64 = 45 * 60_000;
 
 impl Form {
-    /// The path and parameters that request `expression` over the end of the `plan`.
+    /// Returns the URL path and parameters that evaluate `expression` at the end of the `plan`'s time range.
     pub(super) fn request(self, expression: &str, plan: &Plan) -> String {
         let end = plan.start + (plan.scrapes as i64 - 1) * plan.step;
         // Evaluate instant queries one step before the newest sample, so that they have to decode chunks.

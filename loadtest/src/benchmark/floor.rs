@@ -116,7 +116,7 @@ struct Sender {
     message: Vec<u8>,
     table: Table,
     path: PathBuf,
-    /// Created on the first write.
+    /// The connection's write-ahead log, created on the first write.
     log: Option<Log>,
 }
 
@@ -165,7 +165,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     #[test]
-    fn accepts_and_logs_all_samples() {
+    fn minimal_receiver_acknowledges_and_logs_all_samples() {
         let dir = tempfile::tempdir().unwrap();
         let port = crate::harness::process::free_port().unwrap();
         let (address, logs) = (SocketAddr::from(([127, 0, 0, 1], port)), dir.path().join("logs"));

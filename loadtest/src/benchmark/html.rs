@@ -18,7 +18,7 @@ struct Chart {
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// Lower is better unless a chart's note says otherwise.
+/// The charts of a report. Lower values are better unless a chart's note says otherwise.
 const CHARTS: &[Chart] = &[
     Chart {
         title: "CPU",

@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn churn_cost_is_shown_with_and_without_later_samples() {
+    fn churn_cost_per_new_series_is_reported_with_and_without_its_later_samples() {
         let text = new_series(&[one(0, "narthex 1", 0.2), one(6, "narthex 1", 0.5)]);
         assert!(text.contains("| 100,000 | 5.0 | 15.0 | 3.2 |"), "{text}");
     }

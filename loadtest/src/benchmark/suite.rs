@@ -116,7 +116,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "10 % of the series replaced each scrape",
-        // Half an hour.
+        // 120 scrapes at 15 s cover half an hour.
         scrapes: 120,
         churn: 0.1,
         ..PART
@@ -256,7 +256,8 @@ impl Measured {
         self.row.cpu_per_million()
     }
 
-    /// CPU microseconds for each new series, its samples included.
+    /// Returns the run's total CPU microseconds divided by its number of distinct series, so the cost of their samples
+    /// is included.
     pub fn cpu_per_series(&self) -> f64 {
         self.cpu_per_million() * self.row.outcome.samples as f64 / self.series_ever as f64
     }

@@ -242,7 +242,8 @@ impl Ledger {
             acknowledged,
         };
         let text = serde_json::to_string(&line).expect("numbers are valid JSON");
-        // One write per line, so lines never interleave and a killed writer can tear only the last.
+        // Write each line with one call, so that lines never interleave and a killed writer can leave only the last one
+        // incomplete.
         if let Err(error) = file.write_all(format!("{text}\n").as_bytes()) {
             failure.get_or_insert(error);
         }
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_map_to_scrapes_only_on_the_grid() {
+    fn only_exact_scrape_times_map_to_a_scrape_number() {
         let run = run();
         assert_eq!(run.scrape(run.timestamp(42)), Some(42));
         assert_eq!(run.scrape(run.timestamp(42) + 1), None);

@@ -245,9 +245,9 @@ mod tests {
         harness::api::Labels,
     };
 
-    /// Unacknowledged samples may be present or absent.
+    /// Unacknowledged samples may be present or absent, so they count as no violation.
     #[test]
-    fn each_kind_of_violation_is_counted() {
+    fn verification_counts_lost_invented_wrong_and_duplicated_samples() {
         let run = Run {
             name: "t".to_owned(),
             series: 3,

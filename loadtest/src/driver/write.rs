@@ -64,7 +64,7 @@ pub struct Plan {
     pub samples_each: usize,
     /// Connections, each with its own share of the series.
     pub connections: usize,
-    /// Samples per second over all connections; `None` sends as fast as the server responds.
+    /// Target rate in samples per second over all connections; `None` sends as fast as the server responds.
     pub rate: Option<f64>,
     /// Order of the series.
     pub order: Order,

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_parsed() {
+    fn http_urls_are_split_into_authority_and_path_and_other_urls_are_rejected() {
         let check = |text: &str, authority: &str, path: &str| {
             let url = Url::parse(text).unwrap();
             assert_eq!((url.authority.as_str(), url.path.as_str()), (authority, path), "{text}");
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_are_escaped() {
+    fn form_values_are_percent_encoded() {
         assert_eq!(
             form(&[("query", "a{b=\"ü\"}+1"), ("x", "y~")]),
             "query=a%7Bb%3D%22%C3%BC%22%7D%2B1&x=y~"

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_readings_are_plausible() {
+    fn resident_and_available_memory_are_read_as_more_than_one_mebibyte() {
         let usage = Usage::of(std::process::id()).unwrap();
         assert!(usage.resident > 1 << 20 && usage.resident_peak >= usage.resident);
         assert!(available_memory().unwrap() > 1 << 20);

@@ -230,7 +230,7 @@ fn wait_ready(bucket: &mut Bucket, is_up: impl Fn() -> bool) -> anyhow::Result<b
     let deadline = Instant::now() + READY_TIMEOUT;
     while !is_up() {
         if let Some(status) = bucket.server.as_mut().map(Child::try_wait).transpose()?.flatten() {
-            // Usually a wrapper script whose server is not installed.
+            // An early exit usually means that the program is a wrapper script whose server is not installed.
             eprintln!("{} exited with {status} before it responded", bucket.name);
             return Ok(false);
         }

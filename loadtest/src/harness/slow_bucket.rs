@@ -65,7 +65,7 @@ impl SlowBucket {
         )
     }
 
-    /// Requests and bytes since the last call.
+    /// Returns the number of requests and of bytes served since the last call.
     pub(crate) fn take_counts(&self) -> (u64, u64) {
         let take = |shared: &Arc<Shared>| (shared.requests.swap(0, Relaxed), shared.bytes.swap(0, Relaxed));
         self.shared.as_ref().map(take).unwrap_or_default()
@@ -75,7 +75,7 @@ impl SlowBucket {
 impl Drop for SlowBucket {
     fn drop(&mut self) {
         self.shared = None;
-        // Wakes the listener.
+        // Connect once, so that the listener thread wakes up and exits.
         drop(TcpStream::connect(self.address));
     }
 }

@@ -8,7 +8,7 @@ pub(crate) enum Form {
     Graph,
     Instant,
     Series,
-    /// The values of this label.
+    /// A request for the values of the named label.
     Values(&'static str),
 }
 

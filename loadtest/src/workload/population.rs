@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_labels_are_added_or_override() {
+    fn extra_labels_are_added_to_a_series_and_replace_labels_of_the_same_name() {
         let extra = vec![
             ("cluster".to_owned(), "b".to_owned()),
             ("replica".to_owned(), "1".to_owned()),

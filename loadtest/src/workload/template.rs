@@ -23,7 +23,7 @@ const TABLE_BITS: u32 = 14;
 /// A compressed body with known offsets of its values and timestamps.
 pub struct Template {
     compressed: Vec<u8>,
-    /// The offset of each sample in `compressed`.
+    /// The offset of each sample's value in `compressed`.
     offsets: Vec<usize>,
 }
 
@@ -106,7 +106,8 @@ impl Template {
     }
 }
 
-/// Returns the four bytes at `at` as an integer, unless any of them is patched.
+/// Returns the four bytes at `at` as an integer, or `None` if any of them belongs to a sample and so will be
+/// overwritten.
 fn four_bytes(message: &[u8], patched: &[bool], at: usize) -> Option<u32> {
     let bytes = message.get(at..at + MATCH_MIN)?;
     let fixed = !patched[at..at + MATCH_MIN].contains(&true);
@@ -131,7 +132,7 @@ mod tests {
     };
 
     #[test]
-    fn patched_template_decompresses_to_patched_body() {
+    fn overwriting_samples_in_a_compressed_template_gives_the_same_message_as_in_the_plain_body() {
         let population = Population::new(4_000, Vec::new());
         for protocol in [Protocol::V1, Protocol::V2] {
             let labels = (0..4_000).map(|series| population.labels(series, 0));

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn patched_body_decodes_in_both_protocols() {
+    fn body_with_overwritten_samples_decodes_in_both_remote_write_versions() {
         let population = Population::new(700, Vec::new());
         let series: Vec<usize> = (100..700).collect();
         let members = [5, 0, 599, 321];

@@ -208,7 +208,7 @@ fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Resul
     fixture.assert_healthy()
 }
 
-/// The response also gives the reason for the rejection.
+/// The response must also give the reason why the invalid series was rejected.
 #[test]
 fn invalid_series_does_not_affect_valid_one_in_same_request() -> anyhow::Result<()> {
     let fixture = Fixture::new()?;
@@ -283,7 +283,7 @@ fn invalid_series_does_not_affect_valid_one_in_same_request() -> anyhow::Result<
 }
 
 #[test]
-fn unusual_but_valid_input_is_accepted() -> anyhow::Result<()> {
+fn unsorted_labels_empty_values_special_floats_and_stale_markers_are_accepted() -> anyhow::Result<()> {
     let fixture = Fixture::new()?;
     let mut probe = fixture.server.probe();
     let mut api = fixture.server.api();

@@ -56,7 +56,7 @@ fn receivers_are_ready_with_an_empty_hashring_and_accept_writes_once_listed() ->
     let first = start(&nodes[0])?;
     assert_eq!(push(&first, "early")?, 503);
     assert!(names(first.launch())?.1.contains("too few endpoints"));
-    // Two of three are a quorum.
+    // List only two endpoints. With a replication factor of three, they are enough for a write quorum.
     let ring = json!([{"hashring": "default", "endpoints": [nodes[0].1, nodes[1].1]}]);
     std::fs::write(&file, ring.to_string())?;
     let second = start(&nodes[1])?;
@@ -262,7 +262,7 @@ fn unusable_capnproto_and_tracing_flags_are_logged_and_do_not_prevent_startup() 
 }
 
 #[test]
-fn a_sighup_during_the_start_is_handled_afterwards() -> Result<()> {
+fn sighup_during_start_up_is_handled_afterwards_and_does_not_kill_the_process() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (pipe, log) = (dir.path().join("bucket.yml"), dir.path().join("log"));
     ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());

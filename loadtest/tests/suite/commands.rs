@@ -30,7 +30,7 @@ fn narthex() -> (tempfile::TempDir, Server) {
 }
 
 #[test]
-fn write_verify_and_query_commands_work() {
+fn loadtest_write_verify_and_query_commands_succeed_and_report_results() {
     let (dir, server) = narthex();
     let (url, pid) = (
         format!("http://{}", server.launch().url.authority),
@@ -55,7 +55,7 @@ fn write_verify_and_query_commands_work() {
 }
 
 #[test]
-fn compare_finds_all_samples_with_churn_replicas_and_tenants() {
+fn loadtest_compare_finds_all_samples_with_churn_replicas_and_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let (page, json) = (dir.path().join("report.html"), dir.path().join("report.json"));
     loadtest(&[

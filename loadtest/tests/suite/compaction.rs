@@ -118,7 +118,7 @@ fn id(block: &Value) -> &str {
 
 #[test]
 fn three_replicas_compact_to_about_the_size_of_one() -> Result<()> {
-    // Enough series that chunks, not meta.json, make up the size.
+    // Use enough series that the chunks, rather than `meta.json`, dominate the size of a block.
     let history = |hours, copies| History {
         series: 24,
         ..history(hours, copies)
@@ -236,7 +236,7 @@ fn compactor_with_wait_flag_serves_metrics_and_applies_retention() -> Result<()>
 }
 
 #[test]
-fn the_tools_upload_rewrite_downsample_expire_and_clean_up() -> Result<()> {
+fn bucket_tools_upload_rewrite_downsample_expire_and_clean_up_blocks() -> Result<()> {
     let (source, site) = (Site::with(history(2, 1))?, Site::new()?);
     let upload = [&*format!("--path={}", source.bucket().display()), "--label=zone=z"];
     assert!(site.run("tools bucket upload-blocks", &upload)?.contains("uploaded"));
@@ -267,7 +267,7 @@ fn the_tools_upload_rewrite_downsample_expire_and_clean_up() -> Result<()> {
 }
 
 #[test]
-fn a_damaged_copy_is_quarantined_repaired_and_merged() -> Result<()> {
+fn damaged_replica_block_is_quarantined_then_repaired_and_merged() -> Result<()> {
     let (history, flip) = (history(2, 3), |path: &Path| -> Result<()> {
         let mut bytes = std::fs::read(path)?;
         bytes[100] ^= 1;

@@ -29,13 +29,13 @@ const SAMPLES_PER_ROUND: u64 = 20_000;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn twenty_crashes_under_load_lose_nothing() -> anyhow::Result<()> {
+fn twenty_crashes_under_load_lose_no_acknowledged_sample() -> anyhow::Result<()> {
     crash(20, &|_, _| Ok(()))
 }
 
 /// The server is killed between the start of a block cut and the end of the upload.
 #[test]
-fn crashes_during_a_cut_lose_nothing() -> anyhow::Result<()> {
+fn crashes_during_a_block_cut_lose_no_acknowledged_sample() -> anyhow::Result<()> {
     crash(6, &|server, round| {
         let url = server.launch().url.clone();
         // Do not wait for the response, which may never come.

@@ -32,7 +32,7 @@ const SHORT: usize = 700;
 /// Queries per peer in the long variant.
 const LONG: usize = 4_000;
 const SEED: u64 = 20_26;
-/// The reason recorded when the peer's own result is not reproducible.
+/// The reason recorded when the peer (the Prometheus being compared) does not reproduce its own result.
 const NONDETERMINISTIC: &str = "the peer gives another answer when it is asked again";
 /// Maximum number of unexplained differences printed in full.
 const UNKNOWN_PRINTED_MAX: usize = 100;
@@ -246,7 +246,8 @@ impl Findings {
             .iter()
             .map(|(name, _)| *name)
             .chain(dialect.aggregations.iter().map(|(name, _)| *name));
-        // Only modern peers have native histograms, and `absent` of an existing series is empty.
+        // Exempt functions that may never return a result: `absent` of an existing series is empty, and older peers
+        // have no native histograms.
         let may_be_silent = |name: &str| name == "absent" || !dialect.modern && name.starts_with("histogram_");
         let silent: Vec<&str> = expected
             .filter(|name| !self.covered.contains(name) && !may_be_silent(name))

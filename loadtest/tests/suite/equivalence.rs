@@ -115,7 +115,7 @@ fn ring_with_a_node_down_returns_the_same_responses_as_a_single_node() -> anyhow
 }
 
 #[test]
-fn a_deletion_removes_exactly_what_its_selector_returns() -> anyhow::Result<()> {
+fn series_deletion_removes_exactly_the_series_that_its_selector_matches() -> anyhow::Result<()> {
     let (single, cluster) = (Deployment::new()?, Deployment::new()?);
     for servers in [vec![single.process("", 0)?.start()?], cluster.ring(|_| Vec::new())?] {
         let mut data = data_set();

@@ -90,7 +90,7 @@ fn data(server: &Server, path: &str) -> Result<Value> {
 }
 
 #[test]
-fn changes_on_any_node_invalidate_the_cache_at_once() -> Result<()> {
+fn writes_and_deletions_on_any_node_invalidate_the_result_cache_immediately() -> Result<()> {
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let mut ring = deployment.ring(|_| vec!["--store.sync-interval=1s".into()])?;
     let join = format!("--cluster.join={}", grpc(ring[0].launch()));
@@ -313,7 +313,8 @@ fn a_query_over_several_tenants_needs_access_to_each() -> Result<()> {
                 == 400
         );
     }
-    // `--store.all-tenants` concerns Thanos only: another Narthex still sees one tenant.
+    // `--store.all-tenants` applies only to Thanos queriers, so a Narthex client still sees just the tenant that it
+    // asks for.
     tokio::runtime::Runtime::new()?.block_on(async {
         let store = proto::thanos::StoreClient::new(grpc(node.launch()), None).unwrap();
         let request = SelectRequest::new(vec![Matcher::equal("__name__", "m_total")], TimeRange::ALL);

@@ -103,7 +103,7 @@ fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
     std::fs::create_dir(dir.path().join("n"))?;
     let minute = |number: i64| begin + number * MINUTE;
     let server = source.start()?;
-    // Enough samples for full chunks in chunks_head.
+    // Write enough samples that Prometheus stores full chunks in `chunks_head`.
     for user in ["kept", "erased", "partly", "late"] {
         push(&server, user, (0..480).map(|step| begin + step * 5_000), 1.0)?;
     }
@@ -176,7 +176,8 @@ fn import_after_a_sidecar_adds_only_the_head_with_the_same_labels_and_file_owner
         anyhow::bail!("expected one new block");
     };
     assert_eq!(new.join("index").metadata()?.uid(), narthex.data.metadata()?.uid());
-    // A wider range would overlap the sidecar's block, which halts Thanos's compactor.
+    // The new block must span only its own sample. A wider range would overlap the sidecar's block, which halts
+    // Thanos's compactor.
     let meta: serde_json::Value = serde_json::from_slice(&std::fs::read(new.join("meta.json"))?)?;
     assert_eq!(
         [&meta["minTime"], &meta["maxTime"]],

@@ -44,7 +44,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
+fn thanos_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
     if !installed("the import of a Thanos directory", &[PROMETHEUS, PROMTOOL]) {
         return Ok(());
     }
@@ -83,7 +83,7 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
             "/value/1",
         ))
     };
-    // A failed upload stops the start, and the next one resumes.
+    // A failed upload makes start-up fail, and the next start resumes the import.
     let obstacles: Vec<_> = std::fs::read_dir(&tenant.launch.data)?
         .map(|entry| bucket_dir.path().join(entry.unwrap().file_name()))
         .collect();
@@ -104,7 +104,7 @@ fn a_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
     );
     drop(server);
 
-    // After a rollback, Thanos has new samples.
+    // Simulate a rollback in which Thanos stores a new sample. The next start must import it.
     let thanos = tenant.launch.start()?;
     assert_eq!(thanos.probe().push_one("history", now_ms(), 1000.0)?.status, 204);
     thanos.kill()?;
@@ -258,7 +258,7 @@ fn routes_move_below_the_prefix_and_keep_their_access_control() -> Result<()> {
 }
 
 #[test]
-fn a_sharded_compactor_leaves_other_blocks_alone() -> Result<()> {
+fn compactor_with_a_block_selector_leaves_unselected_blocks_unchanged() -> Result<()> {
     let (dir, bucket) = bucket()?;
     let start = (now_ms() / 86_400_000 - 9) * 86_400_000;
     crate::history::History {

@@ -65,7 +65,7 @@ fn latest(launch: &Launch, token: &str) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// A server with a token of the same name for each of these tenants.
+/// Starts a server with one bearer token per tenant. Each token is the tenant's name.
 fn with_tokens(tenants: &[&str], flags: &[&str]) -> Result<Node> {
     let node = Node::narthex(None)?;
     let tokens: Value = tenants

@@ -156,7 +156,7 @@ fn check_single_node(release: &Release) -> anyhow::Result<()> {
 }
 
 #[test]
-fn compacted_blocks_deletions_and_stored_rules_are_kept() -> anyhow::Result<()> {
+fn upgrade_keeps_compacted_blocks_deletions_and_stored_rules() -> anyhow::Result<()> {
     let dir = unpack(&V0_2)?;
     let server = launch(dir.path(), "aged")?.start()?;
     let answers: Value = serde_json::from_str(V0_2.answers)?;
@@ -182,7 +182,7 @@ fn compacted_blocks_deletions_and_stored_rules_are_kept() -> anyhow::Result<()> 
     Ok(())
 }
 
-/// The releases are checked one after the other, because their data fixes the same ports.
+/// The releases are checked one after the other, because their stored rings use the same fixed ports.
 #[test]
 fn ring_upgraded_from_each_release_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
     RELEASES.iter().try_for_each(check_ring)
@@ -221,7 +221,7 @@ fn check_ring(release: &Release) -> anyhow::Result<()> {
 }
 
 #[test]
-fn every_flag_is_still_accepted() -> anyhow::Result<()> {
+fn every_flag_of_earlier_releases_is_still_accepted() -> anyhow::Result<()> {
     let run = |command: &str, arguments: &[&str]| -> anyhow::Result<(bool, String)> {
         let output = Command::new(narthex_binary()?)
             .args(command.split_whitespace())
@@ -234,7 +234,7 @@ fn every_flag_is_still_accepted() -> anyhow::Result<()> {
     };
     // Checks whether a flag is accepted even if the help does not list it, as with an alias.
     let is_parsed = |command, flag| -> anyhow::Result<bool> {
-        // A flag that allows hyphens takes the first `--help` as its value.
+        // Pass `--help` twice, because a flag that allows hyphens in its value takes the first one as that value.
         let (success, text) = run(command, &[flag, "--help", "--help"])?;
         Ok(success || text.contains("a value is required") || text.contains("invalid value '--help'"))
     };

@@ -313,7 +313,7 @@ fn standalone_ruler_keeps_its_remote_write_queue_across_a_kill() -> anyhow::Resu
             .unwrap()
             .with(&format!("--rule-file={rules}"));
         launch.arguments.insert(0, "rule".to_owned());
-        // The first querier is down.
+        // List an unreachable querier first, so that the ruler has to fail over to the second.
         launch.with(&format!(
             "--query=127.0.0.1:{},{}",
             loadtest::harness::process::free_port().unwrap(),

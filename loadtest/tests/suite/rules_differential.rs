@@ -394,7 +394,7 @@ fn run(seed: u64) -> Result<bool> {
 }
 
 #[test]
-fn generated_groups_agree_with_prometheus() -> Result<()> {
+fn generated_rule_groups_give_the_same_results_as_in_prometheus() -> Result<()> {
     if !installed("generated rules beside Prometheus", &[PROMETHEUS]) {
         return Ok(());
     }

@@ -284,7 +284,8 @@ fn sidecar_returns_series_complete_and_sorted_whatever_their_labels() -> Result<
     let mut prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"cluster": "eu"}}}))?;
     prometheus.launch = prometheus.launch.with("--storage.remote.read-max-bytes-in-frame=200");
     let server = prometheus.launch.start()?;
-    // Two sidecars for one server: only sorted streams merge into single series.
+    // Start two sidecars for one Prometheus. The querier can merge their duplicate series only if both streams are
+    // sorted.
     let sidecars = [
         prometheus.sidecar(&[])?.start(&[])?,
         prometheus.sidecar(&[])?.start(&[])?,
@@ -350,7 +351,7 @@ fn sidecar_returns_series_complete_and_sorted_whatever_their_labels() -> Result<
 }
 
 #[test]
-fn uploads_continue_from_the_state_file_and_survive_failures() -> Result<()> {
+fn sidecar_uploads_resume_from_the_state_file_and_after_failures() -> Result<()> {
     if !installed("uploads of a sidecar", &[PROMETHEUS, PROMTOOL]) {
         return Ok(());
     }
@@ -379,7 +380,8 @@ fn uploads_continue_from_the_state_file_and_survive_failures() -> Result<()> {
             Ok(())
         })
     };
-    // A file in the place of the older block makes its upload fail, and the newer one must wait.
+    // Put a file at the older block's path in the bucket, so that its upload fails. The newer block must not be
+    // uploaded before it.
     let obstacle = bucket_dir.path().join(id(&first));
     std::fs::write(&obstacle, "")?;
     let _server = prometheus.launch.start()?;

@@ -44,7 +44,7 @@ struct Deployment {
 }
 
 #[test]
-fn ha_pair_through_split_cluster_matches_one_prometheus() -> anyhow::Result<()> {
+fn split_deployment_fed_by_an_ha_pair_returns_the_same_results_as_one_prometheus() -> anyhow::Result<()> {
     if !installed("a pair of Prometheus before a ring", &[PROMETHEUS, NODE_EXPORTER]) {
         return Ok(());
     }

@@ -90,7 +90,7 @@ fn expect(node: &Node, headers: Pairs, parameters: Pairs, expected: Value) -> Re
 }
 
 #[test]
-fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
+fn query_without_a_tenant_header_reads_all_tenants_that_its_credentials_allow() -> Result<()> {
     let ((_dir, bucket), now) = (bucket()?, now_ms());
     let receiver = start(
         "receive",
@@ -170,7 +170,7 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
         let confirmed = read(&[all, default, id, ("X-Scope-OrgID", "default-tenant")])?;
         assert!(!confirmed.to_string().contains("described"), "{confirmed}");
     }
-    // Nothing is left out, so there is no warning.
+    // Reading the rules of only the default tenant omits nothing, so the response has no warning.
     data(&querier.launch.url, &[all, default, id], "rules", &[])?;
     let labels =
         json!({"__name__": "orders", "job": "shop", "receive_replica": "r0", "tenant_id": "north", "zones": "a,\"b"});
@@ -226,7 +226,7 @@ fn a_query_without_a_tenant_reads_what_its_credentials_allow() -> Result<()> {
 }
 
 #[test]
-fn rulers_and_compactors_keep_the_labels_of_thanos() -> Result<()> {
+fn rulers_and_compactors_with_a_thanos_command_line_keep_thanos_external_labels() -> Result<()> {
     let ((dir, bucket), old) = (bucket()?, now_ms() / (48 * HOUR_MS) * 48 * HOUR_MS - 96 * HOUR_MS);
     let receiver = start("receive", &[&bucket, "--label=receive_replica=\"r0\""])?;
     send(

@@ -110,7 +110,8 @@ pub(super) fn follow_bucket(
             let pause = match gateway.sync().await {
                 Ok(report) => {
                     sender.send_replace(true);
-                    // The manifest may be stale, so list the bucket right away.
+                    // This sync used the bucket's manifest, which may be stale, so sync again right away to list the
+                    // bucket.
                     if report.from_manifest { Duration::ZERO } else { interval }
                 }
                 Err(error) => {

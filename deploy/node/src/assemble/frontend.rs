@@ -118,7 +118,8 @@ pub(super) fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result
     })
 }
 
-/// `target` appended to `base`. `None` if the URL library would change the path, as it does for `..` and `\`.
+/// Appends the path and query of `target` to `base`. Returns `None` if the URL library would change the path, as it
+/// does for `..` and `\`.
 fn below(base: &Url, target: &http::Uri) -> Option<Url> {
     let (mut url, path) = (
         base.clone(),

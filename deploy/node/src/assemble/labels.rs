@@ -33,7 +33,7 @@ pub(super) fn visible(settings: &ServerSettings) -> anyhow::Result<Labels> {
     Labels::new(visible.cloned()).context("the labels given by --label")
 }
 
-/// The head and the local blocks as a source.
+/// A query source that reads the ingester's head and local blocks.
 pub(super) struct Head(pub(super) Arc<Ingester>);
 
 impl SelectTenants for Head {
@@ -43,7 +43,7 @@ impl SelectTenants for Head {
         }
         let labels = |tenant: &Tenant| self.0.labels_among_all(tenant);
         let tenants = self.tenants();
-        // Some tenant must be read, so that a head that is not ready fails the read.
+        // Read the default tenant if there are no tenants, so that the read still fails while the head is not ready.
         match &tenants[..] {
             [] | [_] => {
                 let only = tenants.first().cloned().unwrap_or_default();
@@ -120,7 +120,8 @@ pub(super) fn watch_members(
                 address, label_sets, ..
             } in members.statuses()
             {
-                // Narthex announces its head first. Thanos announces one set per tenant, with the hashring's labels.
+                // Compare the member's first label set. For a Narthex member it holds the head's labels; a Thanos
+                // member announces one set per tenant, with the hashring's labels.
                 let Some(theirs) = label_sets.first() else { continue };
                 let tenant = theirs.get(TENANT_LABEL).and_then(|id| Tenant::new(id).ok());
                 let ours = tenant.map_or_else(|| own.clone(), |tenant| ingester.visible_labels(&tenant));

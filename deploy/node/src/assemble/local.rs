@@ -106,11 +106,13 @@ impl Build<'_> {
                 let head = Arc::downgrade(&ingester);
                 gateway.show_own_blocks(is_ruler, move |tenant, stored| {
                     let head = head.upgrade()?;
-                    // With --label tenant_id, a ruler's blocks belong to another tenant than its head.
+                    // With `--label tenant_id`, a ruler's blocks and its head belong to different tenants, so try the
+                    // labels of both.
                     let mut own = [tenant, &default]
                         .map(|tenant| head.labels_among_all(tenant))
                         .into_iter();
-                    // A block needs an external label, so a ruler without any uploads its blocks with the tenant label.
+                    // Every block needs an external label, so a ruler that has none uploads its blocks with the tenant
+                    // label.
                     let unlabelled = Labels::empty().with(model::external::TENANT_LABEL, default.as_str());
                     // Blocks in the embedded bucket are treated like Thanos's local blocks: they get the current
                     // labels.

@@ -37,7 +37,7 @@ pub(super) struct ReadPath {
     /// The fan-out with the `selector` labels applied.
     pub(super) selected: Arc<dyn SelectTenants>,
     pub(super) scans: Arc<Scans>,
-    /// The memory for reads, over HTTP and gRPC.
+    /// The memory quota shared by HTTP and gRPC reads.
     pub(super) quota: Arc<Quota>,
     /// The endpoints named in the settings.
     pub(super) endpoints: Arc<EndpointSet>,
@@ -54,7 +54,7 @@ impl Build<'_> {
             true => Policy::Partial,
             false => Policy::Strict,
         };
-        // Scans only save work, so they get less memory than the queries that need it.
+        // Scans are only an optimisation, so they may hold half as many samples as all queries together.
         let samples_max = translate::samples_together_max(self.settings, &self.env) / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())

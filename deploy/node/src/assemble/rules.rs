@@ -238,7 +238,8 @@ impl Build<'_> {
         {
             options.spare_slots = SPARE_SLOTS;
         }
-        // The receiver removes the label that names the tenant.
+        // Stored alert series lack the label that names the tenant, because the receiver removes it. Ignore that label
+        // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
         let offered = Arc::downgrade(&ruler);

@@ -113,12 +113,12 @@ pub(super) fn services_of(
     proto::thanos::add_reflection(services, takes_writes).context("describe the gRPC services")
 }
 
-/// Returns the function behind StoreAPI's Info call. It describes this process and the endpoints it proxies, and yields
-/// `None` until the process is ready. Readiness is checked on every call, because other nodes call as soon as they see
-/// this one in the ring.
+/// Returns the function behind StoreAPI's Info call. The function describes this process and the endpoints it proxies,
+/// and yields `None` until the process is ready. Readiness is checked on every call, because other nodes call as soon
+/// as they see this one in the ring.
 ///
-/// If `stored` holds the default tenant, the label sets are those of a read across all tenants. Each set also gets the
-/// `selector` labels.
+/// On a Thanos command line, `stored` is the default tenant, and the announced label sets are those that a read across
+/// all tenants shows. Each set also gets the `selector` labels.
 fn describe(
     component: &'static str,
     local: &Local,
@@ -157,7 +157,7 @@ fn describe(
                     .map(|set| set.without(|name| name == TENANT_LABEL && stored.is_none())),
             );
         }
-        // An empty set matches every query.
+        // If the labels of some data are unknown, announce only the empty label set, which matches every query.
         if anything {
             sets = BTreeSet::from([Labels::empty()]);
         }

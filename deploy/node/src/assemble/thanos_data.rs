@@ -64,7 +64,8 @@ fn has_blocks(fs: &dyn Fs, dir: &Path) -> bool {
 }
 
 impl Build<'_> {
-    /// The TSDB directories of Thanos with their tenants. Call it before the data directory is opened.
+    /// Finds the TSDB directories that Thanos left behind, and returns each with its tenant. Call it before the data
+    /// directory is opened.
     pub(super) fn find_thanos_data(&self) -> Result<Vec<(Tenant, PathBuf)>> {
         let (fs, own) = (&*self.env.fs, &self.settings.data_dir);
         if !self.role.ingests() {
@@ -149,7 +150,8 @@ impl Build<'_> {
                 .with_context(|| format!("write {}", state.display()))?;
             tracing::info!(%tenant, blocks, "imported the blocks and WAL of Thanos in {}", dir.display());
         }
-        // The manifest does not list the new blocks yet.
+        // If this sync only read the manifest, which does not list the imported blocks yet, sync again to list the
+        // bucket.
         if gateway.sync().await.is_ok_and(|report| report.from_manifest) {
             let _ = gateway.sync().await;
         }
@@ -201,7 +203,8 @@ impl Build<'_> {
             "{}; move what is damaged out of the directory",
             head.unreadable.join("; ")
         );
-        // A crash tears the last record, which Thanos discards too.
+        // WAL damage does not fail the import: a crash can leave the last record incomplete, and Thanos discards it
+        // too.
         for damage in &head.head.damage {
             tracing::error!(%tenant, "skipped a damaged part of the WAL in {}: {damage}", dir.display());
         }

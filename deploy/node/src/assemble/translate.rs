@@ -18,7 +18,7 @@ pub(super) fn stores_starts(settings: &Settings) -> bool {
     uses_starts(settings) || enabled(settings, "st-storage")
 }
 
-/// Whether a start timestamp adds a sample of zero.
+/// Whether ingestion adds a sample with the value zero at each start timestamp.
 pub(super) fn adds_zeros(settings: &Settings) -> bool {
     enabled(settings, "created-timestamp-zero-ingestion")
 }

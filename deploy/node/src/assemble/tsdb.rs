@@ -14,7 +14,7 @@ use ulid::Ulid;
 /// The maximum decompressed size of a Prometheus WAL record.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
-/// The reason to skip a block whose tombstones are newer than its copy in the bucket.
+/// The message for skipping a block whose tombstones are newer than its copy in the bucket.
 pub(crate) const DELETED_AFTER_UPLOAD: &str =
     "it was uploaded before samples were deleted from it; repeat the deletion in Narthex";
 

@@ -10,7 +10,7 @@ use storage::{
     bucket::{BlockListing, DELETION_MARK_FILE, block_object},
 };
 
-/// The unit of reading and of multipart uploads.
+/// Objects are read, and uploaded, in parts of this size.
 const PART_BYTES: u64 = 16 << 20;
 
 /// Blocks that are copied at the same time. Each holds up to three parts in memory.
@@ -40,7 +40,7 @@ pub(crate) struct Copied {
 }
 
 impl Copied {
-    /// Writes its `meta.json`.
+    /// Writes the block's `meta.json` to `target`, which makes the block visible there.
     pub(crate) async fn publish(self, target: &dyn ObjectStore) -> Result<()> {
         put(target, &block_object(self.id, META_FILE), self.meta).await
     }
@@ -124,7 +124,7 @@ async fn copy_object(
             is_whole(found)
         };
         if let Err(error) = send.await {
-            // The first error is the one to report.
+            // Ignore a failure to abort the upload, so that the original error is reported.
             let _ = upload.abort().await;
             return Err(error);
         }

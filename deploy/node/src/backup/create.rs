@@ -25,7 +25,7 @@ pub(crate) struct Backup<'a> {
     source: &'a Arc<dyn ObjectStore>,
     target: &'a dyn ObjectStore,
     pub(crate) manifest: Manifest,
-    /// The blocks and bytes that were not in the target yet.
+    /// The number of blocks and of bytes that this backup copied because the target lacked them.
     pub(crate) copied: (usize, u64),
 }
 
@@ -80,8 +80,8 @@ impl<'a> Backup<'a> {
                 );
             }
             listing.find_orphans(self.source).await?;
-            // Copy these after listing the blocks, so that the backup has every deletion request older than a listed
-            // block.
+            // Copy the small objects after listing the blocks, so that the backup has every deletion request older than
+            // a listed block.
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {
                 undo::back_up((self.source, self.target), staged, &mut self.manifest).await?;
@@ -129,7 +129,8 @@ impl<'a> Backup<'a> {
                 let bytes = block_files(&block.listing).map(|(_, size)| size).sum();
                 block.whole().map(|meta| Entry::new(meta, bytes))
             };
-            // The mark tells later backups and restores that the copy is as damaged as the original.
+            // Copies the quarantine mark, which tells later backups and restores that the copy is as damaged as the
+            // original.
             let quarantine = async || {
                 let path = block_object(id, NO_COMPACT_MARK_FILE);
                 put(target, &path, get(source, &path).await?).await
@@ -198,7 +199,7 @@ impl<'a> Backup<'a> {
             !manifest.blocks.is_empty() || manifest.count_objects().0 > 0,
             "the source bucket has neither an intact block nor a rule group; no backup was recorded"
         );
-        // Another backup may have deleted what this one relies on.
+        // A concurrent backup may have pruned blocks that this backup needs, so check that they are still there.
         let stored = list_blocks(self.target).await?;
         let is_lost = |id: &&Ulid| stored.get(id).is_none_or(|listing| !listing.is_complete());
         if let Some(id) = manifest.blocks.keys().find(is_lost) {
@@ -215,7 +216,8 @@ impl<'a> Backup<'a> {
     /// number of deleted backups.
     pub(crate) async fn prune(&self, keep: NonZeroUsize) -> Result<usize> {
         let target = self.target;
-        // Listed first, so that the parts of a backup that ends meanwhile are either unlisted or known to be needed.
+        // List the candidates for deletion before reading the manifests. The objects of a backup that finishes in
+        // between are then either not candidates or protected by its manifest.
         let (mut blocks, mut contents) = (
             recorded_blocks(target).await?,
             objects::list(target, CONTENT_DIR).await?,

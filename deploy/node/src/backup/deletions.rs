@@ -25,7 +25,7 @@ pub(crate) fn in_force(stored: &[StoredDeletion]) -> BTreeMap<Ulid, Vec<&Deletio
     deletions
 }
 
-/// Whether every upload that the block was made of is older than the request.
+/// Returns whether all of the block's source blocks were created no later than the deletion request.
 pub(crate) fn is_older(meta: &BlockMeta, request: &DeletionRequest) -> bool {
     let newest = meta.compaction.sources.iter().max().unwrap_or(&meta.ulid);
     newest.timestamp_ms() <= request.id().timestamp_ms()
@@ -71,7 +71,7 @@ pub(crate) struct Target<'a> {
 #[derive(Default)]
 pub(crate) struct Extension {
     part: Option<DeletionRequest>,
-    /// The number of blocks that it adds.
+    /// The number of additional blocks that the deletion will cover.
     pub(crate) covered: usize,
     /// Whether some blocks cannot safely be covered, and so may keep deleted samples.
     pub(crate) is_partial: bool,
@@ -113,8 +113,8 @@ impl Target<'_> {
             let first = meta.compaction.sources.first().unwrap_or(&meta.ulid);
             newer.iter().any(|newer| newer.compaction.sources.contains(first))
         };
-        // A request without terms may hide an old value that a cancellation replaced; extending it could hide the
-        // replacement.
+        // A request without terms (such as a cancellation deadline) may have been stored by a cancellation, to hide an
+        // old value that it replaced. Extending that request could hide the replacement too.
         let is_safe = |meta: &&BlockMeta| parts.iter().all(|part| part.has_terms()) && !is_shared(meta);
         let wanted = blocks.iter().copied().filter(|meta| all.covers(meta));
         let (safe, others): (Vec<_>, Vec<_>) = wanted.partition(is_safe);

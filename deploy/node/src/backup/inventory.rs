@@ -23,7 +23,7 @@ const READS_IN_FLIGHT: usize = 32;
 /// A block that has a `meta.json`.
 pub(crate) struct Block {
     pub(crate) listing: BlockListing,
-    /// Its `meta.json`, or why that is invalid.
+    /// The parsed `meta.json`, or the reason why it is invalid.
     meta: Result<BlockMeta, String>,
     pub(crate) quarantine: Option<String>,
 }
@@ -55,7 +55,8 @@ impl Block {
         }))
     }
 
-    /// Its `meta.json` if it has all its files, or else what is wrong.
+    /// Returns the block's parsed `meta.json` if it is valid and the block has all its files; otherwise describes the
+    /// problem.
     pub(crate) fn whole(&self) -> Result<&BlockMeta, String> {
         let meta = self.meta.as_ref().map_err(String::clone)?;
         let problems = check_files(&self.listing.files, meta);
@@ -144,7 +145,7 @@ impl Inventory {
             .any(|meta| meta.ulid == id || meta.compaction.sources.contains(&id))
     }
 
-    /// Lifts the quarantine of the block `id`, whose files were replaced.
+    /// Removes the quarantine mark of block `id`, if it has one. Call it after the block's files have been replaced.
     pub(crate) async fn release(&self, store: &dyn ObjectStore, id: Ulid) -> Result<()> {
         match self.blocks.get(&id).is_some_and(|block| block.quarantine.is_some()) {
             true => delete(store, &block_object(id, NO_COMPACT_MARK_FILE)).await,
@@ -158,7 +159,7 @@ impl Inventory {
             return Ok(false);
         };
         delete(store, &block_object(id, DELETION_MARK_FILE)).await?;
-        // A compactor may have begun to delete it.
+        // List the block's files again, because a compactor may have begun to delete them.
         let listing = list_block(store, id).await?;
         Ok(listing.is_complete() && check_files(&listing.files, meta).is_empty())
     }

@@ -28,7 +28,7 @@ const VERSION: u32 = 1;
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Limits {
-    /// The ring's default.
+    /// The default limits stored in the ring, for tenants without limits of their own.
     pub(crate) default: Option<Value>,
     /// The ring's limits by tenant.
     pub(crate) tenants: BTreeMap<String, Value>,
@@ -62,11 +62,11 @@ impl Entry {
     }
 }
 
-/// One backup. It is written last, so an interrupted backup has none.
+/// Describes the contents of one backup. The manifest is written last, so an interrupted backup has none.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     version: u32,
-    /// Its timestamp is the start of the backup.
+    /// The backup's ID. The timestamp in the ULID is the time at which the backup started.
     pub(crate) id: Ulid,
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
     /// The SHA-256 of each of the [`objects`], by its path.
@@ -120,7 +120,7 @@ impl Manifest {
         put(store, &Self::path(self.id), serde_json::to_vec(self)?.into()).await
     }
 
-    /// How many of its objects are rule groups, and how many deletion requests.
+    /// Returns the number of rule groups and the number of deletion requests in the backup.
     pub(crate) fn count_objects(&self) -> (usize, usize) {
         let kinds = || self.objects.keys().filter_map(|path| objects::Kind::of(path));
         (
@@ -160,7 +160,7 @@ pub(super) fn content_path(digest: &str) -> Path {
     Path::from_iter(CONTENT_DIR.split('/').chain([digest]))
 }
 
-/// The content with this digest, verified.
+/// Reads the object stored under the digest `expected`, and fails if its content does not match the digest.
 pub(super) async fn read_content(store: &dyn ObjectStore, expected: &str) -> Result<Bytes> {
     let path = content_path(expected);
     let content = get(store, &path).await?;

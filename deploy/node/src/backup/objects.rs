@@ -15,7 +15,7 @@ pub(crate) const OBJECTS_IN_FLIGHT: usize = 16;
 
 const MARKS: [&str; 3] = [NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE];
 
-/// What an object is, by its path.
+/// The kind of a backed-up object, as determined from its path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The tenant, namespace and name of a rule group.

@@ -25,7 +25,7 @@ pub(crate) struct Selection {
     pub(crate) tenants: Vec<String>,
     /// The tenant of blocks without a tenant label.
     pub(crate) default_tenant: String,
-    /// With a range, only blocks and deletion requests are restored.
+    /// The time range to restore. If set, rule groups are not restored; only blocks and deletion requests are.
     pub(crate) range: Option<TimeRange>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Report {
     pub(crate) failures: Vec<String>,
 }
 
-/// One restore.
+/// The buckets and options of one restore run.
 pub(crate) struct Restore<'a> {
     pub(crate) env: &'a Env,
     pub(crate) backup: &'a dyn ObjectStore,
@@ -129,7 +129,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Restores the requests that concern the selected `blocks`, and extends the target's newer ones to them.
+    /// Restores the deletion requests that concern the selected `blocks`, and extends newer deletions in the target to
+    /// cover those blocks.
     async fn restore_deletions(
         &self,
         tenants: &BTreeSet<&str>,
@@ -138,7 +139,8 @@ impl Restore<'_> {
         report: &mut Report,
     ) -> Result<()> {
         let is_everything = self.selection.tenants.is_empty() && self.selection.range.is_none();
-        // The tenant of blocks without a tenant label may not be known here.
+        // Also select requests that cover a selected block, because the tenant of a block without a tenant label may be
+        // unknown here.
         let is_selected = |request: &DeletionRequest| {
             is_everything || tenants.contains(request.tenant()) || blocks.iter().any(|meta| request.covers(meta))
         };
@@ -157,7 +159,8 @@ impl Restore<'_> {
                 continue;
             };
             let is_request = kind == Kind::Deletion(id);
-            // A cancelled request is stored under another name.
+            // Parse every record, not only `.json` files, because a cancelled request is stored under another
+            // extension.
             match serde_json::from_slice::<DeletionRequest>(&read_content(self.backup, digest).await?) {
                 Ok(request) if is_selected(&request) => {
                     requests.extend([id, request.deletion_id()]);
@@ -171,8 +174,8 @@ impl Restore<'_> {
                     }
                 }
                 Err(error) if is_request => bail!("parse {path} of the backup: {error}"),
-                // Records such as the decision to cancel or finalize name no tenant and may have no request. Keep all
-                // in a full restore.
+                // Other records, such as the decision to cancel or finalize a deletion, name no tenant and may have no
+                // request. A full restore keeps all of them.
                 Err(_) if is_everything => requests.extend([id]),
                 _ => {}
             }
@@ -258,7 +261,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Extends the target's deletions that the backup lacks to the blocks that will be restored.
+    /// Extends deletions that exist in the target but not in the backup, so that they cover the blocks about to be
+    /// restored.
     async fn extend_deletions(
         &self,
         deletions: impl Iterator<Item = Vec<&DeletionRequest>>,

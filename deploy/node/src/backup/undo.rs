@@ -105,9 +105,9 @@ pub(super) async fn begin(target: &dyn ObjectStore, needed: &Undo) -> Result<()>
     Ok(())
 }
 
-/// Extends the target's deletions to the undo blocks of the same or an earlier deletion: to those among `copies`, which
-/// are about to be restored, and to those that earlier restores have added. Returns the copies that would show deleted
-/// samples nevertheless.
+/// Extends each deletion in the target to cover the undo blocks that belong to it or to an earlier deletion. This
+/// includes both `copies`, which are about to be restored, and undo blocks added by earlier restores. Returns the IDs
+/// of the `copies` that would still show deleted samples.
 pub(super) async fn cover(
     target: &Target<'_>,
     copies: &[&BlockMeta],
@@ -132,7 +132,8 @@ pub(super) async fn cover(
     let mut blocks = Vec::from_iter(copies.iter().copied().chain(target.present.metas()));
     blocks.retain(|meta| owner(meta).is_some());
     let mut stored = list_deletion_states(target.store).await?;
-    // Requests without terms only hide values that a cancellation has replaced in other blocks.
+    // Skip requests without terms (such as a cancellation deadline). A cancellation stores them only to hide values
+    // that it has replaced in other blocks.
     stored.retain(|stored| stored.request.has_terms());
     for (id, parts) in in_force(&stored) {
         let is_earlier = |meta: &&BlockMeta| owner(meta).is_some_and(|own| own.timestamp_ms() <= id.timestamp_ms());

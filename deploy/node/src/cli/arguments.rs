@@ -18,9 +18,9 @@ pub(super) struct Arguments {
     pub(super) matches: ArgMatches,
     /// The subcommand's flags that are set on the command line, in the environment or in the settings file.
     pub(super) given: Vec<String>,
-    /// To be logged once logging has started.
+    /// Warnings from parsing, to be logged once logging has started.
     pub(super) warnings: Vec<String>,
-    /// Set for a bucket tool that runs as a service in Thanos.
+    /// How to repeat the bucket tool, if it is one that Thanos runs as a long-lived service.
     pub(super) service: Option<thanos::Service>,
     /// Whether Thanos accepts the command line too.
     pub(super) fits_both: bool,
@@ -100,7 +100,8 @@ fn ignores(tool: &str, flag: &str) -> bool {
     }
 }
 
-/// Hides the values of variables from help, and adds `--config.file` to tools that share a setting with `server`.
+/// Adjusts `command` and its subcommands: hides ignored flags and the values of environment variables from the help,
+/// and adds `--config.file` to tools that share a setting with `server`.
 fn prepare(mut command: Command, server: &Command) -> Command {
     let is_file = |arg: &Arg| arg.get_long() == Some("config.file");
     let is_shared =
@@ -110,7 +111,8 @@ fn prepare(mut command: Command, server: &Command) -> Command {
         command = command.args(file.map(|arg| arg.clone().id("settings_file")));
     }
     let name = command.get_name().to_owned();
-    // A role accepts every flag, so that all roles can share a file, but lists only its own.
+    // A role accepts every flag, so that all roles can share a settings file, but its help lists only the flags it
+    // uses.
     let role = Role::named(&name).filter(|_| command.get_arguments().any(|arg| arg.get_id() == "grpc_address"));
     let for_ring_or_queries = |flag: &str| {
         ["cluster.", "ring.", "endpoint", "query.", "store.", "selector."]
@@ -136,7 +138,7 @@ fn prepare(mut command: Command, server: &Command) -> Command {
         .mut_subcommands(|subcommand| prepare(subcommand, server))
 }
 
-/// Usage errors quote the offending argument. Hides it if it could be a document or a URL with a password.
+/// Hides the argument quoted in a usage error if it could be a configuration document or a URL with a password.
 fn redact(error: clap::Error) -> clap::Error {
     let quoted = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,

@@ -255,7 +255,7 @@ fn anchors(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn links_and_source_paths_resolve() {
+fn links_and_source_paths_in_the_docs_point_to_existing_targets() {
     let (mut broken, mut links) = (Vec::new(), 0);
     for (path, text) in pages() {
         let targets = text

@@ -10,18 +10,19 @@ use model::env::Env;
 use rustix::fs::{Access, access};
 use std::{path::Path, sync::Arc};
 
-/// The part of [`scratch::CAPACITY`] that index headers may use.
+/// How much of [`scratch::CAPACITY`] index headers may use.
 const HEADER_BYTES: u64 = 64 << 20;
 
-/// Whether files can be created in `dir`, or else `dir` itself can be.
+/// Returns whether files can be created in `dir` or, if `dir` does not exist, whether it can be created.
 fn is_writable(dir: &Path) -> bool {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let existing = dir.ancestors().find(|dir| dir.exists());
     existing.is_some_and(|dir| access(dir, Access::WRITE_OK | Access::EXEC_OK).is_ok())
 }
 
-/// Moves the data directory into memory if it cannot be written and would hold nothing that must last. Returns the
-/// replacement of a router's embedded bucket, which stays empty.
+/// Moves the data directory into memory if it cannot be written and would hold nothing that must last. For a router (a
+/// receiver that only forwards writes), also returns an in-memory bucket to use instead of the embedded one; it stays
+/// empty.
 pub(super) fn adapt(role: Role, settings: &mut ServerSettings, env: &mut Env) -> Option<Bucket> {
     let advertised = settings.cluster_advertise.as_deref();
     let is_router = role == Role::Receive && advertised.is_some_and(|address| address.starts_with("router.invalid:"));

@@ -34,7 +34,7 @@ const GLOBAL_FLAGS: [&str; 6] = [
     "enable-auto-gomemlimit",
 ];
 
-/// Thanos's short flags. Only the first is also native.
+/// Thanos's short flags with their long forms. Of these, Narthex itself has only `-w`.
 const SHORT_FLAGS: [(&str, &str); 5] = [
     ("-w", "--wait"),
     ("-r", "--repair"),
@@ -50,11 +50,11 @@ const SHARED_FLAGS: [&str; 2] = ["label", "query.lookback-delta"];
 #[derive(Default)]
 pub(super) struct Translated {
     pub(super) arguments: Vec<OsString>,
-    /// To be logged once logging has started.
+    /// Notes about the translation, to be logged once logging has started.
     pub(super) notes: Vec<String>,
-    /// For a bucket tool that runs as a service in Thanos.
+    /// How to repeat the bucket tool, if it is one that Thanos runs as a long-lived service.
     pub(super) service: Option<Service>,
-    /// Whether it is valid for both programs, and was read as native.
+    /// Whether the command line is valid for both Narthex and Thanos, and was read as a native one.
     pub(super) fits_both: bool,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Translated {
 #[derive(Debug, PartialEq)]
 pub(super) struct Service {
     pub(super) interval: Duration,
-    /// Where probes are served.
+    /// The HTTP address for health probes and metrics.
     pub(super) address: SocketAddr,
 }
 
@@ -158,7 +158,8 @@ fn split_command(words: Vec<&str>) -> Option<(Vec<&str>, Vec<&str>)> {
     (COMMANDS.contains(&path[0]) || path.len() == 3 || path == ["tools", "rules-check"]).then_some((path, rest))
 }
 
-/// Sorts the words into flags. Those that neither program knows go on to the native parser, which reports them.
+/// Parses `words` into the flags of `line`. Flags that neither Narthex nor Thanos knows are passed on to the native
+/// parser, which reports them.
 fn read_flags(line: &mut Line, words: &[&str], is_switch_in_table: impl Fn(&str) -> Option<bool>) -> Result<()> {
     let mut words = words.iter().copied().peekable();
     while let Some(word) = words.next() {
@@ -201,7 +202,8 @@ fn read_flags(line: &mut Line, words: &[&str], is_switch_in_table: impl Fn(&str)
             },
         };
         let is_native = line.arg(&text[..text.find('=').unwrap_or(text.len())]).is_some();
-        // The sidecar's flags are known to every server, but --tsdb.path is native only to the sidecar.
+        // Every server role accepts the sidecar's `--tsdb.path`, but on a receiver that flag indicates a Thanos command
+        // line.
         let is_borrowed = name == "tsdb.path" && line.name == "receive";
         line.is_thanos |=
             !is_native || is_borrowed || (long != word && word != "-w") || (name, value) == ("log.format", "logfmt");
@@ -260,7 +262,8 @@ fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
     Ok((line.is_thanos && line.value("single-run") != Some("true")).then_some(service))
 }
 
-/// Selects Thanos's meaning of the flags that both programs have.
+/// Adds native flags so that the command behaves as it does in Thanos, where the two programs read the same flags
+/// differently.
 fn keep_meaning(name: &str, line: &mut Line) {
     if name == "compact" && line.is_set("deduplication.replica-label") {
         for (flag, value) in [("deduplication.func", "chain"), ("deduplication.external-only", "true")] {
@@ -294,8 +297,8 @@ fn keep_meaning(name: &str, line: &mut Line) {
     }
 }
 
-/// Applies those defaults of Thanos that other machines rely on, unless the line sets addresses or
-/// the data directory natively.
+/// Applies the Thanos defaults that other machines rely on, such as the listening ports. Does nothing if the line has a
+/// settings file, or native flags for addresses or the data directory.
 fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
     let native = ["http.address", "grpc.address", "data.dir", "cluster.join"];
     if line.is_set("config.file") || native.iter().any(|flag| line.value(flag).is_some()) {
@@ -324,7 +327,7 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
     if name == "receive" && line.value("compat.thanos") == Some("false") && !line.is_set("store.show-tenant-label") {
         line.set("store.show-tenant-label", "true");
     }
-    // Without a local endpoint it is a router, so it takes an address that no hashring lists.
+    // A receiver without `--receive.local-endpoint` only routes writes, so give it an address that no hashring lists.
     if name == "receive" && line.is_set("ring.file") && !line.is_set("cluster.advertise") {
         line.set("cluster.advertise", "router.invalid:10901");
     }

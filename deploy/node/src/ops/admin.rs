@@ -44,7 +44,7 @@ pub struct Admin {
     pub admin_api: bool,
 }
 
-/// Converts a role for [`Admin::role`], whose type is released.
+/// Converts `role` to the older role type of [`Admin::role`], a public field whose type must not change.
 pub(crate) fn released_role(role: Role) -> config::role::Role {
     config::role::Role::named(role.component())
         .filter(|_| role != Role::All)

@@ -22,16 +22,16 @@ use tokio_util::sync::CancellationToken;
 /// The time between two samples of the history.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// A status is reused for this long, which bounds what requests can cost.
+/// How long a computed status is cached, which bounds the CPU time that status requests can use.
 const REUSE: Duration = Duration::from_millis(200);
 
 /// The conditions of a cluster are evaluated only once its processes have run for this long.
 const WARM_UP: Duration = Duration::from_secs(180);
 
-/// What a process knows of its own health.
+/// The health of one process, as evaluated on its own metrics.
 pub(super) struct Status {
     pub(super) problems: Vec<Problem>,
-    /// Series in its head, if it has one.
+    /// The number of series in the head; `None` if the process has no head.
     pub(super) series: Option<u64>,
     /// The samples that [`cluster_problems`] needs, in the text exposition format; `None` during `WARM_UP`.
     pub(super) shared: Option<String>,
@@ -98,7 +98,8 @@ fn of_cluster() -> impl Iterator<Item = &'static Condition> {
         .filter(|condition| condition.overview == Overview::Cluster)
 }
 
-/// The problems of a process that has the exposition `text` at `now`, critical ones first.
+/// Evaluates the health conditions on `history` and the current metrics `text`. Returns the problems, critical ones
+/// first.
 async fn problems(mut history: History, now: Timestamp, text: &str) -> Result<Vec<Problem>, String> {
     let earlier = history.last_time_before(now - INTERVAL.as_millis() as i64);
     history.record(now, text);

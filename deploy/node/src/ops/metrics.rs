@@ -32,12 +32,12 @@ use std::{
 #[derive(Clone, Default)]
 pub struct MetricsHandle {
     registry: Arc<OnceLock<Registry>>,
-    /// Set if Thanos's names are exported too.
+    /// Set if the metrics are also exported under Thanos's names.
     thanos: Arc<OnceLock<Component>>,
 }
 
 impl MetricsHandle {
-    /// The complete metrics of a process without a receiver, a querier or a ruler.
+    /// Returns a handle that serves `registry`, for a process without a receiver, a querier or a ruler.
     pub(crate) fn of(registry: Registry, settings: &ServerSettings) -> Self {
         let shown = Self::default();
         shown.add_thanos_names(settings, Component::default());
@@ -194,7 +194,7 @@ fn usage() -> Usage {
     }
 }
 
-// Released name.
+// Alias that keeps the name from an earlier release working.
 #[doc(hidden)]
 pub use MetricsHandle as Shown;
 

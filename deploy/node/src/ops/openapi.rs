@@ -92,7 +92,7 @@ const ALWAYS: &[OtherCall] = &[
     },
 ];
 
-/// The routes behind the web UI, and what each returns.
+/// The path and description of each route that the web UI reads.
 const VIEWS: [(&str, &str); 8] = [
     (
         "/api/v1/senders",

@@ -27,7 +27,7 @@ pub struct Status {
     admin: Option<Arc<dyn Administer>>,
 }
 
-/// The ruler, which is built after the querier that reports it.
+/// A slot that is filled with the ruler later, because the ruler is built after the querier that lists its rules.
 pub(crate) type RuleSlot = Arc<std::sync::OnceLock<std::sync::Weak<dyn RuleSource>>>;
 
 impl Status {
@@ -121,7 +121,8 @@ impl StatusProvider for Status {
         shown.collect()
     }
 
-    /// Counting visits every series of the tenant, so it runs on a blocking thread.
+    /// Returns the tenant's head statistics. Counting visits every series of the tenant, so it runs on a blocking
+    /// thread.
     fn head_stats(&self, tenant: &Tenant, limit: usize) -> BoxFuture<'_, Result<HeadStats, SelectError>> {
         let Some(ingester) = self.ingester.clone() else {
             return Box::pin(async { Ok(HeadStats::default()) });

@@ -94,7 +94,8 @@ impl Export {
         }
         let exporter = Exporter {
             url,
-            // The runtime only runs during an export, so it could not notice that an idle connection was closed.
+            // Keep no idle connections. The exporter's runtime runs only during an export, so it would not notice that
+            // one was closed.
             client: client
                 .pool_max_idle_per_host(0)
                 .build()
@@ -236,7 +237,7 @@ async fn trace_request(request: Request, next: Next) -> Response {
     let is_between_nodes = path.starts_with("/thanos.") || path.starts_with("/narthex.");
     let name = match (Permission::of(&request), request.extensions().get::<MatchedPath>()) {
         (Some(Permission::Read | Permission::Write), Some(route)) => format!("{method} {}", route.as_str()),
-        // Between nodes, only calls that belong to a trace: the others are periodic checks.
+        // Trace a call between nodes only if it continues a trace; other calls are periodic checks.
         _ if is_between_nodes && caller.contains_key("traceparent") => path[1..].to_owned(),
         _ => return next.run(request).await,
     };

@@ -34,7 +34,8 @@ const READ_BYTES: usize = 8 << 10;
 /// Request headers up to this size are part of [`CONNECTION_BYTES`].
 const HEADER_BYTES: usize = 16 << 10;
 
-/// A connection that has waited for less time is not closed: its request is probably on the way.
+/// A connection must have waited this long for its client before it may be closed to make room. Before that, its
+/// request is probably on the way.
 const WAIT_MIN: Duration = Duration::from_millis(500);
 
 /// The maximum number of connections over the limit. Beyond it, the oldest of them is closed.
@@ -43,7 +44,7 @@ const OVER_LIMIT_MAX: usize = 64;
 /// The number of open connections above which responses close their connection while memory is short.
 const MANY: usize = 256;
 
-/// The kernel's default ceiling, for a hard limit that is higher or unlimited.
+/// The kernel's default maximum number of open files. Used when the hard limit is higher or unlimited.
 const FILES_MAX: u64 = 1 << 20;
 
 /// Below this file limit, a warning is logged.
@@ -104,7 +105,7 @@ struct Table {
 struct State {
     /// Requests in progress, minus those that wait for their body.
     working: AtomicIsize,
-    /// When it last began or ended a request, in milliseconds of the monotonic clock.
+    /// When the connection was last active, in milliseconds of the monotonic clock.
     active_at: AtomicU64,
     is_over_limit: bool,
     close: CancellationToken,
@@ -204,7 +205,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Cancelled when the connection must make room for another.
+    /// Returns the token that is cancelled when this connection must close to make room for another.
     pub(super) fn close(&self) -> &CancellationToken {
         &self.state.close
     }

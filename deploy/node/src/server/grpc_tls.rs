@@ -35,7 +35,8 @@ use std::{
 struct File {
     tls_server_config: Option<ServerTls>,
     tls_config: Option<ClientTls>,
-    /// Without `tls_config`, dial in plain text instead of with the listener's files.
+    /// If set and there is no `tls_config`, connect to other nodes in plain text instead of with the listener's
+    /// certificates.
     plain_text_client: bool,
 }
 

@@ -10,7 +10,8 @@ use axum::{
 };
 use std::net::SocketAddr;
 
-/// These stay at the root too, as in Thanos, so that probes and scrape configurations need no change.
+/// Paths that are also served without the route prefix, as in Thanos, so that probes and scrape configurations need no
+/// change.
 const ROOT_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/metrics"];
 
 impl Front {

@@ -51,7 +51,8 @@ pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {
 /// The number of request line bytes passed to the HTTP library; the tail of a longer URL bypasses it.
 const LINE_BYTES: usize = 60_000;
 
-/// A longer tail is discarded, and [`check_length`] rejects the request.
+/// The maximum size of a URL's tail, the part beyond `LINE_BYTES`. A longer tail is discarded, and [`check_length`]
+/// rejects the request.
 const TAIL_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum number and total size of tails waiting for their requests. Both exceed what the library reads ahead from
@@ -100,7 +101,7 @@ impl Tails {
         let number: u64 = number.parse().ok()?;
         let mut tails = self.0.lock();
         let index = tails.iter().position(|tail| tail.number == number)?;
-        // Requests are handled in order, so earlier tails are orphans.
+        // Requests are handled in order, so no request will claim the earlier tails. Drop them too.
         let tail = tails.drain(..=index).next_back()?;
         Some([begin, std::str::from_utf8(&tail.bytes).ok()?].concat())
     }
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn later_requests_are_escaped_only_at_known_boundaries() {
+    async fn later_requests_on_a_connection_are_escaped_only_while_the_framing_is_unambiguous() {
         let bare = "GET /q?query=\"a\" HTTP/1.1\r\nhost: x\r\n\r\n";
         let escaped = "GET /q?query=%22a%22 HTTP/1.1\r\nhost: x\r\n\r\n";
         let plain = "GET / HTTP/1.1\r\nContent-Length: 0\r\n\r\n";

@@ -127,6 +127,6 @@ pub(crate) fn follow_rewrite_rules(
     files.follow("relabelling", read, apply)
 }
 
-// Released name.
+// Alias that keeps the name from an earlier release working.
 #[doc(hidden)]
 pub use install_rewrite_rules as shape;

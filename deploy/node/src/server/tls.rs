@@ -86,7 +86,7 @@ pub struct ClientTls {
     /// Whether the system's authorities are trusted when none is given.
     system_roots: bool,
     insecure_skip_verify: bool,
-    /// Whether only the authority of a server's certificate is verified.
+    /// If set, the server's certificate must be signed by a trusted CA, but the names in it are not checked.
     ignore_server_name: bool,
 }
 
@@ -100,7 +100,7 @@ pub fn read_all(env: &Env, text: String, path: &Path, named: Vec<&Path>) -> anyh
     Ok(format!("# {:x}\n{text}", digest.finish()))
 }
 
-/// The text that was given to [`read_all`].
+/// Removes the digest line that [`read_all`] has added, and returns the original text.
 pub(crate) fn without_digest(text: &str) -> &str {
     text.split_once('\n').map_or(text, |(_, text)| text)
 }
@@ -268,7 +268,8 @@ struct Pem<'a> {
 }
 
 impl Pem<'_> {
-    /// All objects of type `T`, of which there must be one unless the value is unset.
+    /// Reads all PEM objects of type `T` from the inline value or the file. Fails if the value is set but contains
+    /// none.
     fn read<T: PemObject>(&self, key: &str, (inline, file): InlineOrFile<'_>) -> anyhow::Result<Vec<T>> {
         let (key, text) = match (inline.is_empty(), file.as_os_str().is_empty()) {
             (true, true) => return Ok(Vec::new()),

@@ -39,7 +39,7 @@ impl<S: Unpin> TrackedStream<S> {
         }
     }
 
-    /// Polls the stream. If the connection must close, it fails only where it would otherwise wait for the client.
+    /// Polls the stream. If the connection has been told to close, returns an error instead of waiting for the client.
     fn poll<T>(
         &mut self,
         context: &mut Context<'_>,

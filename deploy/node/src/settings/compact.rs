@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_inherit_what_they_do_not_set() {
+    fn tenant_retention_falls_back_to_the_default_for_unset_periods() {
         let text = "tenants: {a: {raw: 7d}, b: {retention: 10d, 1h: 0}}\n\
                     series: [{selector: '{__name__!~\"slo_.*\"}', tenant: b, retention: 1y}]";
         let retention = parse(text).unwrap();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn dangerous_or_ineffective_rules_are_errors() {
+    fn dangerous_or_ineffective_retention_rules_are_rejected() {
         for (text, message) in [
             ("tenants: {a: {raw: 90}}", "needs a unit"),
             ("tenants: {a: {row: 7d}}", "unknown key \"row\""),

@@ -80,7 +80,7 @@ mod tests {
     use membership::ToRingSettings;
 
     #[test]
-    fn settings_behind_a_pointer_are_accepted() {
+    fn settings_conversion_traits_also_apply_through_arc_and_box() {
         fn read(settings: &(impl ToTargets + ToRingSettings)) -> (Vec<String>, PathBuf) {
             (settings.to_targets().endpoints, settings.to_ring_settings().data_dir)
         }

@@ -10,7 +10,7 @@ use std::{
     path::PathBuf,
 };
 
-/// Most values that one key may list.
+/// The maximum number of values that one key of the settings file may list.
 const VALUES_MAX: usize = 10_000;
 
 /// Whether `word` is `receive`, `store` or `query`.
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_become_flags() {
+    fn settings_file_keys_are_converted_to_flags_and_values() {
         for (text, key, expected) in [
             ("data: {dir: /x}", "data.dir", &["/x"][..]),
             ("label: [a=b, c=d]", "label", &["a=b", "c=d"]),

@@ -18,7 +18,8 @@ use std::{
     time::Duration,
 };
 
-/// The most parts of one query in `narthex query-frontend`, whose downstream may evaluate each on a single core.
+/// The maximum number of parts into which `narthex query-frontend` splits one query. The downstream server may evaluate
+/// each part on a single core.
 const PROXY_PARTS_MAX: usize = 64;
 
 /// How long `narthex query-frontend` reuses results of a server that cannot report changes.
@@ -244,7 +245,8 @@ fn short_hash(text: &str) -> String {
         .collect()
 }
 
-/// A hash of the client certificate and the server name in a TLS file, by which a server may choose the tenant.
+/// Returns a hash of the client certificate and the server name in the TLS file, since a server may derive the tenant
+/// from either. Returns `None` if the file has neither.
 fn tls_identity(file: &Path, env: &Env) -> anyhow::Result<Option<String>> {
     let tls = Node::parse(&config::read(&*env.fs, file)?)?;
     let (certificate, name) = (tls.get("cert_file"), tls.get("server_name"));

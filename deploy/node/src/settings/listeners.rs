@@ -44,7 +44,7 @@ impl ListenerSettings {
             .unwrap_or_default()
     }
 
-    /// The path of the external URL, in the same form.
+    /// Returns the path of `--web.external-url`, if that is set: empty, or a path without a final slash.
     pub(crate) fn external_path(&self) -> Option<&str> {
         let url = self.web_external_url.as_deref()?;
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);

@@ -8,7 +8,7 @@ const MIB: u64 = 1 << 20;
 /// The smallest allowed limit: what an idle process with a few requests in progress needs.
 const LIMIT_MIN: u64 = 64 * MIB;
 
-/// The address space of the executable and the thread stacks.
+/// The address space set aside for the executable and the thread stacks.
 const FIXED_ADDRESS_SPACE: u64 = 128 * MIB;
 
 /// A memory limit and where it comes from.
@@ -68,8 +68,8 @@ fn address_space(text: &str) -> Option<u64> {
     limits.min()
 }
 
-/// The files with the limits of the groups that `/proc/self/cgroup` names and of their ancestors, see cgroups(7).
-/// Inside a container its own group is often the root, whatever its name says.
+/// Returns the paths of the memory limit files for the cgroups in `/proc/self/cgroup` and all their ancestors; see
+/// cgroups(7). Inside a container, the process's own cgroup is often mounted as the root, whatever its listed path.
 fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
     groups.lines().flat_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_address_space_is_usable() {
+    fn memory_limit_is_half_of_the_address_space_left_after_a_fixed_reserve() {
         let limits = "Max data size             unlimited            unlimited            bytes\n\
                       Max address space         137217728            unlimited            bytes\n";
         let found = limit(&[MACHINE, ("/proc/self/limits", limits)]);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_without_its_unit_is_refused() {
+    fn memory_limit_below_the_minimum_is_rejected_unless_it_is_zero() {
         assert_eq!((parse_limit("512MiB"), parse_limit("0")), (Ok(512 * MIB), Ok(0)));
         assert!(parse_limit("512").unwrap_err().contains("at least 64MiB"));
     }

@@ -116,7 +116,7 @@ pub struct ServerSettings {
     pub(crate) values: BTreeMap<String, String>,
 }
 
-/// A flag's value, with a [verbatim label](super::verbatim_label) decoded.
+/// Returns a flag's value for display, decoding it if it is a [verbatim label](super::verbatim_label).
 fn readable(value: &str) -> String {
     match super::values::label(value) {
         Ok((name, text)) if value.starts_with('\0') => format!("{name}={text}"),

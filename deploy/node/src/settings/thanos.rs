@@ -4,7 +4,7 @@ use super::values::{duration, label};
 use clap::Args;
 use std::time::Duration;
 
-/// Whether `flag` is one that every command of Thanos uses.
+/// Returns whether `flag` is `--compat.thanos`, which applies to every command translated from Thanos.
 pub(crate) fn is_compat_flag(flag: &str) -> bool {
     flag == "compat.thanos"
 }

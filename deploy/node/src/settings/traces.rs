@@ -31,7 +31,7 @@ pub struct TracingSettings {
 #[derive(Clone, Default)]
 pub(crate) struct ExportOptions {
     pub(crate) is_grpc: bool,
-    /// Whether the ratio also applies to requests that continue a trace.
+    /// If set, the sampling ratio also applies to requests that continue a caller's trace.
     pub(crate) ignores_parent: bool,
     pub(crate) attributes: BTreeMap<String, String>,
     pub(crate) headers: BTreeMap<String, Secret>,

@@ -32,7 +32,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "limits.file",
     ]);
     match name {
-        // Every role serves the StoreAPI.
+        // These flags also affect the StoreAPI, which every role serves.
         "query.partial-response" | "query.replica-label" => None,
         _ if super::frontend::is_proxy_flag(name) => Some("only `narthex query-frontend` has a downstream"),
         _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),

@@ -59,8 +59,8 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Encodes a label so that [`label`] parses it back exactly. The text starts with a NUL, which no argument, variable or
-/// file can.
+/// Encodes a label so that [`label`] parses it back exactly. The result starts with a NUL, which cannot occur in an
+/// argument, a variable or a file.
 pub(crate) fn verbatim_label(name: &str, value: &str) -> String {
     let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     format!("\0{}={}", encode(name), encode(value))

@@ -95,7 +95,7 @@ impl Backup {
             manifest.id,
             manifest.blocks.len(),
         ));
-        // An unreadable request is no reason to fail: it is copied as it is.
+        // Failing to list the deletion requests only skips these warnings; the backup has copied them regardless.
         for stored in list_deletion_states(&*target).await.unwrap_or_default() {
             let (request, now) = (&stored.request, env.clock.now());
             let is_open = stored.state == DeletionState::Undecided && request.refusal(stored.state, now).is_none();

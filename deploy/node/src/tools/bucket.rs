@@ -469,8 +469,8 @@ impl Verify {
         Ok(code)
     }
 
-    /// Extends the `result` of a replaced block with the fact that its replacement is lost, and restores the block with
-    /// `--repair`.
+    /// Handles a block that is marked as replaced but whose replacement is lost: adds that problem to the block's
+    /// `result`, and with `--repair` restores the block.
     async fn restore(
         &self,
         ulid: Ulid,

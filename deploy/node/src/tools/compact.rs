@@ -85,7 +85,7 @@ impl Pass {
         }
     }
 
-    /// Works until nothing is left. The exit code is 1 if something failed or is blocked.
+    /// Compacts until no work is left. The exit code is 1 if a step failed or is blocked.
     pub(crate) async fn run(self, scope: Scope, env: &Env) -> anyhow::Result<ExitCode> {
         let mut settings = self.settings.compactor(env)?;
         settings.scope = scope;

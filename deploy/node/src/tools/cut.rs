@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use std::{process::ExitCode, time::Duration};
 
-/// Generous, because a cut writes and uploads the whole head.
+/// The timeout of the cut request. It is long because a cut writes and uploads the whole head.
 const CUT_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Flags of `cut`.

@@ -159,7 +159,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// Whether it belongs to the import's tenant, and has the labels that the user asks for.
+    /// Returns whether this block belongs to the import's tenant and has the requested `labels`, ignoring `replica`.
     fn fits(&self, labels: &BTreeMap<String, String>, default_tenant: &str) -> bool {
         labels.iter().all(|(name, value)| match &**name {
             TENANT_LABEL => self.labels.get(name).map_or(default_tenant, String::as_str) == value,
@@ -169,8 +169,8 @@ impl Stored {
     }
 }
 
-/// For each original block whose samples are in the bucket, the block that has them. It leaves out the blocks of
-/// earlier imports, which an upload recognises by itself.
+/// Maps the ID of each original block whose samples are in the bucket to the block that now holds them. Blocks of
+/// earlier imports are left out, because uploading them again detects the existing copy.
 #[derive(Default)]
 struct Present(BTreeMap<Ulid, Arc<Stored>>);
 
@@ -178,7 +178,7 @@ impl Present {
     async fn read(store: &dyn ObjectStore) -> anyhow::Result<Self> {
         let listed = list_blocks(store).await?.into_values();
         let live = listed.filter(|block| block.is_complete() && !block.is_marked_for_deletion());
-        // A block that cannot be read is not served either.
+        // Ignore a block with an invalid `meta.json`, because queries do not read it either.
         let read = async |id| match read_meta(store, id).await {
             Err(BucketError::Invalid { .. }) => Ok(None),
             meta => meta.map(Some),
@@ -212,7 +212,8 @@ impl Present {
         Ok(present)
     }
 
-    /// The block that has the samples of a local one, even if either was compacted since the upload.
+    /// Returns the bucket's block that holds the samples of the local block `meta`, even if either was compacted since
+    /// the upload.
     fn copy_of(&self, meta: &BlockMeta) -> Option<&Stored> {
         let sources: Option<Vec<_>> = meta.compaction.sources.iter().map(|id| self.0.get(id)).collect();
         let found = self.0.get(&meta.ulid).or_else(|| sources?.first().copied());
@@ -238,7 +239,8 @@ impl Present {
         let Some(found) = same.or(cleaned) else {
             return Ok(true);
         };
-        // An earlier import has already applied the tombstones.
+        // The bucket's block has the same ID but fewer samples, so an earlier import has already applied the
+        // tombstones.
         if has_tombstones && found.id == id && found.samples < meta.stats.num_samples {
             return Ok(true);
         }

@@ -48,7 +48,7 @@ fn directories(mut command: &clap::Command, mut matches: &ArgMatches) -> Vec<Pat
         let text = match value(flag) {
             Some(text) => text.to_str()?.to_owned(),
             None => {
-                // A pipe can be read only once.
+                // Read only regular files: a pipe can be read only once, and the tool itself must still read it.
                 let path = Some(Path::new(value(&format!("{flag}-file"))?)).filter(|path| path.is_file())?;
                 config::read_stream(path).ok()?
             }
@@ -65,7 +65,7 @@ fn directories(mut command: &clap::Command, mut matches: &ArgMatches) -> Vec<Pat
 /// Changes only the user and group of file operations. The capabilities stay, so root's files remain readable.
 #[expect(unsafe_code, reason = "these system calls have only C interfaces")]
 fn create_files_as(user: u32, group: u32) -> io::Result<()> {
-    /// Version 3 of the interface, for the calling thread.
+    /// The header for `capget` and `capset`: interface version 3, and PID 0 for the calling thread.
     const HEADER: [u32; 2] = [0x2008_0522, 0];
     // SAFETY: these are the declarations in setfsuid(2) and capget(2), with arrays for the structures of 32-bit words.
     unsafe extern "C" {
@@ -78,7 +78,8 @@ fn create_files_as(user: u32, group: u32) -> io::Result<()> {
     if capget(&mut header, &mut sets) != 0 {
         return Err(io::Error::last_os_error());
     }
-    // Each call returns the previous value, and no error.
+    // These calls return the previous ID and never report an error, so call them again to check that the change took
+    // effect.
     let (old_user, old_group) = (setfsuid(user) as u32, setfsgid(group) as u32);
     if (setfsuid(user) as u32, setfsgid(group) as u32) == (user, group) && capset(&mut header, &sets) == 0 {
         return Ok(());

@@ -70,7 +70,7 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    /// Fails if it restores nothing, or not everything that was selected.
+    /// Runs the restore. Fails if nothing is restored, or if part of the selection could not be restored.
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let backup = self.backups.open(env)?;
         let ids = Manifest::ids(&*backup).await?;
@@ -290,7 +290,7 @@ fn time_of(id: Ulid) -> String {
     shown(id.timestamp_ms() as i64)
 }
 
-/// The start and the end of blocks.
+/// Returns the earliest start and the latest end of `blocks`, formatted for display.
 fn span(blocks: &[&Entry]) -> (String, String) {
     (
         blocks

@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_require_explicit_semantics() {
+    fn variables_in_a_rewrite_config_are_rejected_unless_semantics_are_chosen() {
         let text = || r#"{job!="$(KEEP)"}"#.to_owned();
         assert!(
             read_as(None, text())

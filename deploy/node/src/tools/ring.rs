@@ -132,7 +132,8 @@ impl Ring {
     }
 }
 
-/// Requests a repair until none is needed. A failed connection is retried, since the member may be starting.
+/// Requests repairs until the ring reports full redundancy. A failed connection is retried, since the member may be
+/// starting.
 async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duration) -> anyhow::Result<ExitCode> {
     let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
     let (deadline, url) = (clock.monotonic().saturating_add(timeout), format!("{base}/repair"));

@@ -152,7 +152,7 @@ impl Replicate {
         paths.sort_by_key(is_request);
         let known = BTreeSet::from_iter(known.iter().filter_map(id_of));
         for path in paths {
-            // A cancellation may have removed it.
+            // Skip an object that a cancellation has removed since the listing.
             let Some(content) = get_optional(source, &path).await? else {
                 continue;
             };
@@ -177,8 +177,8 @@ impl Replicate {
     }
 }
 
-/// Extends the target's final deletions to the copies of blocks that were emptied in either bucket. Warns of deletions
-/// that the source lacks and that do not cover what it is about to deliver.
+/// Extends the target's final deletions to cover copies of blocks that a deletion has emptied in either bucket. Warns
+/// about deletions that exist only in the target and do not cover the blocks about to be copied.
 async fn extend_deletions(
     source: &dyn ObjectStore,
     target: &Target<'_>,

@@ -135,7 +135,7 @@ fn promqltest_counts_results_and_lists_failures() {
 }
 
 #[test]
-fn a_settings_file_is_checked_and_used() {
+fn settings_file_is_validated_by_check_config_and_applied_at_start_up() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("narthex.yml");
     std::fs::write(&file, "web.enable-admin-api: true\nlabel: [region=eu]\n").unwrap();

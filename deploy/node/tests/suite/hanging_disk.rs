@@ -19,7 +19,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-/// Holds back the WAL's writes while `hangs` is true. Each one that it holds advances the monotonic clock by 5 s.
+/// A spawner and clock that simulate a hanging disk. While `hangs` is true, WAL writes wait, and each one advances the
+/// monotonic clock by 5 s.
 struct Faulty {
     real: Env,
     hangs: watch::Sender<bool>,
@@ -63,7 +64,7 @@ impl Clock for Faulty {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hanging_disk_turns_senders_and_readers_away_until_it_recovers() {
+async fn node_with_a_hanging_disk_refuses_writes_and_reads_until_it_recovers() {
     let (dir, stop) = (tempfile::tempdir().unwrap(), CancellationToken::new());
     let faulty = Arc::new(Faulty {
         real: node::env::real(tokio::runtime::Handle::current()),
@@ -127,7 +128,7 @@ async fn a_hanging_disk_turns_senders_and_readers_away_until_it_recovers() {
 
     until_ready_is(true).await;
     assert_eq!(write("before").await, (204, false));
-    // Lets the writer finish its turn.
+    // Let the WAL writer finish the previous write before the disk starts to hang.
     env.clock.sleep(Duration::from_millis(100)).await;
     faulty.hangs.send_replace(true);
     let meanwhile = async {

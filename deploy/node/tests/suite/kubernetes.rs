@@ -42,7 +42,7 @@ fn selects(selector: &Value, template: &Value) -> bool {
 struct Pod<'a> {
     name: String,
     template: &'a Value,
-    /// Its name in the cluster's DNS, if it has one.
+    /// The pod's name in the cluster's DNS, if it has one.
     host: Option<String>,
     grpc: String,
 }
@@ -94,7 +94,7 @@ fn launch(pod: &Pod<'_>, all: &[Pod<'_>], objects: &[Value], root: &Path) -> Res
     for variable in items(&container["env"]) {
         let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
             Some("metadata.name") => &pod.name,
-            // A label that the pod does not have.
+            // Any other field reference is to a label that the pod does not have, so it is empty.
             Some(_) => "",
             None => text(&variable["value"]),
         };

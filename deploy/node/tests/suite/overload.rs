@@ -36,7 +36,7 @@ const ALL: &str = r#"{__name__=~".+"}"#;
 #[derive(Clone)]
 struct Request {
     method: &'static str,
-    /// What follows the path.
+    /// The query string, including its `?`; empty if there is none.
     query: String,
     headers: &'static str,
     body: Vec<u8>,
@@ -72,7 +72,7 @@ fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
     out
 }
 
-/// `count` copies of `template`, in which `########` stands for a number from `first` on.
+/// Returns `count` copies of `template`. In each, `########` is replaced by the next number, starting at `first`.
 fn numbered(template: &[u8], first: usize, count: usize) -> Vec<u8> {
     let offset = template.windows(8).position(|bytes| bytes == b"########").unwrap();
     let mut out = template.repeat(count);
@@ -82,7 +82,7 @@ fn numbered(template: &[u8], first: usize, count: usize) -> Vec<u8> {
     out
 }
 
-/// As many numbered copies as a body can hold.
+/// Returns as many numbered copies of `template` as fit in `BODY_BYTES`.
 fn full_body(template: &[u8]) -> Vec<u8> {
     numbered(template, 0, BODY_BYTES / template.len())
 }
@@ -154,7 +154,8 @@ fn requests(route: &str) -> Vec<Request> {
             ))),
         ],
         _ if receiver::api::http::PATHS.contains(&route) || receiver::api::http::TENANT_PATHS.contains(&route) => {
-            // The same handler, so a smaller body shows that the route reaches it.
+            // These routes share the handler of `/api/v1/write`, so a smaller body is enough to show that they reach
+            // it.
             vec![remote_write(&numbered(
                 &series("exploding", [now].into_iter()),
                 0,
@@ -288,7 +289,7 @@ fn client(server: &Server, tenant: &str) -> Client {
     Client::new(&server.launch().url, &header, TIMEOUT)
 }
 
-/// Sends a request until it is no longer refused for the moment, and returns its response.
+/// Repeats a request while it gets 503, and returns the body of the successful response.
 fn send_until_accepted(server: &Server, tenant: &str, path: &str, request: &Request) -> String {
     let began = Instant::now();
     loop {
@@ -392,7 +393,7 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
     querier.name = "querier".to_owned();
     let querier = querier.start().unwrap();
 
-    // Many series, and many samples; in a block and in the head.
+    // Write one metric with many series and one with many samples, both into a block and into the head.
     let now = now_ms();
     let write = |tenant, message: &[u8]| send_until_accepted(&node, tenant, "/api/v1/write", &remote_write(message));
     for (first, is_cut) in [(now - 240_000, true), (now - 120_000, false)] {
@@ -412,7 +413,7 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
     }
     write("quiet", &numbered(&series("up", [now].into_iter()), 0, 1));
 
-    // Reads come first: once writes have filled the memory, they would be refused at once.
+    // Test the read routes first, because once writes have filled the memory, reads would be refused at once.
     let order = |permission: &Permission| match permission {
         Permission::Write => 1,
         Permission::AdminTenant | Permission::AdminCluster => 2,
@@ -439,7 +440,7 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
 fn under_an_address_space_limit_a_flood_of_new_series_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut launch = Launch::narthex(dir.path()).unwrap().with("--web.enable-admin-api");
-    // The stacks of one thread per core would not fit on a large machine.
+    // Use two threads per pool, because on a large machine one stack per core would exceed the address space limit.
     launch.environment = ["TOKIO_WORKER_THREADS", "RAYON_NUM_THREADS"]
         .map(|name| (name.into(), "2".into()))
         .into();

@@ -67,7 +67,7 @@ fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<
         man.contains(".TH narthex 1") && man.contains("NARTHEX_DATA_DIR"),
         "{man}"
     );
-    // Every page that another one refers to is there.
+    // Check that every man page that another one refers to is installed.
     let all = run(Command::new("sh")
         .args(["-c", "zcat *.gz"])
         .current_dir(root.join("usr/share/man/man1")))?;

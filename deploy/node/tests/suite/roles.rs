@@ -207,7 +207,8 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     assert!(cut.contains("\"ulid\""), "{cut}");
     let bucket = dir.path().join("all/bucket");
     let config = format!("{{type: FILESYSTEM, config: {{directory: '{}'}}}}", bucket.display());
-    // With its own block filter, this store gateway cannot be replaced by the other process.
+    // Give this store gateway a time filter, so that the querier cannot treat it and the other process as
+    // interchangeable readers of the bucket.
     let flags = ["--objstore.config", &config, "--store.min-time=2000-01-01T00:00:00Z"];
     let store = start(&["store"], &dir.path().join("store"), &flags);
     let api = request(store.http, "GET", "/api/v1/query?query=1", &[], b"").unwrap();

@@ -138,7 +138,7 @@ fn web_config(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn all_ways_to_name_the_tenant_work_and_must_agree() {
+async fn tenant_is_accepted_from_user_token_path_or_header_and_conflicts_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let text = web_config("basic_auth_users: {one: HASH, two: HASH}\nbearer_tokens: [{tenant: one, token: sesame}]\n");
     let web = file(dir.path(), "web.yml", &text);

@@ -31,7 +31,7 @@ fn client(server: &Server) -> Client {
     Client::new(&server.launch().url, &[], TIMEOUT)
 }
 
-/// The names from the root of its trace down to a span.
+/// Returns the span names from the root of the trace down to `span`, joined by ` > `.
 fn path(span: &Span, all: &[Span]) -> String {
     match all.iter().find(|parent| parent.span_id == span.parent_span_id) {
         Some(parent) => format!("{} > {}", path(parent, all), span.name),
@@ -124,10 +124,10 @@ fn a_write_and_a_query_over_two_processes_continue_the_trace_of_their_caller() -
 }
 
 #[test]
-fn a_collector_that_does_not_respond_delays_neither_writes_nor_the_stop() -> Result<()> {
+fn unresponsive_trace_collector_delays_neither_writes_nor_shutdown() -> Result<()> {
     let (silent, dir) = (std::net::TcpListener::bind("127.0.0.1:0")?, tempfile::tempdir()?);
     let mut launch = Launch::narthex(dir.path())?.with(&format!("--tracing.endpoint=http://{}", silent.local_addr()?));
-    // The queue overflows while the first export waits.
+    // Use a tiny span queue, so that it overflows while the first export waits for a response.
     launch.environment.push(("OTEL_BSP_MAX_QUEUE_SIZE".into(), "2".into()));
     let server = launch.start()?;
     for number in 0..20 {

@@ -19,7 +19,7 @@ pub(crate) struct Faults {
     /// Percentage of requests that fail. Half of the failed requests still take effect.
     pub(crate) error_percent: u64,
     pub(crate) extra_delay_ms: u64,
-    /// Requests wait until the fault is over.
+    /// If set, requests hang until the fault is cleared.
     pub(crate) hangs: bool,
 }
 

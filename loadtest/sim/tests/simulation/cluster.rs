@@ -23,7 +23,8 @@ const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: record
 const ALERTS: &str =
     "groups: [{name: hot, interval: 4s, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
 
-/// Flags of all processes. Wall-time delays pass [`world::WALL_SPEED`] times faster than timer intervals.
+/// Flags of all processes. Delays measured by the wall clock pass [`world::WALL_SPEED`] times faster than timer
+/// intervals.
 const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
     --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
 
@@ -71,7 +72,7 @@ impl Cluster {
             is_drilled,
         } = layout;
         let (numbers, members) = if is_drilled { (1..=6, 6) } else { (1..=4, 3) };
-        // A range reserved for documentation. The simulated runtimes cannot open real sockets.
+        // 192.0.2.0/24 is reserved for documentation. The simulated runtimes cannot open real sockets anyway.
         let ip = |number| IpAddr::from([192, 0, 2, number]);
         let list = |numbers: &[u8]| Vec::from_iter(numbers.iter().map(|&n| grpc_address(ip(n)).to_string())).join(",");
         let (ring, querier) = match has_ring_file {
@@ -124,7 +125,8 @@ impl Cluster {
             bucket,
             switches: RefCell::default(),
         };
-        // With a ring file the fourth receiver is a router until it is listed.
+        // The fourth receiver is a spare that starts out of service, except in drills and with a ring file. With a ring
+        // file it routes writes until it is listed.
         cluster.receivers[3].is_parked.set(!has_ring_file && !is_drilled);
         for machine in &cluster.machines {
             machine.is_on.set(!machine.is_parked.get());

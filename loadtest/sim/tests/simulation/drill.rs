@@ -47,7 +47,8 @@ pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Du
     while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
         operator.wait_for_redundancy().await;
     }
-    // A store gateway that has only seen an empty bucket cannot tell that it is the members' bucket.
+    // Upload a block first: a store gateway that has only seen an empty bucket cannot tell that the members use the
+    // same bucket.
     while cluster.bucket.blocks().await.is_empty() {
         operator.cut(world::pick(&cluster.receivers).as_ref()).await;
         world::sleep_ms(500..501).await;
@@ -168,7 +169,8 @@ async fn outage(cluster: &Cluster, mut zone: &'static str, tenants: &[Tenant<'_>
     }
     tokio::time::sleep(if hangs { NOTICE_OF_HANG } else { NOTICE }).await;
     let mut survivors = cluster.with_role(&[Role::Receive, Role::Query]);
-    // A querier that lists the receivers as endpoints does not know that they are copies.
+    // With a ring file, skip the querier: it lists the receivers as plain endpoints, so it does not know that they are
+    // replicas of each other.
     survivors.retain(|machine| machine.zone != zone && (!cluster.has_ring_file || machine.role == Some(Role::Receive)));
     let tenant = &tenants[world::between(0..tenants.len() as u64) as usize];
     check_availability(tenant, &survivors).await.context(what)?;

@@ -58,7 +58,7 @@ impl Spawn for Process {
         tokio::spawn(task);
     }
 
-    /// The work runs in one piece after a random delay, so that other tasks and crashes can come first.
+    /// Runs `work` without interruption after a random delay, so that other tasks and crashes can come first.
     fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let task = tokio::spawn(async move {
             world::sleep_ms(0..if world::percent(3) { 400 } else { 15 }).await;

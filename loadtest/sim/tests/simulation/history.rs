@@ -14,7 +14,7 @@ use std::{cell::Cell, time::Duration};
 
 const DAY: i64 = 24 * 60 * MINUTE;
 
-/// The day that has the samples.
+/// The start of the day that holds the backfilled samples, five days before the run.
 const START: i64 = (EPOCH / DAY - 5) * DAY;
 
 const SAMPLES: i64 = 12;

@@ -11,7 +11,8 @@ use std::{
 /// A series number and a timestamp.
 pub(crate) type Sample = (u64, i64);
 
-/// After this time a reader has seen a confirmed deletion or warns: three periods of a slow bucket listing, plus 5 s.
+/// The time after which a reader must apply a confirmed deletion or return a warning: three periods of a slow bucket
+/// listing, plus 5 s.
 const DELETION_DELAY: Duration = Duration::from_secs(25);
 
 struct Deletion {
@@ -96,7 +97,8 @@ impl Ledger {
         Ok(sample)
     }
 
-    /// Checks a matrix of all raw samples. Returns how many of them the ruler recorded.
+    /// Checks the result of a query for all raw samples. Returns how many of the returned samples were written by the
+    /// recording rule.
     pub(crate) fn check_samples(&self, matrix: &[Value], started: Duration, warns: bool) -> Result<usize> {
         self.check_samples_after(i64::MIN, matrix, started, warns)
     }
@@ -182,7 +184,7 @@ pub(crate) fn points(series: &Value) -> Result<Vec<(i64, f64)>> {
 }
 
 #[test]
-fn wrong_results_are_rejected() {
+fn ledger_rejects_query_results_with_missing_duplicated_or_deleted_samples() {
     let (kept, deleted, unsent) = ((1, EPOCH + 1000), (2, EPOCH + 1000), (3, EPOCH + 1000));
     let (mut ledger, other) = (Ledger::new(0), Ledger::new(1));
     ledger.acknowledge(kept, Duration::ZERO);

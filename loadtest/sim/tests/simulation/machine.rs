@@ -57,9 +57,9 @@ pub(crate) struct Machine {
     /// Whether the machine should be running.
     pub(crate) is_on: Cell<bool>,
     pub(crate) has_exited: Cell<bool>,
-    /// Whether the operator has taken it out of service, so that no fault restarts it.
+    /// Whether the simulated operator has taken the machine out of service, so that no fault restarts it.
     pub(crate) is_parked: Cell<bool>,
-    /// The HTTP listener. Requests do not cross the simulated network.
+    /// The channel that stands in for the HTTP listener. HTTP requests do not cross the simulated network.
     calls: RefCell<Option<mpsc::UnboundedSender<Call>>>,
 }
 

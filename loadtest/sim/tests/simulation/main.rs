@@ -35,7 +35,7 @@ use std::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Begins the line in which a run reports its digest and its counters.
+/// The prefix of the output line in which a run reports its digest and its counters.
 const REPORT: &str = "report:";
 
 /// Returns the seeds to run, from `NARTHEX_SEEDS`, which is a count or `FROM..TO`.

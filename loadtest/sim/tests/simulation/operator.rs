@@ -44,7 +44,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Posts to members until one responds with a ring for which `is_done` holds.
+    /// Posts `change` to random members until one responds with a ring for which `is_done` holds. An empty `change`
+    /// only reads the ring.
     async fn until(&self, change: &str, body: Value, is_done: impl Fn(&Value) -> bool) {
         loop {
             let member = world::pick(&self.cluster.members.borrow());
@@ -138,7 +139,8 @@ impl Operator<'_> {
         self.cluster.crash(member, Crash::DiskLoss);
     }
 
-    /// Repeats a change until the member is gone. The response to one that took effect may be lost.
+    /// Repeats the ring `change` until the member is gone. The ring is checked separately, because the response to a
+    /// successful change may be lost.
     async fn take_out(&self, member: &Machine, change: &str, force: bool) {
         let body = json!({"member": grpc_address(member.ip), "force": force});
         let is_gone = |ring: &Value| !is_listed(ring, member, &["JOINING", "ACTIVE", "LEAVING"]);

@@ -18,10 +18,10 @@ use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 
 const TICK: Duration = Duration::from_millis(20);
 
-/// Faults and ring changes begin until this time.
+/// No new fault or ring change starts after this time.
 const FAULTS_END: Duration = Duration::from_secs(120);
 
-/// Drills begin until this time, so that the load outlasts the last one.
+/// No new drill starts after this time, so that the load outlasts the last one.
 const DRILLS_END: Duration = Duration::from_secs(85);
 
 /// The cluster must have recovered by this time.
@@ -78,13 +78,13 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         }
         cluster.apply_switches(&mut sim)?;
     };
-    // Sockets cannot be dropped outside a host.
+    // Leak the simulation, because its sockets cannot be dropped outside a simulated host.
     std::mem::forget(sim);
     outcome.map(|_| world::report()).map_err(|error| anyhow!("{error}"))
 }
 
 pub(crate) fn set_up_process() -> Result<()> {
-    // tokio would swallow the panic of a task.
+    // Exit the process on any panic, because Tokio would swallow the panic of a task.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
@@ -154,7 +154,8 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     let is_downsampled = |block: &Value| block["thanos"]["downsample"]["resolution"] == 3_600_000;
     loop {
         let blocks = cluster.bucket.blocks().await;
-        // Two lost disks may have had the only copies of the history.
+        // A reckless operator's two lost disks may have held the only copies of the backfill, so do not wait for it to
+        // be downsampled.
         let has_history = is_reckless || blocks.values().any(is_downsampled);
         if has_history && blocks.values().any(is_compacted) && world::count("block_deleted") > 0 {
             break;

@@ -5,7 +5,7 @@ use crate::world;
 use std::cell::Cell;
 
 thread_local! {
-    /// Set on the thread that runs the simulation.
+    /// The state of the seeded random generator. It is set only on the thread that runs the simulation.
     static RANDOM: Cell<Option<u64>> = const { Cell::new(None) };
 }
 

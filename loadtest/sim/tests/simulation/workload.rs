@@ -15,7 +15,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use std::{cell::RefCell, time::Duration};
 
-/// Series that are written at a time. One of them is replaced every [`CHURN`].
+/// The number of series that are being written at any time. One of them is replaced every [`CHURN`].
 const ACTIVE_SERIES: u64 = 6;
 const CHURN: i64 = 15 * MINUTE;
 
@@ -35,7 +35,7 @@ const RECENT: i64 = 10 * MINUTE;
 pub(crate) enum Query {
     /// All raw samples of the run.
     Samples,
-    /// Their counts by a range query, which the result cache may serve.
+    /// The number of samples per step, from a range query that the result cache may serve.
     Counts,
     /// The newest samples, without partial responses.
     Recent,

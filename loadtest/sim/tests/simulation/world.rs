@@ -37,7 +37,7 @@ pub(crate) fn elapsed() -> Duration {
     ELAPSED.get()
 }
 
-/// The true wall time.
+/// Returns the simulated wall time in milliseconds, without any machine's clock skew.
 pub(crate) fn now() -> i64 {
     EPOCH + elapsed().as_millis() as i64 * WALL_SPEED
 }

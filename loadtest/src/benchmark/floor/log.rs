@@ -107,7 +107,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn samples_round_trip() {
+    fn logged_samples_are_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut log = Log::create(&path).unwrap();

@@ -155,7 +155,8 @@ fn tenants_churn_and_out_of_order_samples_follow_the_plan() {
     moments.dedup();
     assert_eq!(moments.len(), extra, "a late sample is sent once");
     assert_eq!(outcome.samples, 3_000 * 20 + extra as u64);
-    // 167 series of a tenant and replica do not fit into one request of 100.
+    // There are 20 scrapes, 9 tenants and 2 replicas, and each combination needs 2 requests: its 167 series do not fit
+    // into one request of 100.
     assert!(bodies.lock().unwrap().len() >= 20 * 9 * 2 * 2);
     let fates = fates.0.into_inner().unwrap();
     assert_eq!(fates.len(), 3_000 * 20);
@@ -205,7 +206,7 @@ fn rejection_is_not_retried_and_its_message_is_recorded() {
 }
 
 #[test]
-fn one_window_start_keeps_scrapes_in_one_window() {
+fn benchmark_start_time_keeps_all_scrapes_in_one_two_hour_window() {
     let window = 2 * 60 * 60 * 1000;
     for minutes in 0..240 {
         let now = 1_700_000_000_000 + minutes * 60_000 + 11;

@@ -54,7 +54,8 @@ impl Drop for Disk {
 pub(super) struct Delay(Child);
 
 impl Delay {
-    /// Delays each of `calls` by `seconds`; if there are `paths`, only the calls on those.
+    /// Delays each of the system calls `calls` by `seconds`. If `paths` is not empty, only calls on those paths are
+    /// delayed.
     pub(super) fn start(server: &Server, calls: &str, seconds: u32, paths: &[PathBuf]) -> Result<Self> {
         let mut strace = Command::new("strace");
         strace.args(["-f", "-p", &server.pid().to_string(), &format!("--trace={calls}")]);
@@ -118,7 +119,7 @@ impl Bucket {
     }
 }
 
-/// Samples from the start of the day before yesterday on.
+/// Returns a history of `hours` hours that starts at midnight UTC two days ago.
 pub(super) fn history(hours: i64) -> History {
     const DAY_MS: i64 = 86_400_000;
     History {

@@ -87,7 +87,7 @@ impl Rig {
         self.dir.path().join(name)
     }
 
-    /// Writes a file in one step, and returns its path.
+    /// Writes a file atomically in the rig's directory, and returns its path.
     pub(super) fn file(&self, name: &str, text: &str) -> Result<String> {
         fs::write(self.path("new"), text)?;
         fs::rename(self.path("new"), self.path(name))?;
@@ -139,7 +139,8 @@ impl Rig {
         Ok(response.series.iter().map(|series| series.samples[0].1).collect())
     }
 
-    /// The alerts in the Prometheus that are pending or firing, or only the latter.
+    /// Returns the names of the alerts that are pending or firing in Prometheus; with `only_firing`, just the firing
+    /// ones.
     pub(super) fn alerts(&self, only_firing: bool) -> Result<BTreeSet<String>> {
         let response: Value = serde_json::from_slice(&self.prometheus.api().get("/api/v1/alerts")?.body)?;
         let alerts = response["data"]["alerts"].as_array().context("no alerts")?.iter();
@@ -172,8 +173,8 @@ impl Rig {
         })
     }
 
-    /// Checks that none of `alerts` is active, causes `fault`, and waits until each has fired and has been on an Overview
-    /// page. The result of `fault` is kept until then.
+    /// Checks that none of `alerts` is active, causes `fault`, and waits until each alert has fired and, if the
+    /// Overview page can list it, has appeared there. Returns the result of `fault`, which is kept alive until then.
     pub(super) fn fires<T>(&self, alerts: &str, fault: impl FnOnce() -> Result<T>) -> Result<T> {
         let alerts = self.loaded(alerts);
         self.settle()?;

@@ -53,8 +53,8 @@ pub(super) fn hanging_querier(rig: &Rig) -> Result<()> {
         ThanosRuleNoEvaluationFor10Intervals",
         || signal(&querier, "STOP"),
     )?;
-    // Start a new ruler, which never gets its first response. The running one would only trigger the alert after the
-    // alert's whole range.
+    // Start a new ruler, which never gets its first response and so never evaluates a rule. The running ruler would
+    // trigger the alert only after the alert's whole range had passed.
     rig.fires("ThanosNoRuleEvaluations", || {
         rig.node("rule", &[&query, &file, "--query.timeout=10m"])
     })

@@ -13,7 +13,7 @@ use std::{
 const POLLS_MAX: usize = 150;
 
 #[test]
-fn prometheus_scrapes_newest_samples_of_every_kind() -> anyhow::Result<()> {
+fn prometheus_federation_scrapes_the_newest_floats_histograms_and_utf8_names() -> anyhow::Result<()> {
     each_prometheus(&[], scraped_by).map(drop)
 }
 

@@ -40,7 +40,7 @@ fn run(program: &Path, arguments: &[&str]) -> anyhow::Result<(bool, String)> {
 }
 
 #[test]
-fn promtool_query_commands_work() -> anyhow::Result<()> {
+fn promtool_query_commands_return_the_expected_results() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     let server = format!("http://{}", fleet.server.launch().url.authority);

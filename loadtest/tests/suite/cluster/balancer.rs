@@ -24,7 +24,7 @@ struct Shared {
     counter: AtomicUsize,
     /// Open connections: id, node, and the client and server sockets.
     open: Mutex<Vec<(usize, SocketAddr, [TcpStream; 2])>>,
-    /// Of every 1,000 reads of response data, how many are dropped by closing the connection.
+    /// Simulates lost responses: out of every 1,000 reads of response data, this many close the connection instead.
     lost_of_thousand: AtomicUsize,
     ended: AtomicBool,
 }

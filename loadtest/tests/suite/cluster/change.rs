@@ -86,7 +86,7 @@ fn killing_and_replacing_a_node_under_load_loses_no_write() -> anyhow::Result<()
 }
 
 #[test]
-fn dead_node_warns_if_older_data_is_under_replicated() -> anyhow::Result<()> {
+fn queries_warn_about_a_dead_node_only_if_older_data_is_under_replicated() -> anyhow::Result<()> {
     let warnings = |cluster: &Cluster| -> anyhow::Result<Vec<String>> {
         let server = cluster.nodes[0].server.as_ref().expect("it runs");
         let result = server.api().instant("count({__name__=~\".+\"})", now_ms())?;

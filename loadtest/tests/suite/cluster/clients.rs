@@ -28,8 +28,8 @@ pub(super) fn expect(node: &Node, query: &str, expected: u32) -> Result<()> {
     }
 }
 
-/// Has the clients push 15 rounds, whose values add up to 120. A node is killed during rounds 6 to 10 and misses the
-/// rest. Returns `None` if the clients are not installed.
+/// Makes the clients push 15 rounds, whose values add up to 120. One node is killed during rounds 6 to 10 and misses
+/// the remaining rounds. Returns `None` if the clients are not installed.
 fn write_through_a_kill() -> Result<Option<Cluster>> {
     let mut cluster = Cluster::start_with(
         3,

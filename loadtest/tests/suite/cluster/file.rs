@@ -116,7 +116,7 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
 }
 
 #[test]
-fn mismatched_ring_files_lose_nothing() -> anyhow::Result<()> {
+fn writes_are_not_lost_while_nodes_have_different_ring_files() -> anyhow::Result<()> {
     two_versions(
         Duration::from_secs(4),
         &Load {
@@ -129,7 +129,7 @@ fn mismatched_ring_files_lose_nothing() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "takes more than a minute; make cluster runs it"]
-fn mismatched_ring_files_for_a_minute_lose_nothing() -> anyhow::Result<()> {
+fn writes_are_not_lost_while_nodes_have_different_ring_files_for_a_minute() -> anyhow::Result<()> {
     two_versions(
         Duration::from_secs(60),
         &Load {

@@ -49,7 +49,7 @@ pub(super) fn write(server: &Server, name: &str) -> Result<()> {
     })
 }
 
-/// The number of series in the first response that claims to be complete.
+/// Repeats a query without partial responses until it succeeds, and returns its number of series.
 pub(super) fn count(server: &Server, name: &str) -> Result<usize> {
     let response = eventually(|| server.api().with("partial_response", "false").instant(name, now_ms()))?;
     Ok(response.series.len())
@@ -172,7 +172,8 @@ fn member_removed_while_down_uploads_its_data_and_only_routes_until_it_rejoins()
         "it is down"
     );
 
-    // With a changed zone, a member would normally announce itself to the ring again.
+    // Change the zone, which would normally make a member announce itself to the ring again. A removed member must stay
+    // out nevertheless.
     cluster.nodes[2]
         .launch
         .arguments
@@ -273,7 +274,7 @@ fn node_removed_from_the_ring_file_uploads_its_data_and_stores_no_more_writes() 
     cluster.nodes[1].start()?;
     assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
 
-    // It also forwards a request that holds only metadata: the help text of `m`.
+    // The removed node also forwards a request that holds only metadata: the help text of `m`.
     eventually(|| {
         server(&cluster, 1)
             .probe()
@@ -331,7 +332,7 @@ fn missing_or_invalid_endpoint_file_causes_a_warning_through_stacked_queriers() 
 }
 
 #[test]
-fn a_store_with_a_stale_listing_warns_outside_its_known_blocks() -> Result<()> {
+fn store_gateway_that_cannot_list_its_bucket_warns_until_it_can_again() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (dir, bucket) = (dir.path(), dir.path().join("bucket"));
     std::fs::create_dir(&bucket)?;

@@ -42,7 +42,8 @@ fn delete(server: &Server, name: &str) -> Result<(u16, String)> {
     Ok((response.status, response.text()))
 }
 
-/// A copy of a stopped node's data directory, at other addresses.
+/// Copies a stopped node's data directory, and returns the launch settings of a process that runs on the copy at other
+/// addresses.
 fn copy_of(cluster: &Cluster, number: usize) -> Result<Launch> {
     let copy = launch(cluster.dir.path(), "copy", "receive")?.with(&bucket_flag(cluster.dir.path()));
     let directories = [&cluster.nodes[number].launch.data, &copy.data];

@@ -65,7 +65,7 @@ fn all_at_once(rounds: usize, load: &Load) -> anyhow::Result<()> {
 }
 
 #[test]
-fn killing_one_node_loses_and_rejects_nothing() -> anyhow::Result<()> {
+fn killing_one_node_at_a_time_neither_loses_nor_rejects_writes() -> anyhow::Result<()> {
     // Loose limits, since other tests load the machine: this detects stalls of seconds. The long variant is stricter.
     one_after_the_other(3, &Load::default(), 3.0, 1000.0)
 }

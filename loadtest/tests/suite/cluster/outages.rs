@@ -124,7 +124,7 @@ fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> 
         Ok(())
     };
     fail_a_target(Duration::ZERO, Duration::ZERO)?;
-    // The rule's lookback window now reaches into blocks of the bucket.
+    // Cut blocks, so that the rule's lookback window reaches into the bucket.
     for member in &members {
         assert!(call(member, "POST", "/api/v1/admin/cut", "", "").status < 300);
     }
@@ -138,7 +138,7 @@ fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> 
 }
 
 #[test]
-fn alerts_arrive_without_the_bucket_and_without_a_zone() -> anyhow::Result<()> {
+fn alerts_reach_alertmanager_during_a_bucket_outage_and_a_zone_outage() -> anyhow::Result<()> {
     alerts_keep_firing(Duration::from_secs(9), Duration::from_secs(2), "1s")
 }
 

@@ -49,7 +49,8 @@ fn new_node_takes_an_even_share_of_series() -> anyhow::Result<()> {
         imbalance(&fresh) * 100.0,
         moved * 100.0
     );
-    // The new node's share is all that moves on a join; the placement's unit tests check that.
+    // A join moves only the new node's share of the series (the placement's unit tests check that), so it is enough to
+    // bound that share.
     assert!(moved <= 1.0 / 4.0 + 0.05, "{moved}");
     assert!(imbalance(&before) <= 0.1 && imbalance(&fresh) <= 0.1);
     Ok(())

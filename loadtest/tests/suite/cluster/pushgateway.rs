@@ -23,7 +23,7 @@ fn expect_written(node: &Node, selector: &str, count: u32) -> Result<()> {
 }
 
 #[test]
-fn conflicting_push_is_rejected_once_and_deletion_removes_only_matching_series() -> Result<()> {
+fn one_of_two_conflicting_pushgateway_pushes_is_rejected_and_deletion_removes_only_matching_series() -> Result<()> {
     let cluster = Cluster::start_with(3, 3, &["--pushgateway.interval=200ms"])?;
     let [first, second] = [&cluster.nodes[0], &cluster.nodes[1]];
     assert_eq!(post(first, "/metrics/job/whole", "n 1\n"), 200);

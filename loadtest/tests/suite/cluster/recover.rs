@@ -45,7 +45,7 @@ fn wait_for(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<()> 
 }
 
 #[test]
-fn recover_lets_the_last_of_three_nodes_continue() -> anyhow::Result<()> {
+fn ring_recover_command_lets_the_only_survivor_of_three_nodes_accept_writes() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     assert_eq!(push(&cluster, 0, "before")?, 204);
     let (launch, data) = (cluster.nodes[0].launch.clone(), cluster.nodes[0].launch.data.clone());

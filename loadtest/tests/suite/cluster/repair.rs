@@ -1,4 +1,5 @@
-//! A ring survives the replacement of every disk, if each waits for `narthex tools ring wait`.
+//! A ring survives the replacement of every disk, provided that `narthex tools ring wait` is run before each
+//! replacement.
 
 use crate::cluster::{
     gaps::{
@@ -42,7 +43,7 @@ fn replace_every_disk(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
     let wait = |cluster: &Cluster| cluster.nodes[0].tools_ring(&["wait", "--timeout=90s"]);
     let written = under_load(&mut cluster, &load, |cluster, progress| {
         progress.wait(1_000)?;
-        // These samples are only on the two members that are replaced first.
+        // Kill member 0, so that the next samples exist only on the two members whose disks are replaced first.
         cluster.kill(0)?;
         progress.wait(1_000)?;
         let refused = cluster.nodes[1].tools_ring(&["wait", "--timeout=1s"]);

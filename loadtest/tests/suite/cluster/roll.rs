@@ -34,13 +34,13 @@ fn rolling_restart(rounds: usize, load: &Load) -> anyhow::Result<()> {
 }
 
 #[test]
-fn rolling_restart_loses_and_rejects_nothing() -> anyhow::Result<()> {
+fn rolling_restart_neither_loses_nor_rejects_writes() -> anyhow::Result<()> {
     rolling_restart(3, &Load::default())
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
-fn many_rolling_restarts_lose_and_reject_nothing() -> anyhow::Result<()> {
+fn many_rolling_restarts_neither_lose_nor_reject_writes() -> anyhow::Result<()> {
     rolling_restart(15, &Load::full())
 }
 

@@ -29,7 +29,8 @@ const BURST_SECONDS: f64 = 10.0;
 /// Samples per request of the rate-limited tenants.
 const BATCH: usize = 200;
 
-/// Samples per request of the bystander. Small, so that there are enough requests for a stable percentile.
+/// Samples per request of the bystander, the tenant that should be unaffected. Small, so that there are enough requests
+/// for a stable percentile.
 const BYSTANDER_BATCH: usize = 40;
 
 /// Writes as `tenant` at `rate` samples per second until `stop` is set.
@@ -154,8 +155,8 @@ fn rate_limit_is_ring_wide_and_usable_through_one_node() -> anyhow::Result<()> {
     let length = Duration::from_secs(12);
     let all = send_to(&cluster, &[0, 1, 2], LIMIT, length)?;
     let taken: u64 = all.iter().map(|outcome| outcome.samples).sum();
-    // Allow for two intervals at three times the rate until the nodes see each other's usage, and for requests in
-    // flight.
+    // The bound allows for requests in flight, and for the first 5 s, in which the three nodes have not yet seen each
+    // other's usage and accept twice the limit in excess.
     let most = LIMIT * (length.as_secs_f64() + 2.0 * 5.0) + 3.0 * 2_000.0;
     println!("through three nodes at three times the limit: {taken} samples in {length:?}, at most {most}");
     assert!((taken as f64) < most, "{taken} of {most}");
@@ -235,7 +236,7 @@ fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<O
 /// With two replicas on three nodes, each node holds two thirds of the series, or all of them while another is down.
 /// Its limit must still cover them after that node returns and after its own restart.
 #[test]
-fn series_limit_share_stays_raised_after_an_outage() -> anyhow::Result<()> {
+fn node_share_of_the_series_limit_stays_raised_after_an_outage() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 2)?;
     limit(&cluster, "bounded", r#"{"active_series_max":3000}"#)?;
     cluster.kill(2)?;

@@ -11,7 +11,7 @@ const SAMPLES: u64 = 10_000;
 
 #[test]
 #[ignore = "needs the released binary: make upgrade"]
-fn a_rolling_upgrade_under_load_loses_and_refuses_nothing() -> Result<()> {
+fn rolling_upgrade_under_load_neither_loses_nor_rejects_writes() -> Result<()> {
     let released = std::env::var_os("NARTHEX_RELEASED_BIN").context("run `make upgrade`")?;
     let mut cluster = Cluster::start(0, 3)?;
     (0..3).try_for_each(|_| cluster.join_with((&released).into(), 3))?;

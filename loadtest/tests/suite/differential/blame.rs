@@ -23,7 +23,7 @@ pub(crate) struct Case {
     pub(crate) theirs: Outcome,
     /// The subexpressions of `part`.
     pub(crate) inner: Vec<String>,
-    /// Whether the results of some subexpression match within tolerance but not bit for bit.
+    /// Whether some subexpression's results on the two sides match within the tolerance but not bit for bit.
     pub(crate) rough: bool,
     /// The largest finite absolute value in the subexpressions' results.
     pub(crate) magnitude: f64,

@@ -125,7 +125,7 @@ const KNOWN: &[Known] = &[
         reason: "2.42 extrapolates rates to zero before it looks at gaps",
         peer: Some(OLD),
         applies: |case| {
-            // The peer extrapolates further by at most one sample interval, which bounds the ratio.
+            // The peer extrapolates further by at most one sample interval, so its value is at most 1.4 times ours.
             let further = |ours: &Point, theirs: &Point| match (ours, theirs) {
                 (Point::Float(ours), Point::Float(theirs)) => ours < theirs && *theirs <= 1.4 * ours,
                 _ => false,
@@ -142,7 +142,7 @@ const KNOWN: &[Known] = &[
         reason: "peers forget the offset of a selector with @ inside timestamp()",
         peer: None,
         applies: |case| {
-            // A selector in parentheses still counts, if they contain no call or operator.
+            // Treat a selector in parentheses as a selector too, provided that they contain no call or operator.
             let is_selector = |text: &str| {
                 let text = text.replace("@ start()", "@ 0").replace("@ end()", "@ 0");
                 let bare = text.trim_matches(['(', ')']);

@@ -197,7 +197,7 @@ impl Case {
 
     /// Whether the values differ by no more than the rounding error of their inputs, as in sums that nearly cancel.
     pub(crate) fn within_last_bits(&self) -> bool {
-        // With huge inputs, any difference would be within the rounding error.
+        // Give up above this magnitude, because with huge inputs any difference would be within the rounding error.
         const MAGNITUDE_MAX: f64 = 1e15;
         let bits = 1e-12 * self.magnitude;
         let within_error = |(ours, theirs): (&f64, &f64)| (ours - theirs).abs() <= bits || close(*ours, *theirs);
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outer_operators_ignores_brackets_and_strings() {
+    fn top_level_operators_are_found_outside_brackets_and_strings_only() {
         for (part, expected) in [
             ("sum by (job) (a + b)", &[][..]),
             ("a{x=\" ) - \\\" + \"} * on (job) (b - c) ^ 2 % 4", &["*", "^", "%"]),

@@ -28,7 +28,8 @@ pub(super) fn compact(deployment: &Deployment, delete_delay: &str, flags: &[&str
     Ok(child?)
 }
 
-/// Waits for a compactor, which must not report a count of zero for `what`.
+/// Waits for a compactor. Fails if it did not succeed, or if it reports a count of zero for `what`, such as
+/// `compacted`.
 pub(super) fn finish(compactor: Child, what: &str) -> anyhow::Result<()> {
     let output = compactor.wait_with_output()?;
     let report = format!(" {}", String::from_utf8(output.stdout)?.replace('\n', " "));

@@ -11,7 +11,7 @@ use model::{
 use proto::remote_write::encode::{Points, V1Encoder};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `main` is the default tenant, and is addressed without a header.
+/// The tenants of the data set. `main` is the default tenant, and is addressed without a header.
 pub(crate) const TENANTS: [&str; 2] = ["main", "acme"];
 
 const SCRAPES: i64 = 40;

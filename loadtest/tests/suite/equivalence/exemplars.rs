@@ -1,4 +1,4 @@
-//! Exemplars and metadata through limits, deletions, retention, downsampling and damage.
+//! Tests how limits, deletions, retention, downsampling and damaged files affect exemplars and metadata.
 
 use super::{
     compaction::{compact, finish},
@@ -79,14 +79,14 @@ fn hours_ago() -> i64 {
 }
 
 #[test]
-fn deletions_hide_restore_and_remove_exemplars() -> anyhow::Result<()> {
+fn deletion_hides_exemplars_cancellation_restores_them_and_purge_removes_them() -> anyhow::Result<()> {
     check_deletions(hours_ago(), "")
 }
 
 #[test]
-fn deletions_reach_exemplars_that_precede_their_block() -> anyhow::Result<()> {
+fn deletions_also_apply_to_exemplars_older_than_the_start_of_their_block() -> anyhow::Result<()> {
     let at = model::time::block_start(now_ms());
-    // The purge covers only the exemplar.
+    // End the purged range just before the block starts, so that it covers the exemplar but not its sample.
     check_deletions(at, &format!("&end={}.999", at / 1000 - 1))
 }
 
@@ -97,7 +97,7 @@ fn check_deletions(at: i64, purge_range: &str) -> anyhow::Result<()> {
     for tenant in ["main", "acme"] {
         write(&node, tenant, at, &["a", "b", "c"])?;
     }
-    // First from the head, then from a block.
+    // Delete and cancel twice: first while the exemplars are in the head, then after they are cut into a block.
     for (number, pod, left) in [(0, "a", "bc"), (1, "b", "ac")] {
         admin(&node, &format!("delete_series?match[]=m%7Bpod=%22{pod}%22%7D"))?;
         expect(&node, "main", left)?;
@@ -162,7 +162,7 @@ fn exemplar_limit_applies_per_tenant_and_a_corrupt_exemplar_file_causes_a_warnin
         expect(&node, tenant, left)?;
     }
     cut(&node)?;
-    // These evict only exemplars that are already in a block.
+    // These two new exemplars evict only exemplars that are already in a block, so all four remain readable.
     write(&node, "main", now_ms(), &["d", "e"])?;
     expect(&node, "main", "bcde")?;
     ensure!(

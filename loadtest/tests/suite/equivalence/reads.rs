@@ -171,7 +171,7 @@ fn remote_read(
             ));
         }
     }
-    // Reset hints depend on where chunks start.
+    // Ignore counter reset hints, because they depend on where chunks start.
     series
         .iter_mut()
         .flat_map(|one| &mut one.2)

@@ -63,7 +63,7 @@ fn check(path: &str, server: &Server, end: u64) -> anyhow::Result<()> {
 }
 
 #[test]
-fn start_timestamps_agree_in_a_ring_a_store_and_the_bucket_alone() -> anyhow::Result<()> {
+fn start_timestamps_give_the_same_results_from_a_ring_a_store_gateway_and_the_bucket() -> anyhow::Result<()> {
     let (deployment, end) = (
         Deployment::new()?,
         SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - 60,

@@ -19,7 +19,7 @@ const NO_DELAYS: [&str; 2] = ["--consistency-delay=0s", "--delete-delay=0s"];
 struct Bucket {
     site: Site,
     history: History,
-    /// The days that each series should have.
+    /// For each series number, the days for which it should have samples.
     expected: BTreeMap<usize, Vec<i64>>,
 }
 

@@ -103,7 +103,7 @@ fn thanos_reads_compacted_and_downsampled_blocks() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn thanos_downsamples_narthex_5m_blocks_to_1h_correctly() -> Result<()> {
+fn thanos_downsamples_narthex_5m_blocks_to_1h_with_results_close_to_raw_data() -> Result<()> {
     let ((original, original_flag), (dir, flag)) = (bucket()?, bucket()?);
     data(1).write(original.path())?;
     data(1).write(dir.path())?;

@@ -126,7 +126,8 @@ impl Data {
         Ok(serde_json::from_slice::<Value>(&response.body)?["data"].take())
     }
 
-    /// Checks queries and label APIs. Only the first appearance of the data is retried.
+    /// Checks the results of queries and label APIs. Retries only until the data first appears; after that every result
+    /// must be right at once.
     pub(crate) fn check(self, node: &Node) -> Result<()> {
         let expect = |query: &str, expected: &[f64]| {
             let found = self.values(node, query)?;

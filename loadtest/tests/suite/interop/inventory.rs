@@ -48,7 +48,7 @@ fn check_fleet(querier: Node, component: impl Fn(&str) -> Result<Node>) -> Resul
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn thanos_queries_our_sidecars_and_rulers() -> Result<()> {
+fn thanos_querier_lists_the_rules_and_targets_of_narthex_sidecars_and_rulers() -> Result<()> {
     check_fleet(Node::thanos("query")?, |role| Node::narthex(Some(role)))
 }
 
@@ -60,7 +60,7 @@ fn narthex_querier_lists_the_rules_and_targets_of_thanos_sidecars_and_rulers() -
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn our_sidecar_serves_histograms_and_exemplars_to_both_queriers() -> Result<()> {
+fn narthex_sidecar_serves_histograms_and_exemplars_to_thanos_and_narthex_queriers() -> Result<()> {
     let prometheus = Node::prometheus("global: {external_labels: {site: eu}}")?;
     let (prometheus, data) = (
         prometheus.start(&["--enable-feature=exemplar-storage"])?,

@@ -233,7 +233,8 @@ fn ring_file_places_series_as_thanos_does() -> Result<()> {
             data.write_scrapes(entry, &[scrape])?;
         }
         data.check(&Node::narthex(Some("query"))?.start(&[&ours.endpoint(), &theirs.endpoint()])?)?;
-        // A series that the two placed differently would have only some of its samples here.
+        // If Narthex and Thanos assigned a series to different nodes, the Thanos node would have only some of its three
+        // samples.
         let share = Node::narthex(Some("query"))?.start(&[&theirs.endpoint()])?;
         eventually(|| {
             let counts = data.values(&share, "count_over_time(requests_total[1m])")?;
@@ -324,7 +325,7 @@ fn downsampled_data_is_read_over_store_api_between_thanos_and_narthex_both_ways(
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn thanos_frontend_gets_correct_results_from_narthex() -> Result<()> {
+fn thanos_frontend_over_narthex_returns_the_written_samples_exemplars_and_metadata() -> Result<()> {
     let (node, data) = (Node::narthex(None)?.start(&[])?, Data::recent());
     let team = Data {
         end: data.end - HOUR_MS,
@@ -374,7 +375,7 @@ fn frontend_tenant_headers_select_the_documented_tenant() -> Result<()> {
 
 #[test]
 #[ignore = "needs Thanos: make interop"]
-fn conflicts_are_final_and_a_replication_mismatch_is_retryable() -> Result<()> {
+fn conflicting_samples_are_rejected_permanently_and_a_replication_factor_mismatch_gets_503() -> Result<()> {
     let data = Data::recent();
     let status = |node: &Node, value| {
         Probe::new(&node.write)

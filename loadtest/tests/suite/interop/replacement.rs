@@ -118,7 +118,8 @@ fn replace_ring(copies: usize, stop_node: fn(Server) -> Result<()>) -> Result<()
     let mut flags: Vec<_> = nodes.iter().map(Node::endpoint).collect();
     flags.push("--query.replica-label=replica".to_owned());
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    // Thanos's default algorithm drops samples whenever it switches between overlapping copies.
+    // Use `chain`, because Thanos's default deduplication drops samples whenever it switches between overlapping
+    // copies.
     let mut thanos = Node::thanos("query")?;
     thanos.launch = thanos.launch.with("--deduplication.func=chain");
     for querier in [Node::narthex(Some("query"))?, thanos] {
@@ -162,7 +163,8 @@ fn every_flag_of_thanos_is_native_or_translated() -> Result<()> {
                 .arg("--help")
                 .output()?;
             let text = String::from_utf8([output.stdout, output.stderr].concat())?.replace("[no-]", "");
-            // Descriptions, which mention other flags, are indented further.
+            // Flags start at column 6 of the help. Skip their descriptions, which are indented further and mention
+            // other flags.
             let lines = text.lines().filter(|line| line.find("--") == Some(6));
             anyhow::Ok(Vec::from_iter(
                 lines.filter_map(|line| Some(line[6..].split([' ', '=', '[']).next()?.to_owned())),

@@ -32,7 +32,7 @@ use tokio::{
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suite/interop/recorded.jsonl");
 
-/// The recorded data set has a fixed time, so that the fixture does not expire.
+/// The data set of the recording. Its time is fixed, so that the fixture does not expire.
 pub(crate) const RECORDED: Data = Data {
     end: 1_700_000_100_000,
     tenant: None,
@@ -49,7 +49,7 @@ struct Exchange {
     path: String,
     response: String,
     headers: BTreeMap<String, String>,
-    /// Base64.
+    /// The request body, in Base64.
     body: String,
 }
 

@@ -39,7 +39,7 @@ const GUIDE: [&str; 10] = [
     "frontend",
 ];
 
-/// The components that queriers read.
+/// The indexes in `GUIDE` of the components that queriers use as endpoints.
 const ENDPOINTS: std::ops::Range<usize> = 1..7;
 
 const FAILURE: &str = "failure";
@@ -197,7 +197,8 @@ impl Installation {
         );
         let reading = Vec::from_iter(reading.iter().map(String::as_str));
         add("native querier", &reading);
-        // Thanos's default drops samples whenever it switches between overlapping copies.
+        // Use `chain`, because Thanos's default deduplication drops samples whenever it switches between overlapping
+        // copies.
         add("querier", &[&reading[..], &["--deduplication.func=chain"]].concat());
         add(
             "enforcing querier",
@@ -486,7 +487,8 @@ fn swap_and_return(order: &[&'static str]) -> Result<()> {
     let mut installation = Installation::new()?;
     installation.expect("sum(count_over_time(orders[7d]))", installation.recent, "1840")?;
     let mut recorded = Results::new();
-    // All three queriers have found every endpoint once they agree with these counts.
+    // Record the baseline once all three queriers have found every endpoint, which the expected series counts below
+    // show.
     eventually(|| {
         let since = now_ms();
         installation.write("live", &[since])?;

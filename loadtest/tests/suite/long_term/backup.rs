@@ -95,7 +95,7 @@ fn purged_samples_do_not_return_from_a_backup_or_a_replica() -> Result<()> {
 }
 
 #[test]
-fn a_restore_keeps_a_pending_deletion_and_leaves_out_a_cancelled_one() -> Result<()> {
+fn restore_keeps_a_pending_deletion_and_omits_a_cancelled_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, first, second] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
     let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
@@ -198,7 +198,7 @@ fn has_files(path: &std::path::Path) -> bool {
 }
 
 #[test]
-fn a_purge_does_not_upload_a_block_again() -> Result<()> {
+fn purging_samples_does_not_make_the_node_upload_their_block_again() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let site = Site::new(dir.path(), "a")?;
     let (node, start) = (site.launch()?.start()?, (now_ms() / DAY - 3) * DAY / 1000);
@@ -427,7 +427,7 @@ fn restore_brings_back_expired_and_damaged_blocks_and_old_backups_are_pruned() -
 
     let (block, _) = site.live_blocks()?.remove(0);
     std::fs::remove_file(block.join("index"))?;
-    // The backup keeps its intact copy.
+    // Backing up the damaged block must not replace the intact copy in the backup.
     site.run("tools backup", &[&to, "--bucket-only", "--keep=1"])?;
     assert!(site.run("tools restore", &[&to])?.contains(": 1 blocks, 0 rule groups"));
     site.run("tools bucket verify --deep", &[])?;
@@ -453,7 +453,7 @@ fn backup_includes_source_blocks_if_their_compacted_block_is_lost() -> Result<()
 }
 
 #[test]
-fn backups_beside_a_running_compactor_lack_no_sample() -> Result<()> {
+fn backups_taken_while_a_compactor_runs_contain_every_source_block() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups] = ["site", "backups"].map(|name| Site::new(dir.path(), name).unwrap());
     let (history, to) = (history(120, 1), backups.flag("objstore-backup"));

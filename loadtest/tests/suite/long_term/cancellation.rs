@@ -40,7 +40,7 @@ fn admin(server: &Server, tenant: &str, call: &str, fields: &[(&str, &str)]) -> 
     Ok(client(server, tenant).post(&path, "", &[])?)
 }
 
-/// Deletes the users that match, and returns the id.
+/// Deletes the `logins` series of the users that match the regular expression, and returns the deletion's ID.
 fn delete(server: &Server, users: &str, status: u16, more: &[(&str, &str)]) -> Result<String> {
     let selector = format!("logins{{user=~\"{users}\"}}");
     let response = admin(

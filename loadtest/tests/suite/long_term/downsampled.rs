@@ -115,7 +115,7 @@ pub(crate) fn expect(node: &Node, query: &str, extra: &[(&str, &str)], value: f6
     Ok(notices)
 }
 
-/// Checks a Narthex querier, whatever it reads from.
+/// Checks a Narthex querier's results for the history at several resolutions, regardless of where it reads the blocks.
 pub(crate) fn check(node: &Node) -> Result<()> {
     eventually(|| expect(node, "count(temperature)", &[], 1.0, 0.0).map(drop))?;
     for level in ["", "auto", "1h"] {
@@ -129,7 +129,8 @@ pub(crate) fn check(node: &Node) -> Result<()> {
                 59.0,
                 0.0,
             ),
-            // The last window of a block ends at its last sample, so it looks slightly denser.
+            // Allow a tolerance: the last downsampled window of a block ends at its last sample, so its sample density
+            // appears slightly higher.
             ("count_over_time(temperature[5m] offset 20m)", 5.0, 0.1),
             ("count(temperature offset 20m)", 1.0, 0.0),
             ("rate(requests_total[6h])", 1.0, 0.02),
@@ -153,7 +154,7 @@ pub(crate) fn check(node: &Node) -> Result<()> {
 }
 
 #[test]
-fn ring_copies_and_ha_pairs_are_read_directly_and_through_stacked_queriers() -> Result<()> {
+fn downsampled_ring_copies_and_ha_pairs_are_deduplicated_directly_and_through_stacked_queriers() -> Result<()> {
     let (dir, bucket) = bucket()?;
     write_stream(dir.path(), 1, &[("replica", "1"), ("ha", "a")], 600..900)?;
     write_stream(dir.path(), 2, &[("replica", "2"), ("ha", "a")], 840..1020)?;

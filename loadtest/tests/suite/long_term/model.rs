@@ -53,7 +53,7 @@ struct World {
     model: Model,
     /// The model at the last backup.
     backed_up: Option<Model>,
-    /// The newest sample that was written in order.
+    /// The timestamp of the newest sample that was written in order.
     newest: i64,
     node: Server,
     site: Site,
@@ -185,7 +185,7 @@ impl World {
             "text/plain",
             "",
         )?;
-        // A request that covers nothing need not be recorded.
+        // The server need not record a deletion that matches no samples, so there may be no new ID.
         let id = self.deletion_ids(tenant)?.difference(&known).next().cloned();
         for (_, (_, deletions)) in self
             .model
@@ -317,7 +317,7 @@ impl World {
         std::fs::remove_dir_all(block)?;
         let restored = self.site.run("tools restore", &[&self.backups.flag("objstore-backup")]);
         match restored {
-            // Another block has the same samples.
+            // It is not an error if nothing was restored because another block already has the same samples.
             Err(error) if error.to_string().contains("blocks that replaced it") => Ok(()),
             restored => restored.map(drop),
         }

@@ -228,7 +228,8 @@ fn backfill_is_counted_once_before_and_after_it_is_merged_into_downsampled_block
     )?;
     compact(&bucket, &["--retention.resolution-raw=1d", "--delete-delay=0s"])?;
     write(dir.path(), (&[2], 0), GAP, ZONE, &history(GAP)?)?;
-    // Without a delete delay of 0, readers still see the raw block of the backfill.
+    // Check before compaction, after it while the marked raw block of the backfill is still readable, and after that
+    // block is deleted.
     for delay in [None, Some("--delete-delay=48h"), Some("--delete-delay=0s")] {
         delay.map_or(Ok(()), |delay| {
             compact(&bucket, &["--retention.resolution-raw=1d", delay])
@@ -388,7 +389,7 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
                 )?;
             }
         }
-        // Four merges, and a last block that stays unmerged.
+        // Compact four times along the way, and leave the last block unmerged.
         if [1, 3, 4, 5].contains(&block) {
             compact(&bucket, &["--deduplication.replica-label=ha", "--delete-delay=0s"])?;
         }

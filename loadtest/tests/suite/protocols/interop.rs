@@ -54,7 +54,8 @@ fn compare(nodes: &[Node; 2], case: &str) -> Result<()> {
     Ok(())
 }
 
-/// Names, units and attributes that are hard to translate, in every combination, and the kinds that the SDK lacks.
+/// Returns an OTLP request with every combination of hard-to-translate names, units and attributes, and with the metric
+/// kinds that the Python SDK cannot send.
 fn awkward_request() -> Vec<u8> {
     let now = now_ms() * 1_000_000;
     let attribute = |key: &str, value: Value| json!({"key": key, "value": value});

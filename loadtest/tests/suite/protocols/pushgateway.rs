@@ -7,11 +7,11 @@ use crate::interop::fleet::TIMEOUT;
 use anyhow::Result;
 use loadtest::harness::http::Client;
 
-/// The tenant, method, key, headers and body of a request, and its status.
+/// A request's tenant, method, grouping key, headers and body, and the expected response status.
 type Step<'a> = (&'a str, &'a str, &'a str, &'a str, &'a [u8], u16);
 
 #[test]
-fn groups_are_replaced_checked_limited_and_deleted_per_tenant() -> Result<()> {
+fn pushgateway_groups_are_replaced_validated_limited_and_deleted_per_tenant() -> Result<()> {
     let node = with_tokens(&["a", "b"], &["--pushgateway.tenant-groups-max=3"])?;
     let protobuf = "Content-Type: application/vnd.google.protobuf; encoding=delimited\r\n";
     // The family `h`: a native histogram with two observations in one bucket.
@@ -50,7 +50,7 @@ fn groups_are_replaced_checked_limited_and_deleted_per_tenant() -> Result<()> {
         let response = client.send(method, &format!("/metrics/{key}"), &headers, body)?;
         assert_eq!(response.status, status, "{method} {key}: {}", response.text());
     }
-    // Changes within one millisecond get later timestamps.
+    // Wait for the clock to catch up: several changes within one millisecond get timestamps slightly in the future.
     std::thread::sleep(std::time::Duration::from_millis(20));
     let (gauges, pushed): (Vec<_>, Vec<_>) = latest(&node.launch, "a")?
         .into_iter()

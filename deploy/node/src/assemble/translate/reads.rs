@@ -46,7 +46,7 @@ pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyh
 /// Returns the number of samples that the flags explicitly require all queries together to be able to hold, or 0.
 fn samples_wanted(settings: &Settings) -> usize {
     match settings.query_max_samples_together {
-        // An explicit limit for one query raises the limit for all.
+        // If no combined limit is set, a per-query limit above the default also raises the combined limit.
         0 if settings.query_max_samples > QUERY_SAMPLES_MAX_DEFAULT => settings.query_max_samples,
         bound => bound,
     }
@@ -106,7 +106,8 @@ pub(in crate::assemble) fn server_querier(settings: &ServerSettings, env: &Env) 
     }
 }
 
-/// The flags for the status routes, with the values in force where a default depends on the memory limit.
+/// Returns the flag values that the status routes show. Flags whose default depends on the memory limit show their
+/// effective value.
 pub(in crate::assemble) fn shown(settings: &ServerSettings, env: &Env) -> Vec<(String, String)> {
     let mut shown = BTreeMap::from_iter(settings.shown());
     let mut set = |flag: &str, value: u64| shown.insert(flag.to_owned(), value.to_string());

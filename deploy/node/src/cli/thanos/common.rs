@@ -1,4 +1,5 @@
-//! Command lines that both programs accept as they are, so that their flags do not tell which one is meant.
+//! Recognises command lines that are valid for both Narthex and Thanos, where the flags do not show which program is
+//! meant.
 
 use super::line::Line;
 
@@ -29,7 +30,7 @@ const FLAGS: [(&str, &str); 11] = [
 pub(super) fn fits_both(line: &Line) -> bool {
     let has = |words: &str, word: &str| words.split_whitespace().any(|own| own == word || own == "*");
     let is_common = |flag: &str| (FLAGS.iter()).any(|(commands, flags)| has(commands, line.name) && has(flags, flag));
-    // Thanos's receiver needs a label.
+    // Thanos would not start without flags, nor as a receiver without `--label`.
     let is_complete = !line.given.is_empty() && (line.name != "receive" || line.value("label").is_some());
     is_complete
         && !line.is_thanos

@@ -12,14 +12,14 @@ pub(super) struct Flag {
     pub(super) value: String,
 }
 
-/// The flags that were given, and the native ones so far.
+/// A command line being translated: the flags that were given, and the native flags produced so far.
 pub(super) struct Line<'a> {
     /// The last word of Thanos's command.
     pub(super) name: &'a str,
     /// The native command that will run.
     pub(super) command: &'a Command,
     pub(super) given: Vec<Flag>,
-    /// Whether it has a flag or value that only Thanos knows, and so expects Thanos's defaults.
+    /// Whether the line has a flag or value that only Thanos knows, and so expects Thanos's defaults.
     pub(super) is_thanos: bool,
     pub(super) native: Vec<String>,
     /// Messages to log once logging has started.
@@ -37,7 +37,8 @@ impl Line<'_> {
         last.map(|flag| &*flag.value).filter(|value| !value.is_empty())
     }
 
-    /// Whether a native flag is set, by the command line or its variable.
+    /// Returns whether a native flag is set on the command line, by the translation so far, or by its environment
+    /// variable.
     pub(super) fn is_set(&self, name: &str) -> bool {
         let names = |word: &String| word.split('=').next().and_then(|flag| flag.strip_prefix("--")) == Some(name);
         let variable = self.arg(name).and_then(Arg::get_env);

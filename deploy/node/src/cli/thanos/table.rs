@@ -1,5 +1,5 @@
-//! What each flag of Thanos becomes. The first row that matches applies. A flag without a row goes to the native
-//! parser, which knows it under the same name or rejects it.
+//! The table that says how each Thanos flag is translated. The first row that matches applies. A flag without a row
+//! goes to the native parser, which knows it under the same name or rejects it.
 
 use super::values;
 use Action::*;
@@ -19,7 +19,7 @@ pub(super) enum Action {
         #[cfg_attr(not(test), expect(dead_code, reason = "only the docs show it"))] &'static str,
         values::Translate,
     ),
-    /// It affects neither data nor security, and is logged with this reason.
+    /// The flag affects neither data nor security, so it is ignored, and this reason is logged.
     Unnecessary(&'static str),
     /// Start-up fails with the text, which names an alternative, unless the flag has one of the listed harmless values.
     Refuse(&'static [&'static str], &'static str),
@@ -236,14 +236,14 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 impl Row {
-    /// Whether it concerns a command, given as its last word.
+    /// Returns whether this row applies to `command`, the last word of the subcommand path.
     pub(super) fn applies_to(&self, command: &str, is_tool: bool) -> bool {
         self.0
             .split(' ')
             .any(|name| name == "*" || name == command || (is_tool && name == "tools"))
     }
 
-    /// Its flags, and whether each is a switch.
+    /// Returns the names of the row's flags, each with whether it is a switch.
     pub(super) fn flags(&self) -> impl Iterator<Item = (String, bool)> {
         self.1.split_whitespace().flat_map(|word| {
             let name = word.trim_end_matches('?').trim_end_matches("[-file]");

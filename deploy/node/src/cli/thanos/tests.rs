@@ -109,7 +109,7 @@ fn native_command_lines_are_returned_unchanged() {
 }
 
 #[test]
-fn lines_that_fit_both_programs_are_recognised() {
+fn command_lines_valid_for_both_narthex_and_thanos_are_recognised() {
     for (line, fits_both) in [
         ("compact --wait --objstore.config-file=b", true),
         ("store --objstore.config-file b --log.format=json", true),
@@ -217,7 +217,7 @@ fn unsupported_data_or_security_flags_fail_with_a_suggested_alternative() {
 }
 
 #[test]
-fn every_row_leads_to_a_flag_that_its_command_uses() {
+fn every_translation_row_targets_a_native_flag_that_its_command_uses() {
     let root = arguments::prepared(CommandLine::command());
     for Row(commands, flags, action) in ROWS {
         let (Action::Rename(native) | Action::Inline(native) | Action::Tls(native, ..)) = action else {
@@ -245,7 +245,7 @@ fn every_row_leads_to_a_flag_that_its_command_uses() {
 }
 
 #[test]
-fn random_lines_never_panic() {
+fn translating_random_command_lines_never_panics() {
     let root = arguments::prepared(CommandLine::command());
     let flags: Vec<_> = ROWS.iter().flat_map(Row::flags).map(|(name, _)| name).collect();
     let mut state = 1_u64;

@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The keys that were set, by native flag and section.
+/// The TLS options collected so far, keyed by the native flag that names their file and by their section in that file.
 #[derive(Default)]
 pub(super) struct Sections(BTreeMap<(&'static str, &'static str), Value>);
 
@@ -75,8 +75,8 @@ impl Sections {
             );
             line.set_content(WRITE_TLS, &json!({SERVER: write}).to_string())?;
         }
-        // In these roles Thanos's HTTP listener serves no samples. Disable ours too, or it would bypass the client
-        // certificates.
+        // A Thanos receiver or ruler serves no samples over its HTTP listener. Disable the HTTP data API here too, or
+        // it would bypass the client certificates.
         let needs_certificates = [grpc, write]
             .iter()
             .flatten()
@@ -88,8 +88,10 @@ impl Sections {
     }
 }
 
-/// Translates a receiver's Cap'n Proto flags, and returns whether that is its replication protocol. The port has no
-/// authentication, and charts always name it, so its address alone does not open it beside a protected gRPC listener.
+/// Translates a receiver's Cap'n Proto flags, and returns whether Cap'n Proto is the replication protocol.
+///
+/// The port has no authentication, and Helm charts always set its address. So if the gRPC listener is protected,
+/// setting the address alone does not open the port.
 fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
     const ADDRESS: &str = "cluster.capnproto-address";
     const PEERS: &str = "cluster.capnproto-peers";

@@ -9,8 +9,8 @@ use std::{path::Path, time::Duration};
 /// Adds the native form of a flag to the line. An error says why it is refused.
 pub(super) type Translate = fn(&mut Line, &Flag) -> Result<()>;
 
-/// Narthex's own data inside a directory of Thanos. It is two levels down because Thanos, after a rollback, opens every
-/// directory of the first level as a tenant.
+/// The path of Narthex's own data directory inside a Thanos data directory. It is two levels down because Thanos, after
+/// a rollback, opens every directory of the first level as a tenant.
 const OWN_DIR: &str = "_narthex/data";
 
 /// Thanos counts each chunk as this many samples.
@@ -75,7 +75,8 @@ pub(super) fn time_bound(line: &mut Line, flag: &Flag, native: &str) -> Result<(
     Ok(())
 }
 
-/// In Thanos, only a querier and `tools bucket web` serve their routes below the external prefix by default.
+/// Translates `--web.external-prefix`. In Thanos, only a querier and `tools bucket web` also serve their routes below
+/// that prefix by default.
 pub(super) fn external_prefix(line: &mut Line, flag: &Flag) -> Result<()> {
     if flag.value.is_empty() {
         return Ok(());

@@ -20,11 +20,11 @@ pub(crate) enum Severity {
 pub(super) enum Overview {
     /// As soon as it holds for a process.
     AtOnce,
-    /// If it also held a minute or two ago, because it is normal for a moment.
+    /// Only if the condition also held a minute or two ago, because it is normal for it to hold briefly.
     Lasting,
     /// If it holds for the current metrics of all processes together.
     Cluster,
-    /// Never: it needs the view of the Prometheus that scrapes all processes.
+    /// Never, because only a Prometheus that scrapes all processes can evaluate the condition.
     Never,
 }
 
@@ -32,16 +32,16 @@ pub(super) enum Overview {
 pub(crate) struct Condition {
     /// The name of the alert.
     pub(crate) name: &'static str,
-    /// PromQL with a result while the condition holds.
+    /// A PromQL expression that returns series while the condition holds.
     pub(super) expr: &'static str,
     /// The alert's `for`; empty if it fires at once.
     #[cfg_attr(not(test), expect(dead_code, reason = "only the generated files have it"))]
     pub(super) hold: &'static str,
     pub(super) severity: Severity,
     pub(super) overview: Overview,
-    /// A template whose only actions are `{{ $labels.NAME }}`.
+    /// The alert's summary: a template whose only placeholders are `{{ $labels.NAME }}`.
     pub(super) summary: &'static str,
-    /// Markdown, with links relative to `docs/`. The Overview page shows the first paragraph.
+    /// The runbook entry in Markdown, with links relative to `docs/`. The Overview page shows the first paragraph.
     pub(super) runbook: &'static str,
 }
 
@@ -55,20 +55,21 @@ pub(crate) struct Problem {
 }
 
 impl Condition {
-    /// The names of the native metrics that it reads.
+    /// Returns the names of the Narthex and process metrics in the expression.
     pub(super) fn metrics(&self) -> impl Iterator<Item = &'static str> {
         let words = self.expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("narthex_") || word.starts_with("process_"))
     }
 
-    /// Its longest range, in milliseconds.
+    /// Returns the longest range selector in the expression, in milliseconds; 0 if there is none.
     pub(super) fn range_ms(&self) -> i64 {
         let ranges = self.expr.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
         let ranges = ranges.filter_map(|(range, _)| crate::settings::duration(range).ok());
         ranges.max().unwrap_or_default().as_millis() as i64
     }
 
-    /// A problem for each result at `at`, which must be a time at which `series` were sampled.
+    /// Evaluates the expression at `at` and returns one problem per result series. `at` must be a time at which
+    /// `series` were sampled.
     pub(super) async fn evaluate(&self, series: &Memory, at: Timestamp) -> Result<Vec<Problem>, String> {
         let query = Query {
             text: self.expr.to_owned(),

@@ -52,7 +52,7 @@ impl History {
             let is_counter = ["_total", "_bucket"]
                 .iter()
                 .any(|suffix| labels.metric_name().ends_with(suffix));
-            // A counter that appears was 0 before.
+            // Give a new counter a zero at the previous sampling time, so that its first value counts as an increase.
             let zero = || Vec::from_iter(previous.filter(|_| is_counter).map(|time| (time, 0.0)));
             let points = self.series.entry(labels).or_insert_with(zero);
             points.retain(|(time, _)| *time < at);
@@ -67,7 +67,7 @@ impl History {
         self.times.push(at);
     }
 
-    /// The last time of sampling up to `limit`.
+    /// Returns the latest sampling time at or before `limit`.
     pub(super) fn last_time_before(&self, limit: Timestamp) -> Option<Timestamp> {
         self.times.iter().copied().rfind(|time| *time <= limit)
     }

@@ -4,7 +4,7 @@ use futures::executor::block_on;
 const MINUTE: i64 = 60_000;
 const START: Timestamp = 1_800_000_000_000;
 
-/// The problems of a process that had these expositions, one a minute from its start on.
+/// Returns the problems of a process whose metrics were `expositions`, sampled one minute apart after its start.
 fn problems_after(expositions: &[&str]) -> Vec<Problem> {
     let (mut history, (last, earlier)) = (History::new(START), expositions.split_last().unwrap());
     for (minute, text) in (1..).zip(earlier) {
@@ -34,7 +34,7 @@ fn problems_match_exact_metric_names_and_list_critical_ones_first() {
 }
 
 #[test]
-fn a_counter_is_a_problem_from_its_first_value_until_its_range_has_passed() {
+fn error_counter_raises_a_problem_from_its_first_value_until_the_rate_window_has_passed() {
     let failed = "narthex_notifier_errors_total 3\n";
     assert_eq!(alerts_after(&[failed]), ["NarthexAlertsNotDelivered"]);
     assert_eq!(
@@ -52,7 +52,7 @@ fn only_unavailable_capnproto_writes_count_as_failed() {
 }
 
 #[test]
-fn a_series_that_has_ended_is_no_problem() {
+fn problem_clears_when_its_series_disappears() {
     let down = "narthex_querier_endpoint_up{endpoint=\"a:1\"} 0\n";
     assert_eq!(problems_after(&[down])[0].text, "it cannot read from the endpoint a:1.");
     assert_eq!(alerts_after(&[down, ""]), [""; 0]);
@@ -88,7 +88,7 @@ fn cluster_has_no_watchdog_problem_if_one_ruler_fired_recently() {
 }
 
 #[test]
-fn every_condition_is_valid() {
+fn every_condition_evaluates_and_finds_no_problem_without_metrics() {
     for condition in CONDITIONS {
         let found = block_on(condition.evaluate(&promql::script::Memory::new(), START)).unwrap();
         assert!(found.is_empty(), "{found:?}");

@@ -16,7 +16,7 @@ pub(super) fn register(registry: &mut Registry) {
     registry.register("narthex_dns_lookups", help, LOOKUPS.clone());
 }
 
-/// `resolver`, with its lookups counted under the label `target`.
+/// Wraps `resolver` so that its lookups are counted under the label `target`.
 pub(crate) fn counted(target: &'static str, resolver: impl Resolve + 'static) -> Arc<dyn Resolve> {
     let counter = |result| LOOKUPS.get_or_create_owned(&[("target", target), ("result", result)]);
     Arc::new(Counted {

@@ -6,7 +6,7 @@ use promql::parse::parse_metric;
 /// A series, with its name among the labels, and its value.
 pub(crate) type Sample = (Labels, f64);
 
-/// The samples whose name is `wanted`.
+/// Parses the samples in the exposition `text` whose metric name satisfies `wanted`.
 pub(crate) fn parse(text: &str, wanted: impl Fn(&str) -> bool) -> Vec<Sample> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter(|line| line.split(['{', ' ']).next().is_some_and(&wanted));
@@ -17,7 +17,7 @@ pub(crate) fn parse(text: &str, wanted: impl Fn(&str) -> bool) -> Vec<Sample> {
     lines.filter_map(sample).collect()
 }
 
-/// A line of an exposition. The name among `labels` is ignored.
+/// Formats one sample in the text exposition format. A `__name__` label in `labels` is ignored.
 pub(crate) fn line(name: &str, labels: &Labels, value: f64) -> String {
     let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let pairs = labels.iter().filter(|(name, _)| *name != "__name__");

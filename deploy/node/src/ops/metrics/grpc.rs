@@ -79,7 +79,7 @@ fn histogram() -> Histogram {
     Histogram::new([0.005, 0.025, 0.1, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 120.0])
 }
 
-/// Observes the time until it is dropped.
+/// Records the time from its creation until it is dropped in a histogram.
 struct Stopwatch {
     clock: Arc<dyn Clock>,
     started: Duration,
@@ -121,7 +121,7 @@ impl GrpcMetrics {
         Arc::new(this)
     }
 
-    /// `services`, with their calls measured.
+    /// Wraps `services` so that their calls are counted and timed.
     pub(crate) fn measure(self: Arc<Self>, services: Routes) -> Routes {
         let layer = middleware::from_fn_with_state(self, observe);
         services.into_axum_router().layer(layer).into()
@@ -186,7 +186,7 @@ async fn observe(State(metrics): State<Arc<GrpcMetrics>>, mut request: Request, 
     let mut call = Call {
         method,
         first_message: Some(Stopwatch::start(&metrics.clock, durations)),
-        // The client's timer starts first, so it gives up a little before the deadline here.
+        // The client's timer starts before the request arrives, so assume that it expires after 95% of the timeout.
         deadline: timeout(request.headers()).map(|timeout| metrics.clock.monotonic() + timeout * 19 / 20),
         code: None,
         metrics,
@@ -236,7 +236,7 @@ mod tests {
     use tower::ServiceExt as _;
 
     #[tokio::test]
-    async fn calls_are_counted_by_how_they_end() {
+    async fn grpc_calls_are_counted_by_status_code_including_cancellation_and_timeout() {
         let status = |code: &str| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
         let damaged =
             async move || Body::new(Full::new(Bytes::from("x")).with_trailers(async move { Some(Ok(status("15"))) }));

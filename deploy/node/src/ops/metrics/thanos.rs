@@ -1,4 +1,4 @@
-//! Derives from the native metrics those that the alerts of the Thanos mixin read. This happens at each scrape, so
+//! Derives the metrics that the Thanos mixin's alerts read from the native metrics. This happens at each scrape, so
 //! nothing is counted twice and the two sets cannot disagree.
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ impl Component {
     }
 }
 
-/// The OpenMetrics families under Thanos's names, for the exposition `native`.
+/// Derives the metrics with Thanos's names from the exposition `native`, and returns them as OpenMetrics text.
 pub(super) fn translate(native: &str, component: &Component) -> String {
     let mut out = Translation {
         native: exposition::parse(native, |name| name.starts_with("narthex_")),
@@ -105,7 +105,7 @@ fn single(value: Option<f64>) -> Vec<Sample> {
     Vec::from_iter(value.map(|value| (Labels::empty(), value)))
 }
 
-/// Gives a native series its labels in Thanos, or leaves it out.
+/// Maps the labels of a native series to the labels it has in Thanos, or returns `None` to leave the series out.
 type Relabel<'a> = &'a dyn Fn(&Labels) -> Option<Labels>;
 
 struct Translation {
@@ -223,7 +223,7 @@ impl Translation {
             "thanos_bucket_store_series_gate_duration_seconds",
             &[("narthex_grpc_queue_duration_seconds", &|_| Some(Labels::empty()))],
         );
-        // Without the label, the sum would fall when an endpoint goes away.
+        // Keep the `endpoint` label. A counter summed over all endpoints would fall when an endpoint goes away.
         let endpoint = |native: &Labels| Some(native.filtered(|name| name == "endpoint"));
         let with_code = |native: &Labels| {
             let code = if label(native, "result") == "success" {
@@ -266,7 +266,8 @@ impl Translation {
             "thanos_objstore_bucket_operation_duration_seconds",
             &[("narthex_bucket_operation_duration_seconds", &operation)],
         );
-        // An idle compactor uploads nothing, but it has run.
+        // Count a successful compaction pass as an upload, because an idle compactor uploads nothing but must not
+        // appear to have stopped.
         let times = [
             "narthex_bucket_last_upload_timestamp_seconds",
             "narthex_compact_last_success_timestamp_seconds",
@@ -275,8 +276,8 @@ impl Translation {
         self.gauge("thanos_objstore_bucket_last_successful_upload_time", single(last));
     }
 
-    /// Writes the compactor metrics. It counts as halted while blocks are blocked or quarantined, where Thanos would
-    /// halt.
+    /// Writes the compactor metrics. The compactor is reported as halted while any block cannot be compacted or is
+    /// quarantined, since Thanos would halt then.
     fn compactor(&mut self) {
         let Some(blocked) = self.sum("narthex_compact_blocks_blocked", &[]) else {
             return;

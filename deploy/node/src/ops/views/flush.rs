@@ -14,7 +14,7 @@ use std::{
 use storage::bucket::UndoBlocks;
 use ulid::Ulid;
 
-/// Generous, because a cut writes and uploads the whole head.
+/// The timeout for a member's flush. It is long because the member writes and uploads its whole head.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const STAGING_TIMEOUT: Duration = Duration::from_secs(4 * 60);
@@ -103,7 +103,8 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     let ring = Ring::Own(Arc::clone(membership));
     let members = ring.others();
     let tolerated = ring.tolerated_failures(views.env.clock.now().saturating_sub(HEAD_SPAN_MS));
-    // Stage undo blocks before the flush: if a deletion is cancelled in between, its samples are in one of the two.
+    // Stage the undo blocks before flushing. If a deletion is cancelled in between, its samples are then in the undo
+    // blocks or in the flushed head.
     let staged = views.cluster.gather(&StageUndo, STAGING_TIMEOUT).await;
     let staged = staged.into_iter().enumerate();
     let staged = staged.filter(|(index, report)| *index == 0 || members.contains(&report.node));
@@ -132,8 +133,9 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     success(flushed, Vec::new())
 }
 
-/// Joins the members' undo blocks. Those of a deletion are complete if all its `holders` have staged theirs; if their
-/// number is not known, all `members` must have.
+/// Merges the undo blocks that the members have staged. A deletion's undo blocks are complete once as many members as
+/// `holders` gives for it have staged all of theirs. For a deletion missing from `holders`, all `members` must have
+/// done so.
 fn merge_undo(
     staged: impl Iterator<Item = BTreeMap<Ulid, UndoBlocks>>,
     holders: &BTreeMap<Ulid, usize>,
@@ -188,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_members_are_a_problem_beyond_what_the_quorum_tolerates() {
+    fn flush_reports_failed_members_as_problems_only_beyond_the_tolerated_number() {
         let block = Ulid::from_parts(1, 1);
         let summary = |tolerated| {
             let outcomes = [

@@ -23,7 +23,7 @@ impl Topic for Health {
     type Reply = serde_json::Map<String, Value>;
 }
 
-/// The key in a reply under which a node passes on [`health::Status::shared`]. It is not shown.
+/// The key under which a node's reply carries [`health::Status::shared`]. It is removed from the HTTP response.
 const SHARED: &str = "sharedMetrics";
 
 /// The health of this process and of those that it reads from.
@@ -88,7 +88,8 @@ impl Nodes {
             .with_state(self.clone())
     }
 
-    /// The route by which queriers ask a process that [has no other views](Self::alone).
+    /// Returns the gRPC route through which queriers fetch the health of a process that [has no other
+    /// views](Self::alone).
     pub(crate) fn grpc_routes(&self) -> Router {
         self.cluster.clone().partial_routes()
     }

@@ -1,4 +1,4 @@
-//! `/api/v1/senders`: who sends, what is rejected, and what would fix it.
+//! `/api/v1/senders`: lists the clients that write samples, their rejected samples, and advice on each rejection.
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
@@ -12,7 +12,7 @@ use std::{cmp::Reverse, collections::BTreeMap, future::ready, sync::Arc};
 /// The maximum number of senders in a node's reply and in the HTTP response.
 const LISTED_MAX: usize = 2000;
 
-/// Senders with a rejection as recent as this come first.
+/// Senders with a rejection within this many milliseconds are listed first, then those seen within that time.
 const RECENT_MS: i64 = 5 * 60_000;
 
 /// Requests the senders of one tenant, or of all.
@@ -89,7 +89,7 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
     success(json!({"now": now, "senders": Vec::from_iter(shown)}), warnings)
 }
 
-/// Adds what another node has seen of the same sender.
+/// Merges `other`, another node's statistics for the same sender, into `sender`.
 fn absorb(sender: &mut Sender, other: &Sender) {
     sender.samples_per_second += other.samples_per_second;
     sender.requests += other.requests;
@@ -165,7 +165,7 @@ mod tests {
     use model::verdict::Reason;
 
     #[test]
-    fn every_reason_has_a_fix() {
+    fn every_rejection_reason_has_advice_on_how_to_fix_it() {
         for reason in Reason::ALL {
             assert_ne!(super::fix(reason.id(), ""), "", "{reason:?}");
         }

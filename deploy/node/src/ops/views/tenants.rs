@@ -40,12 +40,12 @@ struct Usage {
 
 impl Topic for ListUsage {
     const NAME: &'static str = "usage";
-    /// The copies that the ring keeps of a series, and this node's tenants.
+    /// The number of copies that the ring keeps of each series, and the usage of each tenant on this node.
     type Reply = (usize, Vec<Usage>);
 }
 
 async fn take_snapshots(ingester: Arc<Ingester>, snapshots: Arc<Snapshots>, clock: Arc<dyn Clock>) {
-    // Series from the WAL are not new.
+    // Wait for the WAL replay to finish, so that replayed series do not count as newly created.
     while !ingester.is_ready() {
         clock.sleep(Duration::from_millis(100)).await;
     }

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 /// Size limit of an administrative request's body.
 const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of the URL and of the body that are logged.
+/// The maximum number of bytes of the URL, and of the body, that are logged.
 const LOGGED_BYTES_MAX: usize = 2048;
 
 pub(super) struct Action {

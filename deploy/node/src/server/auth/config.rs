@@ -48,14 +48,14 @@ struct HttpServer {
     headers: HashMap<String, String>,
 }
 
-/// One version of the file, ready for use.
+/// The settings loaded from one version of the web configuration file.
 #[derive(Default)]
 pub struct Access {
     /// `None` when the listener serves plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
     pub(crate) protections: Protections,
     pub(super) users: Users,
-    /// Added to every response.
+    /// Headers that are added to every response.
     pub(super) headers: HeaderMap,
     pub(super) rate_limit: Option<(RateLimit, Arc<dyn Clock>)>,
 }

@@ -30,7 +30,7 @@ pub(super) struct Token {
     roles: Option<Vec<Role>>,
 }
 
-/// Written as a map, or as the bcrypt hash alone.
+/// A basic authentication user. In the file it is either a map or just the bcrypt hash.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, remote = "Self")]
 pub(super) struct User {
@@ -81,7 +81,7 @@ pub(super) struct Certificate {
     roles: Option<Vec<Role>>,
 }
 
-/// Validates the entries of the file.
+/// Validates the users, tokens and client certificates of the web configuration file, and builds the lookup table.
 pub(super) fn users(
     passwords: HashMap<String, User>,
     tokens: Vec<Token>,

@@ -18,7 +18,8 @@ pub(super) enum Role {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Tenants {
-    /// Not configured: all, unless a flag derives the tenant from the user name or the certificate.
+    /// No tenants are configured. All are allowed, unless a flag derives the tenant from the user name or the
+    /// certificate.
     #[default]
     Unset,
     All,
@@ -75,8 +76,8 @@ impl Grant {
         }
         let name = &self.name;
         Err(match self.only_tenant().filter(|_| self.roles.is_none()) {
-            // For a credential with one tenant and no roles, treat the tenant like a header: clients expect 400 for a
-            // conflict.
+            // A credential with one tenant and no roles names its tenant as a header would, so a conflict gets the 400
+            // that clients expect rather than 403.
             Some(own) => {
                 Reason::InvalidTenant.because(format!("the request names two tenants: {own} by {name} and {tenant}"))
             }

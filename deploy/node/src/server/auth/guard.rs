@@ -32,7 +32,7 @@ pub struct Guard {
     pub web: Arc<Web>,
     /// How requests name their tenant.
     pub tenancy: Tenancy,
-    /// Runs password checks.
+    /// Runs the bcrypt password checks on a blocking thread.
     pub spawn: Arc<dyn Spawn>,
 }
 
@@ -72,7 +72,8 @@ impl Guard {
         response
     }
 
-    /// Fills `grants` with the caller's verified credentials, even if the request is then denied.
+    /// Decides whether the request is allowed. Fills `grants` with the caller's verified credentials, even if the
+    /// request is then denied.
     async fn admit(
         &self,
         request: &mut Request,
@@ -101,7 +102,8 @@ impl Guard {
             .get::<PeerCertificate>()
             .map(|certificate| Names::of(&certificate.0));
         let listed = names.as_ref().and_then(|names| access.users.certificate(names));
-        // A listed certificate is enough, so InfluxDB's `u` and `p` parameters are then ignored.
+        // A client certificate listed in the web configuration authenticates the caller by itself, so InfluxDB's `u`
+        // and `p` parameters are then ignored.
         if is_influx(request) && (listed.is_none() || !matches!(credentials, Credentials::None)) {
             credentials = influx_credentials(credentials, request, &access.users);
         }
@@ -260,7 +262,7 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     let Some((scheme, rest)) = value.and_then(|value| value.split_once(' ')) else {
         return Credentials::None;
     };
-    // Influx clients say "Token".
+    // InfluxDB clients use the scheme `Token` instead of `Bearer`.
     if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
         return Credentials::Bearer(rest.trim().into());
     }
@@ -278,7 +280,7 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     }
 }
 
-// Released names.
+// Alias that keeps the name from an earlier release working.
 impl Guard {
     #[doc(hidden)]
     #[inline]
@@ -294,7 +296,7 @@ mod tests {
     use tower::ServiceExt as _;
 
     #[tokio::test]
-    async fn an_undeclared_route_is_denied_to_an_unrestricted_credential() {
+    async fn route_without_a_declared_permission_is_denied_even_to_an_unrestricted_credential() {
         let guard = Arc::new(Guard {
             web: Web::open(),
             tenancy: Tenancy {

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_refills_at_one_request_per_interval() {
+    fn rate_limit_allows_a_burst_and_then_one_request_per_interval() {
         let limit = RateLimit::new(config::parse("{interval: 1s, burst: 2}").unwrap())
             .unwrap()
             .unwrap();

@@ -86,7 +86,7 @@ impl Tenancy {
             }
         };
         if let Some(user) = unverified_user.filter(|_| self.basic_auth) {
-            // A user name is one tenant, whatever it contains.
+            // Parse the user name as a single tenant first, so that it can never name a list of tenants.
             note("the user".to_owned(), parse("the user", user)?.as_str())?;
         }
         let (headers, known) = (request.headers(), TENANT_HEADERS.map(HeaderName::from_static));

@@ -12,21 +12,22 @@ use querier::tenants::{IfUnnamed, StoredLabels, TenantSet};
 /// A request extension that decides which tenants a read without a tenant header covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ThanosReads {
-    /// All tenants that its credentials allow.
+    /// The read covers all tenants that the caller's credentials allow.
     Open,
-    /// The default tenant, as with `--query.enforce-tenancy`.
+    /// The read covers only one tenant, as with `--query.enforce-tenancy`: the credential's only tenant, or else the
+    /// default one.
     Enforced,
-    /// Whatever the downstream querier decides, within its credentials.
+    /// The downstream querier decides which tenants are read, within those that the caller's credentials allow.
     Forwarded,
 }
 
 impl ThanosReads {
-    /// Removes the tenant headers that Thanos's query frontend has filled in. It always sends `THANOS-TENANT`, and
-    /// `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
+    /// Removes the tenant headers that Thanos's query frontend has filled in. That frontend always sends
+    /// `THANOS-TENANT`, and `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
     ///
     /// It forwards requests for exemplars, metadata, rules, alerts and targets without `X-Scope-OrgID`, and always with
-    /// `X-Request-ID`. There its placeholder cannot be told from a client's header, so they are marked with
-    /// [`IfUnnamed`].
+    /// `X-Request-ID`. In those requests a placeholder looks the same as a header from the client, so they are marked
+    /// with [`IfUnnamed`].
     pub(super) fn remove_placeholders(self, tenancy: &Tenancy, grants: &[Grant], request: &mut Request) {
         let [thanos, org] = TENANT_HEADERS;
         let headers = request.headers_mut();
@@ -49,7 +50,8 @@ impl ThanosReads {
         }
     }
 
-    /// The tenants of a read that names `requested`, and the labels that it shows. `None` leaves it unrestricted.
+    /// Returns the tenants to read for a request that names `requested`, and which stored labels the response shows. A
+    /// tenant set of `None` means that the read is not restricted.
     pub(super) fn tenants(
         self,
         tenancy: &Tenancy,

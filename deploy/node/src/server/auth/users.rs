@@ -29,7 +29,8 @@ pub(super) enum Identity {
     User(String),
     /// The token's hash, so that the duration of a lookup reveals nothing about the token.
     Token(Sum),
-    /// A subject field, or an alternative name if `None`.
+    /// A name in a client certificate: the value of a subject field, or a subject alternative name if the field is
+    /// `None`.
     Certificate(Option<Field>, String),
 }
 
@@ -53,7 +54,7 @@ impl Users {
         Ok(())
     }
 
-    /// Whether requests need no credentials.
+    /// Returns whether no credentials are configured, in which case requests need none.
     pub(super) fn is_empty(&self) -> bool {
         self.grants.is_empty()
     }

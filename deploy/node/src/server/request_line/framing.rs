@@ -3,7 +3,8 @@
 //! Treating part of a body as a request line would corrupt the body. So only unambiguous framing is followed: no body,
 //! one `Content-Length`, or one `Transfer-Encoding: chunked`. After anything else no more request lines are reported.
 
-/// Bytes kept of each line. A framing header or chunk size line this long is not followed.
+/// The maximum number of bytes kept of each line. A framing header or chunk size line that reaches this length counts
+/// as ambiguous.
 const KEPT_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,7 +42,7 @@ impl Framing {
         self.state == State::RequestLine
     }
 
-    /// Consumes `bytes` up to the end of the current line, chunk or body. Returns how many that were.
+    /// Consumes `bytes` up to the end of the current line, chunk or body. Returns the number of bytes consumed.
     pub(super) fn advance(&mut self, bytes: &[u8]) -> usize {
         let (remaining, next) = match &mut self.state {
             State::Opaque => return bytes.len(),

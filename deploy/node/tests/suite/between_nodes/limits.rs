@@ -72,13 +72,13 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
         first.limits().await == limits
     })
     .await;
-    // This waits until the first member places series by the new limits.
+    // Setting the same limits through the first member returns only once that member places series by them.
     assert_eq!(
         first.set_limits(json!({"tenant": "acme", "limits": limits})).await.0,
         200
     );
 
-    // One of the two is outside the shard.
+    // With `shard_size` 1, one of the two nodes stores none of the tenant's series and must forward its writes.
     assert_eq!(first.write_series("up", "pod", 0..20).await.0, 204);
     for node in [&first, &second] {
         let (status, text) = node.write_series("requests", "user", 0..2000).await;
@@ -99,7 +99,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     let (status, text) = first.write_series("small", "n", 0..3).await;
     assert!(status == 400 && text.contains("series_limits: 2"), "{status} {text}");
 
-    // The limits are on each member's disk.
+    // The limits survive a restart of all members, because each stores them on disk.
     let mut second = second;
     second.child.kill().unwrap();
     second.child.wait().unwrap();

@@ -142,7 +142,8 @@ async fn client_certificate_is_sent_to_a_store_that_requires_one() {
     exchange(&server, &shown("client.pem", "client.key")).await;
     let seen = server.requests();
     let refused = refusal(&document("")).await;
-    // The rejection follows the handshake, so a client that sends at once may see only a closed connection.
+    // The server rejects the client only after the handshake, so a client that sends at once may see just a closed
+    // connection.
     let is_refusal = ["CertificateRequired", "connection was not ready"].map(|sign| refused.contains(sign));
     assert!(is_refusal.contains(&true), "{refused}");
     assert_eq!(server.requests(), seen, "nobody else gets through");

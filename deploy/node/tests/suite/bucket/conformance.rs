@@ -176,14 +176,14 @@ async fn objects(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filesystem_bucket_conforms() {
+async fn filesystem_bucket_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     let document = format!("type: FILESYSTEM\nconfig: {{directory: '{}'}}\n", dir.path().display());
     run("filesystem", open(&document)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mock_s3_server_conforms() {
+async fn mock_s3_server_passes_the_conformance_suite() {
     let server = S3::start().await;
     run("test server", open(&server.document())).await;
     assert!(server.requests() > 1000);
@@ -202,23 +202,24 @@ async fn run_on(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn moto_conforms() {
+async fn moto_s3_server_passes_the_conformance_suite() {
     run_on(Kind::Moto).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garage_conforms() {
+async fn garage_s3_server_passes_the_conformance_suite() {
     run_on(Kind::Garage).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s3s_conforms() {
+async fn s3s_server_passes_the_conformance_suite() {
     run_on(Kind::S3s).await;
 }
 
-/// SeaweedFS verifies signatures and checksums, so it also runs the settings that rewrite requests.
+/// SeaweedFS verifies signatures and checksums, so this test also covers the bucket settings that change how requests
+/// are built.
 #[tokio::test(flavor = "multi_thread")]
-async fn seaweedfs_conforms() {
+async fn seaweedfs_server_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     let Some(bucket) = s3::seaweedfs(dir.path()).unwrap() else {
         return eprintln!("SKIPPED: there is no weed in PATH; NARTHEX_WEED may name it");

@@ -33,7 +33,7 @@ use storage::{
 use ulid::Ulid;
 
 const HOUR: i64 = 3_600_000;
-/// The number of two-hour blocks, which have a sample every 15 seconds.
+/// The number of two-hour blocks. Each has `STEPS` samples per series, one every 15 seconds.
 const BLOCKS: u128 = 12;
 const STEPS: i64 = 480;
 /// Samples per chunk.
@@ -44,7 +44,7 @@ fn slow(ms: u64) -> impl Fn(&Seen) -> Fault + Send + 'static {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_blocks_with_a_manifest_are_served_after_one_request() {
+async fn gateway_with_a_manifest_is_ready_for_a_thousand_blocks_after_a_few_requests() {
     let server = S3::start().await;
     let store = open(&server.document());
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +242,8 @@ async fn bytes_and_rounds(metrics: usize) {
             instant,
             1,
             55 * metrics,
-            // Reading the gaps costs less than a request for each series.
+            // This query may read 40 times the bytes it needs: its series are scattered, and reading the gaps between
+            // them costs less than a request for each.
             40.0,
         ),
     ] {
@@ -257,7 +258,7 @@ async fn bytes_and_rounds(metrics: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_reads_little_more_than_it_needs_in_two_rounds() {
+async fn query_reads_little_more_than_it_needs_in_at_most_two_round_trips() {
     bytes_and_rounds(8).await;
 }
 
@@ -273,7 +274,7 @@ async fn stalled_bucket_requests_barely_raise_query_tail_latency() {
     let fleet = Fleet::new(4).await;
     let reader = uncached_gateway(&fleet.store, &fleet.dir.path().join("cache"));
     reader.sync().await.unwrap();
-    // Stall one request in twenty, chosen by a multiplicative hash of its number.
+    // Stall one request in twenty (3,277 of 65,536), chosen by a multiplicative hash of its number.
     let stalls = |seen: &Seen| (seen.number as u32).wrapping_mul(2_654_435_761) >> 16 & 0xffff < 3277;
     fleet
         .server

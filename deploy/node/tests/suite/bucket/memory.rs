@@ -89,7 +89,7 @@ impl Running {
     }
 }
 
-/// The counts of what a response contained.
+/// The numbers of series, chunks, chunk bytes and warnings in a Series response.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Counts {
     series: usize,

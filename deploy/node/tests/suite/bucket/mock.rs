@@ -9,7 +9,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Sees each request as text: the request line, the headers and the body.
+/// An HTTP server whose responses come from a function. The function sees each request as text: the request line, the
+/// headers and the body.
 pub(crate) struct Mock {
     pub(crate) url: String,
     requests: Arc<Mutex<Vec<String>>>,
@@ -55,8 +56,9 @@ impl Mock {
     }
 }
 
-/// The binary without inherited variables. Requests to any host but 127.0.0.1 go to the returned proxy, which refuses
-/// them, so a broken credential chain cannot reach a cloud or metadata service.
+/// Returns a function that creates commands for the binary without inherited variables, and a proxy. Requests to any
+/// host but 127.0.0.1 go to the proxy, which refuses them, so a broken credential chain cannot reach a cloud or
+/// metadata service.
 pub(crate) async fn confined() -> (impl Fn() -> Command, Mock) {
     let proxy = Mock::start(|_| (403, String::new())).await;
     let url = proxy.url.clone();
@@ -74,7 +76,7 @@ pub(crate) async fn confined() -> (impl Fn() -> Command, Mock) {
     (command, proxy)
 }
 
-/// The standard error of `tools bucket ls`.
+/// Runs `tools bucket ls` and returns its standard error: as `Ok` if the command succeeded, otherwise as `Err`.
 pub(crate) async fn bucket_ls(document: &str, variables: &[(&str, &str)]) -> Result<String, String> {
     let (narthex, proxy) = confined().await;
     let output = narthex()
@@ -88,7 +90,7 @@ pub(crate) async fn bucket_ls(document: &str, variables: &[(&str, &str)]) -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_hosts_are_reached_only_through_the_proxy() {
+async fn confined_test_binary_sends_requests_for_other_hosts_to_the_mock_proxy() {
     let (narthex, proxy) = confined().await;
     let store = Mock::start(|_| (200, String::new())).await;
     let url = store.url.replace("127.0.0.1", "localhost");

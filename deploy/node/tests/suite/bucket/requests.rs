@@ -188,7 +188,7 @@ pub(crate) fn signature(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_encryption_context_is_sent_and_signed() {
+async fn s3_kms_encryption_context_is_sent_and_signed_on_writes_only() {
     let server = S3::start().await;
     let name = "x-amz-server-side-encryption-context";
     let fields = "sse_config: {type: SSE-KMS, kms_key_id: K1, kms_encryption_context: {team: a, b: c}}";

@@ -67,7 +67,7 @@ struct Shared {
     /// Bytes of object data served.
     bytes: AtomicUsize,
     in_flight: AtomicUsize,
-    /// The number of requests, not counting repeats, that arrived while none was in flight.
+    /// The number of round trips: requests that arrived while no other was in flight. Repeated requests do not count.
     rounds: AtomicUsize,
     /// The requests seen so far, by path and range.
     seen_requests: Mutex<HashSet<(String, String)>>,

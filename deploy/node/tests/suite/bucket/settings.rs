@@ -1,4 +1,4 @@
-//! The effect of Thanos's keys on requests.
+//! Tests how the keys of Thanos's objstore configuration affect bucket requests.
 
 use crate::bucket::{
     mock::{Mock, bucket_ls},
@@ -39,7 +39,7 @@ async fn blank_values_parse_and_unused_keys_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_region_is_discovered_once() {
+async fn s3_region_is_discovered_once_and_then_reused() {
     for (error, requests) in [("<Error><Region>eu-central-1</Region></Error>", 3), ("", 4)] {
         let mock = Mock::start(move |request| match request.contains("/eu-central-1/s3/") {
             true => (200, "<ListBucketResult/>".to_owned()),
@@ -108,7 +108,7 @@ async fn metadata_and_checksums_are_sent_and_signed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_have_the_configured_size() {
+async fn multipart_uploads_use_the_configured_part_size() {
     let content = (0..251).collect::<Vec<u8>>().repeat(50_000);
     for (fields, sizes) in [
         ("part_size: 6000000", &["550000", "6000000", "6000000"][..]),

@@ -109,7 +109,7 @@ fn check_config_writes_nothing_and_reports_unused_settings() {
     ] {
         assert!(ok && output.contains(phrase), "{output}");
     }
-    // A store does not create its bucket.
+    // The same file fails for a store gateway, which does not create a missing bucket directory.
     let (ok, output) = outcome(check.arg("--role=store"));
     assert!(!ok && output.contains("--ring.file has no effect"), "{output}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);

@@ -69,7 +69,8 @@ fn is_allowed(permission: Permission, role: &str, tenants: &str, tenant: &str) -
     }
 }
 
-/// Calls every route for three tenants, and checks who is let in and that no response names the tenant `hidden`.
+/// Calls every route for three tenants. Checks which calls are allowed, and that a credential limited to some tenants
+/// never sees the name `hidden-tenant`.
 async fn check_all_routes(
     server: &Server,
     role: &str,
@@ -105,7 +106,7 @@ async fn check_all_routes(
             let case = format!("{path} for {tenant} with role {role:?} of [{tenants}]: {code} {text}");
             let is_denied = code == 403 || text.contains("names two tenants");
             assert_eq!(!is_denied, is_allowed(*permission, role, tenants, tenant), "{case}");
-            // The names of the UI's files depend on the build.
+            // Allow 404 for the UI's files, because their names depend on the build.
             assert!(
                 code != 401 && (code != 404 || text.contains("The web UI has no such file")),
                 "{case}"
@@ -306,7 +307,7 @@ async fn reload_applies_revocations_but_rejects_files_that_widen_access() {
 }
 
 #[tokio::test]
-async fn the_keys_of_a_prometheus_web_file_take_effect() {
+async fn prometheus_web_config_options_for_tls_headers_and_rate_limit_take_effect() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let (anonymous, agent) = (tls_client(dir, ""), tls_client(dir, "agent"));

@@ -1,4 +1,5 @@
-//! What becomes of each alert of the Thanos mixin. Generates docs/thanos-alerts.md.
+//! Lists whether each alert of the Thanos mixin works, is replaced or is unnecessary. Generates
+//! `docs/thanos-alerts.md`.
 
 use crate::ops::health::{conditions::CONDITIONS, reference::check_generated};
 use Status::{Replaced, Unnecessary, Works};

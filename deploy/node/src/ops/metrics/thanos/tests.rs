@@ -85,9 +85,9 @@ fn native_metrics_translate_to_thanos_names_labels_and_values() {
 }
 
 #[test]
-fn every_metric_of_the_table_is_exported() {
+fn every_metric_listed_for_the_thanos_mixin_alerts_is_exported() {
     let text = translate(NATIVE, &everything());
-    // These come from a running ruler, which the end-to-end tests have.
+    // Skip the per-group rule metrics. They need a running ruler, so the end-to-end tests cover them.
     let is_of_groups =
         |metric: &str| metric.starts_with("prometheus_rule_group_") || metric == "thanos_rule_loaded_rules";
     for metric in alerts::ALERTS.iter().flat_map(|row| row.2.split_whitespace()) {
@@ -99,7 +99,7 @@ fn every_metric_of_the_table_is_exported() {
 }
 
 #[test]
-fn a_process_has_no_metrics_of_other_components() {
+fn process_exports_no_thanos_metrics_of_components_it_does_not_run() {
     let router = translate(&NATIVE.replace("series 1", "series 0"), &everything());
     assert!(!router.contains("thanos_shipper_uploads"), "{router}");
     let other = translate(NATIVE, &Component::default());
