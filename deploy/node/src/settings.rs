@@ -319,8 +319,7 @@ pub struct Settings {
     )]
     pub query_max_samples: usize,
 
-    /// Maximum samples in memory for all queries together; one tenant may use half. 0 = automatic: 25% of memory, at
-    /// most 200 million samples
+    /// Maximum samples in memory for all queries together; one tenant may use half. 0 = automatic: 25% of memory
     #[arg(
         long = "query.max-samples-together",
         env = "NARTHEX_QUERY_MAX_SAMPLES_TOGETHER",
