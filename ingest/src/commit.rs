@@ -54,7 +54,7 @@ pub(crate) struct Committed {
 /// A sample whose verdict depends on whether a local block has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct UndecidedSample {
-    /// The index of the sample's exception in the outcome.
+    /// The sample's index in `WriteOutcome::exceptions`.
     pub(crate) exception: u32,
     /// Whether the sample is to be stored if no block has it.
     pub(crate) storable: bool,
@@ -415,7 +415,7 @@ fn open(verdict: Verdict) -> Judged {
     }
 }
 
-/// Records an exception for a sample that was not written.
+/// Adds a sample that was not written, with its verdict, to `WriteOutcome::exceptions`.
 #[cold]
 fn record_exception(committed: &mut Committed, position: usize, sample: usize, kind: SampleKind, judged: Judged) {
     let exception = committed.outcome.exceptions.len() as u32;

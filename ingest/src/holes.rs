@@ -44,7 +44,7 @@ const HISTOGRAM_GROWTH: usize = 64;
 
 /// Access to the other replicas of an ingester's series. Peers are identified by index.
 pub trait Replicas: Send + Sync {
-    /// How many replicas make a write quorum; `None` once fewer peers than that are left.
+    /// Returns how many replicas make a write quorum, or `None` if fewer peers than that are left.
     fn quorum(&self) -> Option<usize>;
 
     /// For each series, the available peers that own it; none if this ingester does not own it.
@@ -54,12 +54,12 @@ pub trait Replicas: Send + Sync {
     fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>>;
 }
 
-/// Series that are compared together.
+/// A group of series whose chunks are compared with those of the peers, in one request per peer.
 pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
     series: Vec<Compared>,
-    /// How many of the slots passed to `Page::new` this page covers.
+    /// How many of the series slots passed to `Page::new`, counted from the first, belong to this page.
     slots: usize,
     pub(crate) requests: BTreeMap<usize, Vec<u8>>,
     _charge: Charge,
@@ -76,7 +76,8 @@ struct Compared {
 
 /// The result of inserting the missed samples of one page of series.
 pub(crate) struct Filled {
-    /// Number of the page's slots that were processed. The rest did not fit into a response.
+    /// How many of the series slots passed to `Page::new` were processed. The chunks of the others did not fit into a
+    /// response.
     pub(crate) slots: usize,
     pub(crate) samples: u64,
 }
@@ -98,7 +99,8 @@ fn oldest_fillable(core: &Core, tenant: &Tenant) -> Option<Timestamp> {
 }
 
 impl Page {
-    /// Builds the requests that describe the first series in `slots` to their other owners.
+    /// Builds one request per peer, with the labels and chunk digests of the series that the peer also owns. Takes as
+    /// many series from the start of `slots` as fit in a page.
     pub(crate) fn new(
         core: &Core,
         tenant: Tenant,
@@ -174,8 +176,8 @@ impl Page {
         Some(Filled { slots, samples: 0 })
     }
 
-    /// Calls `visit` for each series for which a quorum of peers sent chunks. Returns how many slots the responses
-    /// cover.
+    /// Calls `visit` for each series for which a quorum of peers sent chunks. Returns how many of the page's series
+    /// slots were processed, which is fewer than all if a response ends early.
     fn walk<'a>(
         &self,
         responses: &'a BTreeMap<usize, Bytes>,

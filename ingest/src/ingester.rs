@@ -292,7 +292,8 @@ impl Ingester {
             .max()
     }
 
-    /// A time before which every sample is in the bucket; only backfill lowers it. `None` while there is no tenant.
+    /// Returns a time before which every sample is in the bucket. Only backfill moves it backwards. `None` while there
+    /// is no tenant.
     pub fn uploaded_until(&self) -> Option<Timestamp> {
         let (core, now) = (&self.core, self.core.env.clock.now());
         let committer = core.committer.lock();
@@ -505,7 +506,8 @@ impl Ingester {
         }
     }
 
-    /// Returns the exception index and verdict of each undecided sample that a local block has.
+    /// Returns the verdict of each undecided sample that a local block has, with the sample's index in
+    /// `WriteOutcome::exceptions`.
     async fn known_in_blocks(
         &self,
         batch: &WriteBatch,
@@ -638,7 +640,7 @@ fn fail(core: &Core, reason: String) {
 
 /// A sample to look up in local blocks.
 struct Probe {
-    /// The index of the sample's exception in the outcome.
+    /// The sample's index in `WriteOutcome::exceptions`.
     exception: usize,
     at: Timestamp,
     sample: ProbeValue,
@@ -650,7 +652,8 @@ enum ProbeValue {
     Histogram(Arc<Histogram>),
 }
 
-/// Returns the exception index and verdict of each sample that `blocks` contain.
+/// Returns the verdict of each probed sample that `blocks` contain, with the sample's index in
+/// `WriteOutcome::exceptions`.
 fn look_up(blocks: &[Arc<LocalBlock>], probe: Vec<(Labels, Vec<Probe>)>) -> Vec<(usize, Verdict)> {
     let mut verdicts = Vec::new();
     for (labels, samples) in probe {

@@ -43,7 +43,8 @@ impl<T> Mutex<T> {
         self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks after any thread that is already waiting. For work that takes the lock many times in a row.
+    /// Takes the lock, but lets a thread that is already waiting go first. Meant for work that takes the lock many
+    /// times in a row.
     pub(crate) fn lock_fair(&self) -> MutexGuard<'_, T> {
         drop(self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         self.lock()

@@ -51,8 +51,8 @@ use std::{
 use storage::{block::sync_folders, bucket::ObjectStore};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// The longest that queries which began before a block existed can delay dropping its samples from the head, counted
-/// from the block's upload. No query runs longer.
+/// How long after a block's upload the head may keep its samples for queries that began before the block existed. No
+/// query runs longer than this.
 const READERS_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// How long a maintenance round waits for the bucket check or the uploads before it leaves them running in the
@@ -70,7 +70,8 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum windows cut as one group. Bounds the chunks that are marked but unwritten, and the length of the disk burst.
 const CUT_GROUP_MAX: usize = 256;
 
-/// Fewer windows than this are cut one by one, because a shared file system sync also flushes unrelated dirty pages.
+/// The minimum number of two-hour windows that are cut as a group. Fewer are cut one by one, because a shared file
+/// system sync also flushes unrelated dirty pages.
 const CUT_GROUP_MIN: usize = 8;
 
 /// The pause before the bucket is listed again after a failed listing.
@@ -686,7 +687,8 @@ impl Maintenance {
                 .iter()
                 .filter(|local| local.state().shipped.is_none() && !local.state().absorbed)
             {
-                // Only this block and the segments have these samples, so verify it before the segments are deleted.
+                // Only this block and the WAL segments have these samples, so verify the block before the segments are
+                // deleted.
                 let verified = local.verify().unwrap_or_else(|error| Err(error.to_string()));
                 verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }

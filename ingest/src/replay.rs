@@ -444,7 +444,7 @@ fn keep_unproven(unproven: &mut Vec<Unproven>, record: &Record<'_>, proven: u64)
         range: begin..begin + record.bytes().len(),
         repaired: record.repaired(),
     });
-    // Drop the records that have since been proven synced, periodically to keep the cost linear.
+    // Drop the records that are now known to be synced. Doing so only every 1,024 records keeps the total cost linear.
     if unproven.len().is_multiple_of(1024) {
         unproven.retain(|record| record.sequence > proven);
     }

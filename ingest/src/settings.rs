@@ -3,7 +3,8 @@
 use model::{matcher::Matcher, tenant::Tenant};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
-/// The Thanos component that an ingester replaces. Its blocks get that component's labels, and no generated one.
+/// The Thanos component that an ingester replaces. The ingester's blocks get the external labels that the component
+/// would give them, without a generated replica label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ThanosRole {
@@ -39,7 +40,8 @@ pub struct OutOfOrderWindows {
 pub(crate) type TenantWindow = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
 
 impl OutOfOrderWindows {
-    /// Returns the same window for all tenants. Zero rejects every sample older than the newest of its series.
+    /// Returns the same out-of-order window for all tenants. Zero rejects every sample older than the newest of its
+    /// series.
     pub fn all(window: Duration) -> Self {
         Self {
             default: window,
@@ -56,8 +58,9 @@ impl OutOfOrderWindows {
         }
     }
 
-    /// Enables backfill: samples of any age within retention are accepted, except from tenants with their own window.
-    /// The default window then only sets how long local blocks are kept to detect duplicates.
+    /// Enables backfill: samples of any age within retention are accepted, except from tenants with their own
+    /// out-of-order window. The default out-of-order window then only sets how long local blocks are kept to detect
+    /// duplicates.
     pub fn with_backfill(self) -> Self {
         Self { backfill: true, ..self }
     }
@@ -68,7 +71,7 @@ impl OutOfOrderWindows {
         own.map_or((self.default, self.backfill), |window| (window, false))
     }
 
-    /// Returns the window of a tenant.
+    /// Returns a tenant's out-of-order window.
     pub fn of(&self, tenant: &Tenant) -> Duration {
         self.policy(tenant).0
     }
@@ -190,8 +193,9 @@ pub struct IngestSettings {
     pub sync: SyncPolicy,
     /// Samples further ahead of the local clock than this are rejected.
     pub future_max: Duration,
-    /// The maximum age of a new series' first sample, if longer than the out-of-order window. With `None`, the bound is
-    /// two hours before the oldest uncut window, and there is no bound while the tenant has no newer samples.
+    /// The maximum age of a new series' first sample. The out-of-order window applies instead if it is longer. With
+    /// `None`, the bound is two hours before the oldest uncut two-hour window, and there is no bound while the tenant
+    /// has no newer samples.
     pub age_max: Option<Duration>,
     /// How much older than the newest of its series a sample may be. Local blocks and the last samples of ended series
     /// are kept this long to detect duplicates, so a window of days costs disk space.

@@ -48,7 +48,8 @@ use std::{
 use tokio::sync::watch;
 use ulid::Ulid;
 
-/// How far back the oldest uncut window may lie for a tenant that catches up after an outage.
+/// The maximum age of the oldest uncut two-hour window when computing the oldest acceptable timestamp. It bounds how
+/// far back a tenant can catch up after an outage.
 const CATCH_UP_MAX_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
 /// A tenant whose newest sample arrives at least this late is treated as writing history, not as merely slow.
@@ -57,7 +58,7 @@ const LAG_MIN_MS: i64 = BLOCK_RANGE_MS;
 /// The aligned ranges that compactors merge blocks into, longest first. A block that fits none is never merged.
 const COMPACTION_RANGES_MS: [i64; 3] = [168 * BLOCK_RANGE_MS, 24 * BLOCK_RANGE_MS, 4 * BLOCK_RANGE_MS];
 
-/// Windows that are older than this may share a block.
+/// The age beyond which several two-hour windows may be cut into one block.
 const HISTORY_AGE_MS: i64 = 24 * BLOCK_RANGE_MS;
 
 /// Timestamps and durations are clamped to this, so that their sums cannot overflow.
@@ -111,8 +112,9 @@ pub(crate) struct ReplayState {
     pub(crate) bytes_total: AtomicU64,
     /// The size in bytes of the newest head checkpoint.
     pub(crate) checkpoint_bytes: AtomicU64,
-    /// Whether series of the WAL were left out of the head. Replay would skip their new samples that are not newer than
-    /// the old ones, so no write is accepted until a checkpoint has replaced that WAL.
+    /// Whether replay left some of the WAL's series out of the head. If so, no write is accepted until a checkpoint has
+    /// replaced that WAL: the next replay would skip new samples of those series unless they were newer than the logged
+    /// ones.
     pub(crate) needs_checkpoint: AtomicBool,
     /// Whether reads and writes wait until the deletions that the node missed are applied.
     pub(crate) is_catching_up: AtomicBool,
@@ -151,8 +153,8 @@ pub(crate) struct TenantState {
     pub(crate) windows: BTreeMap<Timestamp, Window>,
     /// Windows that are being cut: no longer in `windows`, and not yet in a block.
     pub(crate) cutting: BTreeSet<Timestamp>,
-    /// All windows before this time were cut at least once, and new series that start much earlier are rejected. `None`
-    /// before the first cut.
+    /// All two-hour windows before this time were cut at least once. New series that start long before it are rejected.
+    /// `None` before the first cut.
     pub(crate) cut_until: Option<Timestamp>,
     /// The start of the tenant's first window. Used instead of `cut_until` before the first cut.
     pub(crate) since: Timestamp,
@@ -165,8 +167,8 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
-    /// The newest timestamp that a deletion without a record may have affected on any replica. Missed samples up to
-    /// this time are not copied from peers.
+    /// Missed samples up to this time are not copied from peers, which may still have samples that were deleted here.
+    /// Raised by a deletion that has no `DeletionRecord`, that failed, or whose request names no ring members.
     pub(crate) deleted_until: Timestamp,
     /// Number of series created since startup, including by replay.
     pub(crate) series_created: u64,
@@ -325,7 +327,7 @@ impl TenantState {
         let (window, backfill) = settings.out_of_order.policy(&self.tenant);
         let ooo_window_ms = millis(window);
         let min = min.min(time - ooo_window_ms);
-        // Timestamps in seconds and zero are mistakes, not history.
+        // Backfill starts after `SECONDS`: a timestamp that small is zero or was given in seconds by mistake.
         let (min, backfill_from) = match backfill && settings.age_max.is_none() {
             true => (min.max(self.backfill_before), SECONDS.end),
             false => (min, i64::MAX),

@@ -23,7 +23,7 @@ const BATCH_SERIES: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct InBlocks {
     pub(crate) series: u64,
-    /// Descriptions of the copies that the deletion could not reach.
+    /// Warnings about copies of the samples that the deletion could not reach.
     pub(crate) unreached: Vec<String>,
 }
 

@@ -248,7 +248,8 @@ impl Step<'_> {
             if self.acceptable.is_backfill(at) {
                 return old_float(shard, row, at, (bits, start), ooo);
             }
-            // Only a series' first sample can be too old: any later one is newer than an accepted sample.
+            // Only a series' first sample is rejected as too old here: any later in-order sample is newer than one that
+            // was accepted.
             if hot.last_at == NEVER {
                 return open(Verdict::Rejected(Reason::TooOld));
             }

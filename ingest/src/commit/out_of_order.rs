@@ -233,8 +233,9 @@ impl<'a> OooStep<'a> {
         false
     }
 
-    /// Returns whether an unread local block covers `at`. Under the commit lock, samples cannot move from the head to a
-    /// new block, so a sample that is in neither the head nor these blocks was never stored here.
+    /// Returns whether `at` is in the time range of a local block that has not been searched yet. Under the commit
+    /// lock, samples cannot move from the head to a new block, so a sample that is in neither the head nor these blocks
+    /// was never stored here.
     fn may_be_in_a_block(&mut self, at: Timestamp) -> bool {
         let unread = self.unread.get_or_insert_with(|| {
             let all = self.core.blocks.of(self.tenant, TimeRange::ALL).into_iter();
@@ -351,8 +352,8 @@ fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
     left
 }
 
-/// Restores the invariant that no out-of-order sample is newer than the series' newest, which breaks if corruption
-/// destroyed the newer in-order samples.
+/// Restores the invariant that no out-of-order sample is newer than the series' `last_at`. The invariant breaks if
+/// corruption destroyed the newer in-order samples.
 fn keep_newest(shard: &mut Shard, row: usize, ooo: &SampleBuffer) {
     let Some(newest) = span(ooo).map(|span| span.max) else {
         return;

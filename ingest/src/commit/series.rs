@@ -123,8 +123,8 @@ impl Step<'_> {
         is_relevant.then(|| ends.clone())
     }
 
-    /// Returns the ascending batch positions of the series that ended earlier and are returning, each with its last
-    /// sample.
+    /// Finds the `missing` series that ended, left the head and are now written again. Returns their batch positions in
+    /// ascending order, each with the series' last sample.
     fn returning_series(&self, missing: &[Missing<'_>], ends: &Ends) -> Vec<(usize, End)> {
         let with_end = |&(position, _, labels): &Missing<'_>| {
             let end = ends.find(identity(&self.batch.tenant, labels))?;
@@ -175,7 +175,8 @@ impl Step<'_> {
             pending.series.len() as u64,
             pending.series.iter().map(bytes).sum(),
         );
-        // For returning series, the oldest acceptable timestamp depends on where they ended.
+        // A series that ended and left the head is recreated even without a sample that could start a new series: its
+        // oldest acceptable timestamp depends on its last sample.
         let returning = pending.returning;
         let is_returning = |position| {
             returning

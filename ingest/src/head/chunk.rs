@@ -219,8 +219,8 @@ impl Hot {
         self.put_value(blocks, xor);
     }
 
-    /// Appends a sample newer than the newest; [`Self::must_cut`] must have returned false. Returns whether it starts a
-    /// chunk, in which case the caller records the first block.
+    /// Appends a sample that is newer than the series' newest sample. [`Self::must_cut`] must have returned false.
+    /// Returns whether it starts a chunk, in which case the caller records the chunk's first memory block.
     #[inline(always)]
     pub(crate) fn append(&mut self, blocks: &mut Blocks, at: Timestamp, bits: u64) -> bool {
         let begins = self.count == 0;

@@ -68,7 +68,7 @@ impl<T: Default> Pages<T> {
         page[index % PAGE] = item;
     }
 
-    /// Frees every page except the last whose items all satisfy `is_free`.
+    /// Frees each page whose items all satisfy `is_free`. The last page is always kept.
     pub(super) fn release(&mut self, is_free: impl Fn(&T) -> bool) {
         let last = self.pages.len().saturating_sub(1);
         for page in &mut self.pages[..last] {

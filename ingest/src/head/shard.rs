@@ -35,7 +35,7 @@ use storage::chunk::{ChunkError, ENCODING_XOR, HistogramChunk, StartRuns};
 /// Number of series per shard.
 pub(crate) const SHARD_SLOTS: usize = 4096;
 
-/// A shard that reaches this many series reserves its full capacity, to avoid repeated copying as it grows.
+/// The number of series at which a shard reserves its full capacity, to avoid repeated copying as it grows.
 const RESERVE_FULL_AT: usize = 256;
 
 /// Returns the row of `slot`: its position within its shard.
@@ -82,7 +82,8 @@ pub(crate) struct Shard {
     pub(crate) hot: Vec<Hot>,
     cold: Vec<Cold>,
     blocks: Blocks,
-    /// Cached hashes of the open chunks, by row. Empty until a distributed read lists series of this shard.
+    /// Cached hashes of the open chunks, by row. Empty until a distributed read asks for digests of this shard's
+    /// series.
     hashed: Vec<Hashed>,
     sealed: SealedChunks,
     /// Open chunks of series whose newest samples are histograms.
@@ -181,7 +182,7 @@ impl Shard {
         hot.flags == 0 && hot.try_append_fast(&mut self.blocks, at, bits)
     }
 
-    /// Appends a float that is newer than the newest sample. Returns whether it started a chunk.
+    /// Appends a float that is newer than the series' newest sample. Returns whether it started a chunk.
     #[inline(always)]
     pub(crate) fn append_float(&mut self, row: usize, at: Timestamp, bits: u64) -> bool {
         let hot = &mut self.hot[row];
@@ -220,7 +221,7 @@ impl Shard {
         self.hot[row].flags &= !FLAG_HISTOGRAM;
     }
 
-    /// Appends a histogram that is newer than the newest sample. Returns whether it started a chunk.
+    /// Appends a histogram that is newer than the series' newest sample. Returns whether it started a chunk.
     pub(crate) fn append_started_histogram(
         &mut self,
         row: usize,

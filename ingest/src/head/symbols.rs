@@ -31,7 +31,7 @@ pub(crate) struct Symbols {
     symbols: Vec<Symbol>,
     by_text: HashTable<u32>,
     free: Vec<u32>,
-    /// Makes hashes unpredictable for clients, who choose the texts.
+    /// The hash seed, which makes hashes unpredictable for the clients that choose the texts.
     seed: u64,
     text_bytes: usize,
     /// The sum of all symbols' reference counts.

@@ -41,7 +41,8 @@ impl Ingester {
             range.min.saturating_sub(BLOCK_RANGE_MS),
             range.max.saturating_add(BLOCK_RANGE_MS),
         );
-        // A compacted block that overlaps the range may have sources on either side of it.
+        // Also list the blocks just before and after `range`: a compacted block that overlaps the range may have been
+        // made from them.
         for block in core.blocks.of(tenant, around) {
             let state = block.state();
             if state.bucket_only || state.superseded || block.block.is_damaged() {

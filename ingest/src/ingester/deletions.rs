@@ -67,7 +67,8 @@ impl Ingester {
         self.maintenance.amend(id, finalize).await
     }
 
-    /// Records that a request in the bucket now covers the deletion, by clearing [`DeletionRecord::uncovered`].
+    /// Records that a deletion request in the bucket now reaches the blocks in [`DeletionRecord::uncovered`], by
+    /// clearing that field.
     pub async fn note_deletion_covered(&self, id: Ulid) -> Result<(), AdminError> {
         self.maintenance.amend(id, |record| record.uncovered = None).await
     }

@@ -145,7 +145,8 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
         let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
         let has_many = tenant.windows.len() > SEPARATE_WINDOWS_MAX;
-        // Sparse backfill that is still arriving is not cut until the rest of its block range has arrived.
+        // Detect sparse backfill that is still arriving. It is not cut until the rest of its block's time range has
+        // arrived.
         let mut filling = tenant.windows.range(ranges.start(newest)..).map(|(window, _)| *window);
         let is_sparse = filling
             .next()

@@ -91,7 +91,8 @@ impl Maintenance {
             .await
     }
 
-    /// Applies a request to series whose external labels are `visible`. `missed` is its state if this node missed it.
+    /// Applies a deletion request to series whose external labels are `visible`. If this node missed the deletion and
+    /// applies it late, `missed` is the deletion's current state.
     pub(crate) async fn apply_request(
         self: &Arc<Self>,
         request: DeletionRequest,
@@ -158,7 +159,7 @@ impl Maintenance {
         } else {
             self.delete_everywhere(deletion.clone()).await?
         };
-        // No warnings are needed: the deletion request in the bucket covers the uploaded blocks.
+        // Do not warn about uploaded blocks: the deletion request in the bucket applies to them.
         deleted.unreached.clear();
         if is_purge {
             deleted.unreached = self.erase_files(&deletion).await?;

@@ -32,8 +32,8 @@ impl Maintenance {
         self.run_exclusive(async |this| this.blocking(fill).await).await?
     }
 
-    /// Stops holes from being filled up to the end of a deletion that has no record. Replicas that apply the deletion
-    /// later would otherwise send the deleted samples back.
+    /// Stops this node from copying missed samples from its peers up to the end of the deletion's time range. Peers
+    /// that have not applied the deletion yet would otherwise send the deleted samples back.
     pub(super) fn keep_unfilled(&self, deletion: &Deletion) {
         let (now, mut committer) = (self.core.env.clock.now(), self.core.committer.lock());
         let mut tenants = committer.tenants.iter_mut();

@@ -15,7 +15,7 @@ pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 /// A disk with fewer free bytes than this counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// This long before a local block expires, queriers are told to read its copy in the bucket.
+/// How long before a local block expires that queriers are told to read its copy in the bucket instead.
 const NOTICE_MS: i64 = 60_000;
 
 /// Maximum number of expired local blocks that one maintenance round deletes, so that cuts are not delayed for long.
@@ -47,7 +47,8 @@ fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
         let is_behind = local.range().max < now.saturating_sub(window);
         let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
         // On a full disk, delete uploaded blocks without waiting for a checkpoint, which would not fit. A restart then
-        // cuts their samples again, which loses nothing. Not during replay, which would cut them again at once.
+        // cuts their samples again, which loses nothing. During replay the checkpoint is still required, because replay
+        // would cut those samples again at once.
         let makes_room = is_full
             && (state.absorbed || (state.forgotten && core.wal().is_some()))
             && state

@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 /// Series examined or dropped per lock acquisition, during which pushes wait.
 const STEP: usize = 256;
 
-/// A series counts as ended when it is this far behind its tenant: PromQL's default lookback.
+/// How far a series' newest sample must be behind its tenant's for the series to count as ended. It equals PromQL's
+/// default lookback.
 const ENDED_AFTER_MS: i64 = 5 * 60 * 1000;
 
 /// Thresholds for a tenant's idle series, compared with their newest timestamp.
@@ -31,8 +32,9 @@ struct Bounds {
     ended: Timestamp,
 }
 
-/// Drops idle series. Ended series are dropped only `after_cut`; otherwise one that keeps repeating its last sample
-/// would be dropped and recreated every round.
+/// Drops series that have no samples in the head. Those that ended recently enough to still accept samples are dropped
+/// only if `after_cut` is set: a series that keeps repeating its last sample would otherwise be dropped and recreated
+/// every round.
 pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     drop_series(core, after_cut, None);
 }

@@ -1,7 +1,8 @@
 //! Uploads blocks and verifies them, after which the head and the WAL may drop their samples.
 //!
-//! Uploads run beside the rounds of maintenance, and tenants take turns. A failed upload is retried with backoff while
-//! others continue. A corrupt block is quarantined with its reason; that changes the head, so a round does it.
+//! Uploads run concurrently with the maintenance rounds, and tenants take turns. A failed upload is retried with
+//! backoff while others continue. A corrupt block is quarantined together with the reason. Quarantining changes the
+//! head, so a maintenance round does it, not the upload task.
 
 use crate::{
     lock::Mutex,
@@ -50,11 +51,11 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 /// Approximate time that one maintenance round may spend verifying blocks written before the last restart.
 const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The list of uploaded blocks is saved after at least this many uploads, and less often when it is long. Saving after
-/// each would rewrite it thousands of times.
+/// The minimum number of uploads between saves of the list of uploaded blocks. A long list is saved less often. Saving
+/// after each upload would rewrite it thousands of times.
 const SAVE_AFTER: usize = 256;
 
-/// An error lists at most this many failed uploads.
+/// The maximum number of failed uploads that one error lists.
 const FAILURES_NAMED_MAX: usize = 100;
 
 /// The message for a damaged block whose samples are still in the WAL.
@@ -193,7 +194,7 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
     local.change(|state| state.attempted = true);
     let (fs, now, thanos) = (&*core.env.fs, core.env.clock.now(), block.meta().thanos.as_ref());
     let of_ruler = thanos.and_then(|thanos| core.ruler_labels(&local.tenant, &thanos.labels));
-    // Use the ruler's labels only if there are any: a block in the bucket needs at least one external label.
+    // Use the ruler's labels unless they are empty: a block in the bucket needs at least one external label.
     let upload = match of_ruler.filter(|labels| !labels.is_empty()) {
         Some(labels) => Either::Left(upload_open_block_as(
             bucket,
@@ -304,7 +305,8 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
                 if local.state().shipped.is_none() {
                     failures.push(message);
                 } else if !is_in_bucket(bucket, &local).await {
-                    // The bucket may not have the damaged block, so keep it. The next round checks it again.
+                    // The bucket may not have a copy of the damaged block, so do not quarantine it yet. The next round
+                    // checks it again.
                     failures.push(message);
                     continue;
                 }

@@ -40,7 +40,8 @@ pub(crate) struct Chosen {
     keyed: Vec<(u64, u32)>,
     /// The total number of labels of these series.
     pub(crate) labels: usize,
-    /// The ranks of the symbols that these series use, ascending. A block must not expose another tenant's labels.
+    /// The ranks of the symbols that these series use, ascending. Only these symbols are written, so that a block does
+    /// not expose another tenant's labels.
     used: Vec<u32>,
 }
 
@@ -166,7 +167,8 @@ impl Ranks {
 
     /// Returns whether a symbol existed when the ranks were assigned.
     fn is_ranked(&self, symbol: u32) -> bool {
-        // Check `numbers` first: it is more likely to be cached, and a numbered symbol has a rank.
+        // Check `numbers` before `ranks`, since it is more likely to be in the CPU cache. A symbol with a non-zero
+        // number always has a rank.
         match self.numbers.get(symbol as usize) {
             Some(0) => self.ranks[symbol as usize] != NO_RANK,
             number => number.is_some(),
@@ -206,7 +208,8 @@ impl Ranks {
         if keyed.len() <= GATHERED_MAX {
             return self.visit_gathered(head, keyed, depth, gathered, visit);
         }
-        // Too many to gather their labels, so partition them by the next label. A series without one has key 0.
+        // There are too many series to gather their labels, so partition them by the next label. A series with no
+        // further label has key 0.
         keyed.sort_unstable();
         let mut rest = keyed;
         while !rest.is_empty() {

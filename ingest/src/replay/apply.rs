@@ -63,7 +63,7 @@ const UNCOUNTED_SYMBOL_BYTES: usize = 32;
 /// The approximate size of an open histogram chunk's encoder.
 const HISTOGRAM_ENCODER_BYTES: usize = 3 << 10;
 
-/// The overhead of a series' entry in the map of cuts.
+/// The overhead in bytes of a series' entry in `Rebuild::cuts`.
 const CUTS_ENTRY_BYTES: usize = 128;
 
 /// Counts from applying the steps.
@@ -154,8 +154,8 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Applies the checkpoint's summary and finds the blocks that it does not list as absorbed. Their samples may still
-    /// be in the checkpoint or the segments, and must not enter the head again.
+    /// Applies the checkpoint's summary and finds the local blocks that are not in `summary.absorbed`. Their samples
+    /// may still be in the checkpoint or the segments, and must not enter the head again.
     pub(crate) fn begin(&mut self, summary: &CheckpointSummary) -> io::Result<()> {
         self.committer.reserve_through(summary.next_number.saturating_sub(1));
         for (tenant, until) in &summary.cut_until {
@@ -163,7 +163,8 @@ impl<'a> Rebuild<'a> {
         }
         let absorbed: HashSet<Ulid> = summary.absorbed.iter().copied().collect();
         for local in self.core.blocks.all() {
-            // No grace period is needed, since readers of the bucket list it when they start.
+            // Switch queries to the bucket's copy without the usual delay, since readers of the bucket list it when
+            // they start.
             local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
                 local.change(|state| state.absorbed = true);
@@ -175,7 +176,8 @@ impl<'a> Rebuild<'a> {
                 self.note_block(&local);
             }
         }
-        // A block quarantined before the checkpoint was written is listed in it as absorbed.
+        // Blocks that were quarantined before the checkpoint was written are in `absorbed`, so their samples are not
+        // expected in the WAL.
         self.is_one_missing = self.core.blocks.find_quarantined_in_wal(&absorbed)?;
         Ok(())
     }
@@ -249,7 +251,8 @@ impl<'a> Rebuild<'a> {
                         self.exact_left -= cuts.len();
                         cuts
                     }
-                    // Without exact timestamps, the samples are replayed and cut a second time.
+                    // The block's exact timestamps are not available, so skip none of its samples: they are replayed
+                    // and cut a second time.
                     Some(_) => spans(&series.chunks).into_iter().map(Cut::end_only).collect(),
                 };
                 let known = self.cuts.entry(identity).or_default();
@@ -620,7 +623,8 @@ fn spans(chunks: &[ChunkRef]) -> Vec<Cut> {
     from.zip(until).map(cut).into_iter().collect()
 }
 
-/// Returns cuts that cover exactly the samples in `chunks`.
+/// Returns `Cut`s (sets of timestamps that a block already has) with exactly the timestamps of the samples in
+/// `chunks`.
 fn exactly(block: &Block, chunks: &[ChunkRef]) -> Result<Vec<Cut>, String> {
     let mut samples = SampleBuffer::default();
     for reference in chunks {

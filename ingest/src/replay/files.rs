@@ -41,7 +41,7 @@ impl Source {
             tracing::error!(path = %path.display(), "cannot read the whole file; treating the rest as damaged");
         }
         if kind == FileKind::Checkpoint {
-            // A checkpoint from an earlier version has no parity.
+            // The parity file is optional: a checkpoint without one is used as it is.
             if let Ok(parity) = fs.read(&dir.join(FileKind::Parity.file_name(number))) {
                 let bytes = salvaged.clone().map_or_else(|| fs.map(&path), Ok)?;
                 match repair_checkpoint(fs, &path, &bytes, &parity)? {

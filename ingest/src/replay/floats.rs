@@ -24,7 +24,7 @@ pub(crate) struct Cut {
 }
 
 impl Cut {
-    /// Returns cuts that cover exactly the ascending `times`.
+    /// Returns `Cut`s that together contain exactly the timestamps in `times`, which must be ascending.
     pub(crate) fn exactly(times: &[Timestamp]) -> Vec<Self> {
         let mut cuts: Vec<Self> = Vec::new();
         for &at in times {
@@ -43,7 +43,7 @@ impl Cut {
         cuts
     }
 
-    /// Returns a cut that covers no sample but keeps `until`, for a block whose exact contents are unknown.
+    /// Returns a `Cut` that contains no timestamp but keeps `until`, for a block whose exact contents are unknown.
     pub(crate) fn end_only(self) -> Self {
         Self {
             from: Timestamp::MAX,
@@ -61,7 +61,7 @@ impl Cut {
 pub(crate) struct Cuts(pub(crate) HashMap<u32, Vec<Cut>>);
 
 impl Cuts {
-    /// Returns the cuts of the series in `slot`.
+    /// Returns the timestamps at which local blocks already have samples of the series in `slot`.
     #[inline]
     pub(crate) fn of(&self, slot: u32) -> &[Cut] {
         if self.0.is_empty() {
@@ -217,7 +217,8 @@ impl ShardQueue {
         for (row, &bits) in (first..).zip(bits) {
             shard.prefetch_ahead(row as usize);
             let cuts = cuts(row);
-            // Fast path: the sample continues its chunk. The timestamp is recorded once per tenant.
+            // Fast path: the sample continues its chunk. `note` is called only when the tenant changes, since all
+            // samples have the same timestamp.
             if cuts.is_empty() && shard.try_replay_fast(row as usize, at, bits) {
                 self.put += 1;
                 let tenant = shard.hot[row as usize].tenant;
@@ -283,7 +284,7 @@ mod tests {
     use model::{tenant::Tenant, time::TimeRange};
 
     #[test]
-    fn exact_cuts_cover_only_the_given_timestamps() {
+    fn cuts_built_from_timestamps_contain_exactly_those_timestamps() {
         let times = [3, 10, 20, 30, 31, 32, 50, 51, 53, 90];
         let cuts = Cut::exactly(&times);
         assert!(cuts.len() <= 5, "{cuts:?}");
@@ -304,7 +305,7 @@ mod tests {
         }
         let tenant = |name: &str| TenantState::new(Tenant::new(name).unwrap(), 0, Default::default());
         let mut tenants = [tenant("even"), tenant("odd")];
-        // One series has all its samples before 50 in a block.
+        // One series' samples with timestamps below 50 are already in a block.
         let cuts = Cuts(HashMap::from([(
             slots[7],
             vec![Cut {

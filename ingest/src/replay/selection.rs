@@ -15,7 +15,8 @@ pub(crate) enum Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Whether this replay builds the final head, which also needs exemplars, metadata and series ends.
+    /// Whether this replay builds the final head, which also needs exemplars, metadata and the last samples of ended
+    /// series.
     pub(super) fn is_final(&self) -> bool {
         matches!(self, Self::Except(_))
     }

@@ -82,7 +82,8 @@ impl Slots {
         let same = following
             .zip(0..)
             .take_while(|(known, index)| **known == first.wrapping_add(*index));
-        // At least 1, because the slot may since have been given a newer number for the same series.
+        // The run has at least one series. The count can be 0 if the series in `slot` has since been given a newer
+        // number.
         let len = (same.count() as u32).max(1);
         *last = slot + len - 1;
         Some((slot, len))

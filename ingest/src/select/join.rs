@@ -34,7 +34,8 @@ pub(super) struct IdentityJoin {
     warnings: Vec<String>,
     /// How many more series may be returned before the request's limit is reached.
     left: usize,
-    /// Whether the request has no series limit. An inventory can be made only in that case.
+    /// Whether the request has no series limit. Only then can the series be listed first and loaded later, as an
+    /// inventory.
     is_whole: bool,
 }
 

@@ -91,7 +91,7 @@ impl fmt::Display for Pattern {
 pub(super) struct Search {
     /// Total number of series that the tenant has room for.
     pub(super) capacity: u64,
-    /// Series from this number on are recent.
+    /// The lowest series number that counts as recently created.
     pub(super) recent_from: u64,
     /// Set when series are about to be refused anyway. Whatever dominates the newest series is then treated as an
     /// explosion.
@@ -231,7 +231,8 @@ impl<'a> Sample<'a> {
         TARGET_LABELS.contains(&name) || self.has_series(&of_up) || self.describes_targets(label)
     }
 
-    /// Whether a label has few values in most of the targets of the newest series, so that it grows only with them.
+    /// Returns whether a label has few values within each target, for most targets of the newest series. Such a label
+    /// gains values only when targets are added.
     fn describes_targets(&self, label: u32) -> bool {
         let has_few_values = |row: &Row| {
             self.target(row).is_some_and(|(name, target)| {
@@ -278,7 +279,8 @@ impl<'a> Sample<'a> {
         let members = || self.newest().filter(|row| row.value(label).is_some());
         let (metric, rows) = most_frequent(members().map(|row| row.metric))?;
         let is_spread = self.fills_window(members().count() - rows, 5);
-        // With one series per metric, the metric names are the cause rather than the label.
+        // If the newest series have more metric names than values of this label, and the names explode too, blame the
+        // names rather than the label.
         if self.variety(self.name, None).0 > self.variety(label, None).0 && self.by_names().is_some() {
             return None;
         }

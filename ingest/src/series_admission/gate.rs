@@ -22,7 +22,8 @@ use std::{mem, time::Duration};
 /// are refused.
 const RESERVE_FROM: f64 = 0.8;
 
-/// Limits below this have no reserve, because so few series are not enough to detect an explosion.
+/// The smallest series limit that has a reserve (its last fifth, which is closed to cardinality explosions). Fewer
+/// series are not enough to detect an explosion.
 const RESERVED_LIMIT_MIN: u64 = 50;
 
 /// A tenant counts as fast-growing if it recently added this fraction of the process's capacity, and at least half as
@@ -95,8 +96,8 @@ pub(crate) struct Gate<'a> {
     selectors: Vec<SelectorLimit>,
     /// The positions of the selectors that the last candidate matched.
     matched: Vec<usize>,
-    /// Whether this is the tenant's first batch. Such a batch may use a limit in full if it fits, and does not count as
-    /// recent growth of the tenant's metrics.
+    /// Whether this is the tenant's first batch. If all of that batch fits under a limit, it may also use the limit's
+    /// reserve. It does not count as recent growth of the tenant's metrics.
     is_first: bool,
     has_reserve: (bool, bool),
     has_neighbours: bool,
@@ -284,7 +285,8 @@ impl<'a> Gate<'a> {
         let of_process = (process > Level::Free).then(|| all * (1.0 - usage) / usage);
         let available = self.budget().available(Demand::NewSeries) as f64;
         let of_memory = (memory > Level::Free).then(|| all * available / self.head_bytes as f64);
-        // Of the room that is shared among tenants, half is kept for the others.
+        // The tenant gets half of the room under the process and memory limits. The other half is kept for other
+        // tenants.
         let shared = [of_process, of_memory]
             .into_iter()
             .flatten()
@@ -292,8 +294,8 @@ impl<'a> Gate<'a> {
         shared.fold(self.limit.saturating_sub(self.series), u64::min)
     }
 
-    /// Searches for an explosion. Each kind of search runs at most once per 1% of the capacity in new series. Returns
-    /// `false` if the new series must be added to the posting lists first.
+    /// Searches for a cardinality explosion. Each kind of search runs at most once while the tenant creates new series
+    /// worth 1% of its capacity. Returns `false` if the new series must be added to the posting lists first.
     fn search(&mut self, index: &Index, candidate: &Candidate<'_>, presses_process: bool, is_greedy: bool) -> bool {
         let capacity = match presses_process {
             true => self.limit.min(self.series + self.series / 4),
@@ -341,7 +343,8 @@ impl<'a> Gate<'a> {
         let left = budget.limit() as f64 * BORROWED_MAX - self.ledger.borrowed.sum();
         let fits = self.own.borrowed.sum() + bytes_max as f64 <= left && lasting < budget.threshold(Demand::Write);
         if fits {
-            // Most of a series' labels are shared, so the upper bound would use up the allowance too early.
+            // Count the average size of a series, between half of `bytes_max` and all of it. Series share most of their
+            // labels, so counting `bytes_max` would use up the memory that may be borrowed too early.
             let bytes = bytes_max.min(self.head_bytes / index.len().max(1)).max(bytes_max / 2) as f64;
             self.own.borrowed.add(bytes);
             self.ledger.borrowed.add(bytes);

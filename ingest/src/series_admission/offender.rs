@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, mem, time::Duration};
 /// every series that a sender repeats.
 const PERIOD: Duration = Duration::from_secs(120);
 
-/// An offender without refusals for this long is forgotten.
+/// How long a cardinality explosion is remembered after the last of its series was refused.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
 const SKETCH_HASHES: usize = 64;

@@ -2,7 +2,8 @@
 
 use model::time::Timestamp;
 
-/// A change whose oldest timestamp is less than this after that of the previous entry is merged into that entry.
+/// The time resolution of the change list. A change is merged into the previous entry if their oldest timestamps are
+/// less than this far apart.
 const GRANULARITY_MS: i64 = 60_000;
 
 /// At this many entries, neighbouring ones are merged. Merging is safe: it only invalidates more cached results than

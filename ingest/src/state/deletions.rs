@@ -31,14 +31,14 @@ const SINCE_FILE: &str = "since";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeletionRecord {
-    /// The request, without blocks.
+    /// The deletion request, without its list of blocks.
     pub request: DeletionRequest,
     /// The deletion's state as far as this node knows.
     pub state: DeletionState,
     /// Whether the samples are gone from the head and the local blocks.
     pub is_applied: bool,
-    /// Set after the deletion was applied late: the local blocks that the request in the bucket may not cover. Cleared
-    /// once that has been checked.
+    /// The local blocks whose uploaded copies the deletion request in the bucket may not reach, because this node
+    /// applied the deletion late. `None` if it was applied in time, or once those blocks have been checked.
     pub uncovered: Option<BTreeSet<Ulid>>,
     /// While a cancellation is in progress, the samples written since the deletion, which take precedence over restored
     /// ones.
@@ -200,7 +200,8 @@ impl DeletionLog {
         self.fs.sync_dir(&self.folder)
     }
 
-    /// Returns the time from which a deletion without a record counts as missed.
+    /// Returns the time since which this node tracks deletions. A deletion requested since then counts as missed if the
+    /// node has no record of it.
     pub(crate) fn since(&self) -> Option<Timestamp> {
         *self.since.lock()
     }

@@ -13,7 +13,8 @@ use model::{
 };
 use std::collections::BTreeSet;
 
-/// The tenants whose finished windows are cut without delay.
+/// The tenants that write historical data and whose finished two-hour windows are cut without delay, to free memory for
+/// new series.
 #[derive(Default)]
 pub(crate) struct EndedHistory(Mutex<BTreeSet<Tenant>>);
 
@@ -52,7 +53,8 @@ impl EndedHistory {
         self.0.lock().contains(&batch.tenant)
     }
 
-    /// Stops delaying the tenants whose cut samples have left the head. Call it after ended series were dropped.
+    /// Stops delaying the writes of tenants whose cut samples have left the head. Call it after ended series were
+    /// dropped.
     pub(crate) fn settle(&self, core: &Core) {
         for tenant in self.tenants().iter().filter(|tenant| !has_blocks_in_head(core, tenant)) {
             self.0.lock().remove(tenant);

@@ -47,7 +47,8 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// Returns the end of the series with this [`identity`].
+    /// Creates the entry for the last sample of the series with this [`identity`]. `bits` is `None` if the value must
+    /// be looked up in a block.
     pub(crate) fn new(identity: u128, at: Timestamp, bits: Option<u64>) -> Self {
         let bits = bits.unwrap_or(UNKNOWN);
         Self { identity, at, bits }
@@ -59,18 +60,18 @@ impl End {
     }
 }
 
-/// The ends of one tenant's series, shared between clones. An end is kept when its series returns, which is harmless
-/// because the series' newest sample is never older.
+/// The last samples of one tenant's ended series, shared between clones. An entry is kept when its series is written
+/// again, which is harmless because the series' newest sample is never older than the entry.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ends {
-    /// Sorted by identity, without duplicates.
+    /// The last sample of each ended series, sorted by identity, without duplicates.
     sorted: Arc<Vec<End>>,
     newest: Option<Timestamp>,
 }
 
 impl Ends {
-    /// Returns these ends merged with `more`, without those before `oldest`. Of two ends of a series the newer wins,
-    /// and `more` wins a tie.
+    /// Returns these entries merged with `more`, without those older than `oldest`. If a series has two entries, the
+    /// newer is kept, or the one from `more` if their timestamps are equal.
     pub(crate) fn with(&self, mut more: Vec<End>, oldest: Timestamp) -> Self {
         more.extend_from_slice(&self.sorted);
         more.retain(|end| end.at >= oldest);
@@ -83,32 +84,34 @@ impl Ends {
         }
     }
 
-    /// Appends the ends of a checkpoint record. Records must come in the order of [`Self::encode`].
+    /// Appends the last samples of ended series from a checkpoint record. Records must come in the order of
+    /// [`Self::encode`].
     pub(crate) fn restore(&mut self, ends: &[End]) {
         self.newest = self.newest.max(ends.iter().map(|end| end.at).max());
         Arc::make_mut(&mut self.sorted).extend_from_slice(ends);
     }
 
-    /// Returns the newest timestamp of any end. Newer samples need no lookup.
+    /// Returns the newest timestamp among the last samples of the ended series. A sample that is newer than this needs
+    /// no lookup.
     pub(crate) fn newest(&self) -> Option<Timestamp> {
         self.newest
     }
 
-    /// Returns the end of the series with this [`identity`].
+    /// Returns the last sample of the ended series with this [`identity`].
     pub(crate) fn find(&self, identity: u128) -> Option<End> {
         let position = self.sorted.binary_search_by_key(&identity, |end| end.identity);
         position.ok().map(|position| self.sorted[position])
     }
 
-    /// Forgets the values of all ends in a deleted `range`, since hashes cannot be matched against the deletion's
-    /// selectors.
+    /// Forgets the value of every entry whose timestamp is in a deleted `range`. Entries have only a hash of their
+    /// labels, which cannot be matched against the deletion's selectors.
     pub(crate) fn forget_values(&mut self, range: TimeRange) {
         let ends = Arc::make_mut(&mut self.sorted).iter_mut();
         ends.filter(|end| range.contains(end.at))
             .for_each(|end| end.bits = UNKNOWN);
     }
 
-    /// Encodes the ends as checkpoint record payloads.
+    /// Encodes the last samples of the ended series as checkpoint record payloads.
     pub(crate) fn encode(&self, tenant: &Tenant) -> impl Iterator<Item = Vec<u8>> {
         self.sorted.chunks(RECORD_ENDS).map(move |ends| {
             let mut out = Vec::with_capacity(size_of_val(ends));
@@ -148,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newest_end_of_a_series_wins_and_old_ends_expire() {
+    fn newest_last_sample_of_an_ended_series_wins_and_old_entries_expire() {
         let end = |identity, at| End::new(identity, at, Some(7));
         let first = Ends::default().with(vec![end(3, 30), end(1, 10), end(2, 20)], 0);
         let second = first.with(vec![end(2, 40), End::new(3, 30, None)], 11);
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_round_trip_through_several_records() {
+    fn last_samples_of_ended_series_round_trip_through_several_records() {
         let all = (0..20_000).map(|number| End::new(!u128::from(number), number as i64 - 5, Some(number)));
         let (ends, mut read) = (Ends::default().with(all.collect(), -5), Ends::default());
         for payload in ends.encode(&Tenant::default()) {

@@ -5,7 +5,8 @@ use crate::head::extras::StoredExemplar;
 use model::{select::ExemplarSeries, tenant::Tenant, time::TimeRange};
 use storage::block::extras::unexpired;
 
-/// How late an exemplar may arrive. One whose timestamp is this close to a cut may have missed that cut's block.
+/// How late an exemplar may arrive. An exemplar whose timestamp is this close to the end of a cut may be missing from
+/// that cut's block.
 const ARRIVAL_DELAY_MS: i64 = 5 * 60_000;
 
 impl Core {
@@ -45,7 +46,8 @@ impl Core {
         for (id, (tenant, cut_until)) in (0u32..).zip(tenants) {
             let blocks = self.blocks.of(&tenant, TimeRange::ALL);
             let ends = blocks.iter().map(|local| local.range().max);
-            // Replay rounds `cut_until` up to the end of a partly cut window, so the blocks' ranges are more precise.
+            // Prefer the end of the newest block to `cut_until`, which replay rounds up to the end of a partly cut
+            // two-hour window.
             if let Some(until) = ends.max().or(cut_until) {
                 let mut extras = self.extras.lock();
                 let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until.saturating_sub(ARRIVAL_DELAY_MS)));

@@ -33,7 +33,7 @@ struct Held {
 /// How urgently a tenant's windows must be cut to free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// Cut windows that have ended without waiting for more samples.
+    /// Cut the two-hour windows that have ended, and do not wait for late samples.
     Early,
     /// Like `Early`, but if no window has ended, cut the current ones.
     Now,
@@ -84,8 +84,8 @@ impl OooMemory {
         if used < charged {
             return Ok(());
         }
-        // A live sender retries its whole request, so refusing its few out-of-order samples would stop its current
-        // ones.
+        // Give a few out-of-order samples the priority of a normal write. A live sender retries its whole request, so
+        // refusing them would also hold up its current samples.
         let demand = match is_backfill || own > self.limit / 64 {
             true => Demand::Backfill,
             false => Demand::Write,
@@ -153,7 +153,8 @@ impl OooMemory {
         let mut tenants = self.tenants.lock();
         tenants.retain(|tenant, held| {
             let bytes = measured.get(tenant).copied().unwrap_or(0);
-            // A tenant stays starved unless at least half of its samples were freed.
+            // A tenant that was refused for lack of memory keeps `is_starved` until at least half of its out-of-order
+            // bytes were freed.
             let was_starved = held.is_starved;
             held.is_starved &= bytes > held.bytes / 2;
             held.needs_cut = false;
@@ -171,6 +172,6 @@ impl OooMemory {
 pub(crate) struct Refusal {
     pub(crate) reason: String,
     pub(crate) is_memory: bool,
-    /// Whether only a cut of this tenant can lift the refusal, however little memory it holds.
+    /// Whether the tenant's samples are refused until its own are cut, however little memory it holds.
     pub(crate) needs_cut: bool,
 }

@@ -64,7 +64,7 @@ struct ShippedFile {
 
 /// A block on this node's disk.
 pub(crate) struct LocalBlock {
-    /// The mark on the head's chunks that were written to this block.
+    /// The number that tags the head's chunks that were written to this block.
     pub(crate) mark: u32,
     pub(crate) ulid: Ulid,
     pub(crate) tenant: Tenant,
@@ -152,7 +152,8 @@ impl LocalBlock {
         let mut state = self.state.lock();
         let was_waiting = state.is_waiting();
         change(&mut state);
-        // A block that needs an upload again gets it under its own ULID, so it no longer substitutes for the original.
+        // A local rewrite that has to be uploaded after all is uploaded under its own ULID, so it no longer stands in
+        // for the original block.
         state.stands_in &= state.shipped.is_some();
         self.unshipped
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
@@ -278,11 +279,11 @@ pub(crate) struct LocalBlocks {
     saving: Mutex<()>,
     /// The number of blocks added so far. Changed only under the lock of `blocks`.
     added: AtomicU64,
-    /// The times at which blocks were added, per tenant. Without this, removing a block would make the query cache's
-    /// data version return to an earlier value.
+    /// Per tenant, the start times of added blocks, recorded as changes for the query cache. Without them, removing a
+    /// block would make the cache's data version return to an earlier value.
     additions: Mutex<BTreeMap<Tenant, Changes>>,
     readers: Arc<Readers>,
-    /// The most recently allocated mark.
+    /// The most recently allocated block mark: a number that tags the head's chunks as written to one block.
     last_mark: Mutex<u32>,
     /// Whether a block was quarantined whose samples are otherwise only in the WAL.
     needs_log: AtomicBool,
@@ -338,8 +339,8 @@ impl LocalBlocks {
                     });
                 }
                 Err(error) => {
-                    // Assume that a block that was not uploaded is lost. Replay clears the mark if the WAL has its
-                    // samples.
+                    // Report the samples of a block that was not uploaded as lost. Replay withdraws that report if the
+                    // WAL has them.
                     if !shipped.blocks.contains_key(&ulid) {
                         blocks.quarantine.mark_lost(ulid);
                     }
@@ -407,7 +408,7 @@ impl LocalBlocks {
         self.added.load(Ordering::Relaxed) as u32
     }
 
-    /// Allocates a mark for the next block.
+    /// Allocates the number that tags the head's chunks as written to the next block.
     pub(crate) fn next_mark(&self) -> u32 {
         let mut last = self.last_mark.lock();
         *last += 1;
@@ -462,7 +463,8 @@ impl LocalBlocks {
         self.blocks.read().of(tenant, range)
     }
 
-    /// Returns the blocks that label queries read: those of [`Self::of`], except superseded ones left to the bucket.
+    /// Returns the blocks that label queries read: those of [`Self::of`], except blocks that are both `superseded` and
+    /// `bucket_only`.
     pub(crate) fn served(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
         let mut found = self.of(tenant, range);
         found.retain(|local| {
@@ -618,8 +620,9 @@ impl LocalBlocks {
         self.needs_log.load(Ordering::Relaxed)
     }
 
-    /// Clears the lost mark of quarantined blocks whose samples may still be in the WAL, and returns whether there are
-    /// any. The WAL has no samples of the `absorbed` blocks.
+    /// Returns whether the WAL may still have the samples of any quarantined block, and removes the marker that reports
+    /// such a block's samples as lost. `absorbed` lists the blocks whose samples are in neither the checkpoint nor the
+    /// WAL segments.
     pub(crate) fn find_quarantined_in_wal(&self, absorbed: &HashSet<Ulid>) -> io::Result<bool> {
         let is_in_wal = |ulid: Ulid| {
             let meta = self.quarantine.meta(ulid);
@@ -639,7 +642,8 @@ impl LocalBlocks {
     }
 }
 
-/// Returns whether a block is in `absorbed`. A checkpoint may list it under the id it had before a rewrite.
+/// Returns whether a block is in `absorbed`, the checkpoint's list of blocks whose samples are not in the WAL. The list
+/// may have the id that the block had before a rewrite.
 pub(crate) fn is_absorbed(meta: &Summary, absorbed: &HashSet<Ulid>) -> bool {
     let parents = meta.parents.iter().copied();
     meta.is_restored || parents.chain([meta.ulid]).any(|ulid| absorbed.contains(&ulid))

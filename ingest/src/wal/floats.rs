@@ -55,7 +55,7 @@ struct Run {
     next: u64,
     /// Whether the run can be extended with the next series.
     is_open: bool,
-    /// The number of samples if the run is a column; otherwise 0.
+    /// The number of samples if the run has several samples of one series; otherwise 0.
     column: u64,
     /// The timestamp of the first sample.
     begin: Timestamp,
@@ -78,7 +78,7 @@ impl Run {
 #[derive(Debug, Default)]
 pub(crate) struct FloatsScratch {
     runs: Vec<u8>,
-    /// The encoded timestamps of the current column, after its first.
+    /// The encoded timestamps, except the first, of the current run if it has several samples of one series.
     times: Vec<u8>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct FloatsEncoder<'a> {
     position: usize,
     check: u64,
     run: Run,
-    /// The series number after the previous run, and that run's last timestamp.
+    /// The series number that follows the previous run's last series, and that run's last timestamp.
     expected: u64,
     last_at: Timestamp,
     /// The number of samples in finished runs.

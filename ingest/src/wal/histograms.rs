@@ -11,7 +11,7 @@ const FLAG_INTEGER: u8 = 1;
 /// All counts are whole numbers and are encoded as varints.
 const FLAG_WHOLE: u8 = 2;
 
-/// Above this, not every whole number is representable as a float.
+/// The bound above which not every whole number is representable as a float.
 const WHOLE_MAX: f64 = (1u64 << 53) as f64;
 
 /// A histogram in a record.

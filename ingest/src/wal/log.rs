@@ -64,7 +64,7 @@ impl Log {
         self.sequence
     }
 
-    /// Returns the current epoch, which starts at 1.
+    /// Returns the current epoch, which starts at 1 and grows with each self-contained segment.
     pub(crate) fn epoch(&self) -> u32 {
         self.epoch
     }

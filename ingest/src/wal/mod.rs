@@ -43,7 +43,7 @@ const RESUME_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duratio
 /// Maximum consecutive writes on the blocking thread before the task checks for shutdown.
 const WRITES_IN_A_ROW_MAX: usize = 64;
 
-/// [`Wal::grown_by`] is notified once per this many bytes, not on every write.
+/// The number of written bytes between notifications of [`Wal::grown_by`], which is not notified on every write.
 const GROWTH_STEP: u64 = 1 << 20;
 
 const IDLE: u64 = u64::MAX;
@@ -92,8 +92,9 @@ pub(crate) struct Wal {
     /// Bytes in the outbox, readable without its lock.
     pending_bytes: AtomicUsize,
     status: watch::Sender<Status>,
-    /// Each waiter is woken once, with its outcome. If waiters watched `status`, every fsync would also wake those
-    /// waiting for the next one, and they would take CPU time from the writer.
+    /// The pushes that wait for a record to be acknowledged. Each is woken once, with its outcome. If they watched
+    /// `status`, every fsync would also wake those waiting for the next one, and they would take CPU time from the
+    /// writer.
     waiters: Mutex<Vec<Waiter>>,
     /// Bytes written since the start. Watchers are notified once per [`GROWTH_STEP`].
     written_bytes: watch::Sender<u64>,
@@ -413,7 +414,8 @@ impl Wal {
             self.writing_since.store(IDLE, Ordering::Relaxed);
             let taken = (clock.monotonic() - begin).as_secs_f64();
             self.metrics.wal_sync_seconds.observe(taken);
-            // Other policies sync on their own schedule, and a failure is followed by a pause.
+            // Keep looping only under `EveryWrite` and without a failure. Other policies sync on their own schedule,
+            // and a failed write is retried after a pause.
             if self.policy != SyncPolicy::EveryWrite || self.status.borrow().failure.is_some() {
                 return;
             }

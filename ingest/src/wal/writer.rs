@@ -36,7 +36,8 @@ pub(crate) struct SegmentInfo {
 struct OpenSegment {
     file: Box<dyn File>,
     info: SegmentInfo,
-    /// The length of the settled prefix, which will never be rewritten to another segment.
+    /// How many bytes at the start of the segment are synced (or, under `SyncPolicy::Never`, written). They are never
+    /// written again to another segment.
     settled: u64,
     /// The end of the preallocated zeros, which start at `info.bytes`.
     ahead_until: u64,
@@ -59,25 +60,25 @@ pub(crate) struct Writer {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     open: Option<OpenSegment>,
-    /// The valid length of the segment before the open one, or before the first.
+    /// The valid length of the segment that precedes the open one or, if none is open, the next one.
     previous_end: u64,
     next_number: u64,
     policy: SyncPolicy,
     /// The maximum size of one preallocation.
     ahead_max: u64,
     unsettled: VecDeque<Unsettled>,
-    /// Whether the unsettled parts must go to a new segment, as after a failed write.
+    /// Whether the records in `unsettled` must be written to a new segment, as after a failed write.
     failed: bool,
     /// The segments started or finished since the last [`Self::take_changed`], in order.
     changed: Vec<SegmentInfo>,
 }
 
-/// What one call to `Writer::step` wrote and settled.
+/// How far one call to `Writer::step` got in writing and syncing records.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     /// The last record written to the kernel.
     pub(crate) written: Option<u64>,
-    /// The last record that was settled.
+    /// The last record that was synced or, under `SyncPolicy::Never`, written.
     pub(crate) settled: Option<u64>,
     /// Buffers that can be reused.
     pub(crate) buffers: Vec<Vec<u8>>,
@@ -122,12 +123,13 @@ impl Writer {
             .extend(parts.into_iter().map(|part| Unsettled { part, written: false }));
     }
 
-    /// Returns the bytes held in memory until they are settled.
+    /// Returns the size of the records that are kept in memory until they are synced or, under `SyncPolicy::Never`,
+    /// written.
     pub(crate) fn unsettled_bytes(&self) -> usize {
         self.unsettled.iter().map(|unsettled| unsettled.part.bytes.len()).sum()
     }
 
-    /// Returns whether any part is not yet settled.
+    /// Returns whether any records still have to be written or, if the sync policy requires it, synced.
     pub(crate) fn is_dirty(&self) -> bool {
         !self.unsettled.is_empty()
     }
@@ -142,8 +144,8 @@ impl Writer {
         self.open.as_ref().map(|open| open.info)
     }
 
-    /// Writes the pending parts and, with `sync`, makes them durable. After an error, all unsettled parts are kept, and
-    /// the next step writes them to a new segment.
+    /// Writes the pending records and, with `sync`, makes them durable. After an error, all records in `unsettled` are
+    /// kept, and the next step writes them to a new segment.
     pub(crate) fn step(&mut self, sync: bool) -> (Progress, io::Result<()>) {
         let mut progress = Progress::default();
         let result = self.try_step(sync, &mut progress);
@@ -161,7 +163,7 @@ impl Writer {
             if next.part.starts_segment || self.open.is_none() {
                 let (first_sequence, starts_segment) = (next.part.first_sequence, next.part.starts_segment);
                 self.sync_open()?;
-                // Settle now, so that the old segment's records are not rewritten if creating the new one fails.
+                // Release the synced records now, so that they are not written again if creating the new segment fails.
                 self.settle(progress);
                 self.begin_segment(first_sequence, !starts_segment, &[])?;
             }
@@ -176,7 +178,7 @@ impl Writer {
             progress.written = Some(next.part.last_sequence);
         }
         self.fill_ahead()?;
-        // With `SyncPolicy::Never`, bytes are settled as soon as they are written.
+        // With `SyncPolicy::Never`, bytes need not be kept in memory once they are written.
         let never_syncs = self.policy == SyncPolicy::Never;
         if sync {
             self.sync_open()?;
@@ -217,7 +219,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Releases the written parts, which the caller has found to be settled.
+    /// Releases the buffers of the written records. The caller has ensured that they are synced, if the sync policy
+    /// requires it.
     fn settle(&mut self, progress: &mut Progress) {
         while self.unsettled.front().is_some_and(|first| first.written) {
             let Some(first) = self.unsettled.pop_front() else { break };
@@ -226,7 +229,7 @@ impl Writer {
         }
     }
 
-    /// Abandons the open segment after a failure. Only its settled prefix is trusted.
+    /// Abandons the open segment after a failure. Only its first `settled` bytes count as valid.
     fn abandon_segment(&mut self) {
         self.failed = true;
         if let Some(mut open) = self.open.take() {
@@ -250,7 +253,7 @@ impl Writer {
         }
     }
 
-    /// Writes the unsettled parts of the failed segment to a new one, atomically and durably.
+    /// Writes the records in `unsettled` to a new segment after the previous one failed, atomically and durably.
     fn begin_segment_after_failure(&mut self, progress: &mut Progress) -> io::Result<()> {
         let Some(first) = self.unsettled.front() else {
             self.failed = false;

@@ -140,10 +140,11 @@ async fn backfill_waits_for_a_cut_instead_of_filling_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backfill_waits_while_the_tenant_has_too_many_windows() {
+async fn backfill_is_refused_for_retry_while_the_tenant_has_too_many_uncut_windows() {
     let ingester = with_backfill(World::in_memory(&MemoryFs::new())).open().await;
     push(&ingester, &batch(&[(series(0), &[(NOW, 1.0)])])).await;
-    // One request is never split by this limit, or it could not succeed on any retry.
+    // The first request is accepted, because its 8,999 days count as the few hundred blocks that they will be cut into.
+    // Afterwards each of its uncut windows counts towards the limit.
     let daily: Vec<_> = (1..9000).rev().map(|day| (NOW - day * DAY, 1.0)).collect();
     assert_eq!(verdicts(&ingester, &batch(&[(series(1), &daily)]), NOW).await, []);
     let more = ingester.push(&batch(&[(series(2), &daily[..1])]), NOW).await;

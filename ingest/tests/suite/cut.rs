@@ -237,7 +237,7 @@ async fn finished_window_becomes_one_aligned_block_per_tenant() {
     ingester.shutdown().await;
 }
 
-/// A query lists the blocks before it reads the head, and must not miss samples that are cut in between.
+/// A query lists the blocks before it reads the head, and must not miss samples that are cut between those two steps.
 #[tokio::test]
 async fn query_that_spans_a_cut_returns_all_samples() {
     let dir = tempfile::tempdir().unwrap();
@@ -332,7 +332,7 @@ async fn block_id_matchers_restrict_a_query_to_the_matching_blocks() {
 }
 
 #[tokio::test]
-async fn local_block_is_deleted_after_retention_and_out_of_order_window() {
+async fn local_block_is_deleted_once_local_retention_and_the_out_of_order_window_have_passed() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;

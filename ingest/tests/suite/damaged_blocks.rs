@@ -103,7 +103,7 @@ async fn with_uploaded_block(dir: &Path) -> (World, Arc<Ingester>, PathBuf) {
 }
 
 #[tokio::test]
-async fn corrupt_chunk_is_skipped_until_reads_move_to_the_bucket() {
+async fn corrupt_local_chunk_is_skipped_until_queries_use_the_uploaded_block_instead() {
     let dir = tempfile::tempdir().unwrap();
     let (world, ingester, block) = with_uploaded_block(dir.path()).await;
     corrupt_first_chunk(&block);
@@ -161,8 +161,8 @@ async fn block_with_a_missing_chunk_file_is_quarantined() {
     assert_eq!(query(&ingester, false).await.unwrap(), (Content::new(), vec![]));
 }
 
-/// Creates a block of two series that the bucket refuses. With `absorbed` it is the only copy; otherwise the WAL has
-/// the samples too.
+/// Creates a local block of two series whose upload fails. If `absorbed` is set, the block is the only copy of its
+/// samples; otherwise the WAL has them too.
 async fn with_unshipped_block(dir: &Path, absorbed: bool) -> (World, Arc<Ingester>, PathBuf) {
     let mut world = World::on_disk(dir);
     world.bucket = refusing(dir);
@@ -250,7 +250,7 @@ async fn reads_warn_about_a_quarantined_block_with_no_other_copy_until_it_is_rem
 async fn corrupt_byte_in_a_rewritten_block_loses_only_one_chunk() {
     let dir = tempfile::tempdir().unwrap();
     let (world, ingester, _) = with_unshipped_block(dir.path(), true).await;
-    // Rewrite twice, so that the checkpoint lists the block's grandparent.
+    // Rewrite twice, so that the checkpoint lists the block under the id that it had two rewrites ago.
     for step in [0, 1] {
         delete(&ingester, 2, TimeRange::new(W0 + step * STEP, W0 + step * STEP)).await;
         ingester.clean_tombstones(&Tenant::default()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of damaged, missing and foreign files in the WAL directory. Replay loses only the affected data and reports
+//! Tests of damaged, missing and unexpected files in the WAL directory. Replay loses only the affected data and reports
 //! it.
 
 use crate::support::*;
@@ -115,7 +115,7 @@ async fn damaged_checkpoint_is_repaired_from_parity() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_checkpoint_does_not_replace_older_files() {
+async fn empty_checkpoint_file_does_not_replace_older_checkpoints_or_segments() {
     let (mut world, mut fs) = log_of_ten_scrapes(true).await;
     drop(fs.create(&path("00000090.image")).unwrap());
     assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0));

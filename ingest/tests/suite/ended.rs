@@ -170,7 +170,7 @@ async fn ended_series_with_exemplars_stays_in_the_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_revived_by_an_invalid_histogram_remembers_its_last_sample() {
+async fn ended_series_recreated_by_an_invalid_histogram_still_detects_a_conflict_with_its_last_sample() {
     let node = Node::new().await;
     let histogram = Arc::new(Histogram {
         positive_buckets: vec![1.0],

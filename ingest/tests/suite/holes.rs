@@ -176,7 +176,7 @@ async fn deleted_samples_are_not_copied_back_from_peers_that_have_yet_to_delete_
     a.shutdown().await;
     world.next_process(&fs);
     let a = open(&world).await;
-    // This kind of deletion, as used by earlier releases, leaves no record.
+    // Unlike `apply_deletion`, `delete_series` stores no `DeletionRecord`.
     let second = Tenant::new("second").unwrap();
     a.delete_series(&second, selectors, range).await.unwrap();
     for tenant in [TENANT, "second"] {

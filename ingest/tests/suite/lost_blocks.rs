@@ -87,7 +87,7 @@ async fn check_recovery(damage: impl Fn(&Path)) {
 }
 
 #[tokio::test]
-async fn samples_of_a_lost_block_are_replayed_despite_a_later_block() {
+async fn samples_of_an_unreadable_block_are_replayed_although_a_later_block_of_the_same_window_is_intact() {
     check_recovery(|block| write(&block.join("meta.json"), b"")).await;
 }
 

@@ -130,7 +130,7 @@ async fn objects(bucket: &dyn ObjectStore) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directory_bucket_gets_the_same_objects_as_one_by_one_uploads_and_a_failed_block_stops_no_other() {
+async fn uploads_to_a_directory_bucket_match_single_uploads_and_continue_past_a_failed_block() {
     let dir = tempfile::tempdir().unwrap();
     let (data, folder) = (dir.path().join("data"), dir.path().join("bucket"));
     Disk.create_dir(&folder).unwrap();

@@ -1,4 +1,5 @@
-//! Tests of out-of-order samples: before and after their window's cut, duplicated, and beyond the window.
+//! Tests of out-of-order samples: before and after their time range is cut, duplicated, and older than the out-of-order
+//! window allows.
 
 use crate::support::*;
 use ingest::{Ingester, OutOfOrderWindows};

@@ -189,7 +189,7 @@ async fn restart_with_less_memory_loses_no_samples_wherever_it_crashes() {
     assert_eq!(stored_samples(&ingester, "huge"), 2 * 1999, "each sample is cut once");
     assert_eq!(stored_samples(&ingester, "quiet"), 0);
 
-    // A series that left the head takes a sample that is older than its newest one.
+    // A series that left the head still accepts a sample that is older than its newest one.
     let late = users(1, &[(NOW - 500, 3.0)]);
     assert_eq!(push(&ingester, &batch_of("huge", &late)).await.exceptions, []);
     tenants[1].1.extend(late);

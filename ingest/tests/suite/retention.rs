@@ -115,7 +115,7 @@ async fn block_marked_for_deletion_is_neither_served_nor_uploaded_again_after_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unrecorded_upload_is_not_repeated_after_compaction_or_expiry() {
+async fn upload_missing_from_shipped_json_is_not_repeated_after_compaction_or_expiry() {
     for is_expired in [false, true] {
         let fs = MemoryFs::new();
         let (world, ingester, block) = with_old_block(&fs).await;

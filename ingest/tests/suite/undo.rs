@@ -51,7 +51,8 @@ async fn lose_power(world: &mut World, fs: &mut MemoryFs, ingester: Arc<Ingester
     world.open().await
 }
 
-/// Series 1 and 2 have 10 s of samples each in an uploaded block, an unshipped block and the head, for two tenants.
+/// Returns an ingester with 10 s of samples in each of three places: an uploaded block, a block that awaits upload, and
+/// the head. The default tenant has series 1 and 2, and the tenant `other` has series 1.
 async fn filled(world: &World) -> Arc<Ingester> {
     let ingester = world.open().await;
     for step in 0..3 {

@@ -7,10 +7,11 @@
 
 use roaring::RoaringBitmap;
 
-/// A container with more ids than this is a bit set.
+/// The most ids that a container stores as a sorted vector. With more, it is a bit set.
 const SPARSE_MAX: u16 = 4096;
 
-/// A run of more ids than this is inserted as a range, which needs only one search, rather than appended id by id.
+/// The longest run of ids that is appended one by one. A longer run is inserted as a range, which needs only one
+/// search.
 const APPENDED_MAX: u32 = 16;
 
 /// Number of ids per container. Ids with equal upper 16 bits share one.
@@ -52,7 +53,8 @@ impl End {
         }
     }
 
-    /// Adds `first..=last` to the bitmap that `self` describes. The ids need not be at its end.
+    /// Adds `first..=last` to the bitmap whose last container `self` describes. The ids may be lower than ids already
+    /// in the bitmap.
     #[inline]
     pub(super) fn add(&mut self, bitmap: &mut RoaringBitmap, first: u32, last: u32) {
         let container = (last / CONTAINER_IDS) as u16;

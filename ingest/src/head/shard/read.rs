@@ -160,7 +160,8 @@ mod tests {
 
     #[test]
     fn series_digest_is_the_same_however_often_it_was_computed_before() {
-        // Compares shards scanned after every sample, after every 37th, and only at the end, over several chunks.
+        // Compare the digests of shards that computed one after every sample, after every 37th, and only at the end.
+        // The samples span several chunks.
         let filled = |count: i64, scan_every: i64| {
             let mut shard = Shard::counting(Arc::default());
             shard.insert(0, Hot::new(1, 0));

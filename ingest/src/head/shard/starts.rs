@@ -14,7 +14,7 @@ use model::{
 use storage::chunk::{self, StartRuns};
 
 impl Shard {
-    /// Appends a sample that is newer than the newest. Returns whether a chunk began with it.
+    /// Appends a sample that is newer than the series' newest sample. Returns whether it started a chunk.
     pub(crate) fn append(&mut self, row: usize, at: Timestamp, value: &OooValue) -> bool {
         match value.plain() {
             Plain::Float(bits) => self.append_started_float(row, at, bits, value.start()),

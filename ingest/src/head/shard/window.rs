@@ -61,7 +61,8 @@ impl Shard {
                 }
             }
         }
-        // Usually all open chunks were in this window. Free their memory for writing the block.
+        // Usually all open chunks were in this window. Free their memory, so that it is available for writing the
+        // block.
         self.blocks.shrink();
         marked
     }

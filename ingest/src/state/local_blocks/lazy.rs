@@ -26,7 +26,7 @@ use ulid::Ulid;
 /// Linux allows 65,530 by default.
 const MAPPED_MAX: usize = 24_000;
 
-/// The files of a block of up to this size are read instead of mapped.
+/// The maximum size of a block whose files are read into memory instead of mapped.
 const UNMAPPED_BYTES_MAX: u64 = 8 << 10;
 
 /// The approximate heap size of an open block.

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_is_known_to_all_once_older_readers_finish() {
+    fn block_is_known_to_all_readers_once_those_that_began_before_it_finish() {
         let readers = Arc::new(Readers::default());
         assert!(readers.all_know(7));
         let (old, also_old, young) = (readers.pin(6), readers.pin(6), readers.pin(7));
