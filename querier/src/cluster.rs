@@ -68,7 +68,7 @@ pub struct Report<R> {
     pub outcome: Outcome<R>,
     /// Identifies a process that is reachable by several paths; `None` if it did not respond.
     process: Option<u64>,
-    /// Grows when the sources of the process change. Always 0 from earlier releases.
+    /// A counter that grows when the sources of the process change. Older versions do not send it, so it is 0 for them.
     #[serde(default)]
     epoch: u64,
 }

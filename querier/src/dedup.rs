@@ -82,7 +82,8 @@ impl Read {
         }
     }
 
-    /// Picks the aggregates of downsampled series that are not deduplicated.
+    /// Wraps `set` so that each downsampled series yields the aggregate that the selector needs. Used when series are
+    /// not deduplicated.
     fn projected(&self, set: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
         match self.downsampling.clone() {
             Some(downsampling) => Box::new(ProjectedSet {
@@ -120,7 +121,7 @@ impl Read {
     }
 
     async fn deduplicated(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        // The sort order decides which replica is preferred.
+        // Request sorted series, because their order decides which replica is preferred.
         let replicas = SelectRequest {
             sorted: true,
             ..self.replicas_of(&request)

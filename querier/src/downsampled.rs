@@ -21,14 +21,14 @@ use storage::{
     downsample::{Overlapping, Projection, Resolved, Spacing},
 };
 
-/// Reads one aggregate of chunks that do not overlap.
+/// A callback that turns non-overlapping downsampled chunks into the samples of one aggregate, such as the sum.
 pub(crate) type ReadChunks = Box<dyn Fn(Vec<Chunk>) -> Box<dyn Samples> + Send + Sync>;
 
 /// How HA replicas are deduplicated.
 pub(crate) enum Replicas<'a> {
-    /// This module chooses among the replicas' downsampled windows; the function merges only their raw samples.
+    /// This module chooses among the replicas' downsampled windows. The callback merges only their raw samples.
     ByWindow(&'a dyn Fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>),
-    /// The function gets the chunks of all replicas and chooses among them itself.
+    /// The callback gets the chunks of all replicas and chooses among them itself.
     ByChunk(&'a dyn Fn(Vec<Chunk>, ReadChunks) -> Box<dyn Samples>),
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn has_windows(resolved: &Resolved, range: TimeRange) -> bool {
     resolved.spans().any(|(span, _)| span.overlaps(range))
 }
 
-/// One aggregate of a series as ordinary samples.
+/// Presents one aggregate of a downsampled series, such as its sums, as ordinary samples.
 struct View(Arc<Source>, Projection, Spacing);
 
 impl Samples for View {
@@ -187,9 +187,9 @@ struct Downsampled {
     source: Arc<Source>,
     values: Arc<dyn Samples>,
     counts: Arc<dyn Samples>,
-    /// Whether the engine needs the counts beside the values.
+    /// Whether the engine needs each downsampled window's sample count in addition to its value.
     is_weighted: bool,
-    /// The coarsest resolution of its chunks.
+    /// The coarsest resolution among the series' chunks.
     resolution: i64,
     selector: Selector,
     held_bytes: usize,

@@ -54,7 +54,7 @@ use std::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Samples younger than this are still in the head, so they are never downsampled.
+/// The minimum age of downsampled data. Younger samples are still in the head.
 const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// What to do when a source fails.
@@ -103,7 +103,8 @@ impl Source {
 pub struct Unqueried {
     /// The number of unqueried replicas that may hold samples.
     pub replicas: usize,
-    /// The number of unqueried replicas that are still joining; they count only if another replica fails.
+    /// The number of unqueried replicas that are still joining the ring. They count as failures only if another replica
+    /// fails.
     pub arriving: usize,
 }
 
@@ -142,7 +143,7 @@ struct Options {
     tolerance: Arc<RwLock<FailureTolerance>>,
     zones: Arc<RwLock<Zones>>,
     metrics: Option<SourceMetrics>,
-    /// `None` if every source is waited for.
+    /// Limits the wait for slow, redundant sources; `None` if every source is waited for.
     grace_period: Option<Arc<GracePeriod>>,
     /// The reason why results are incomplete even if every source responds.
     incomplete_reason: Arc<RwLock<Option<&'static str>>>,
@@ -152,7 +153,7 @@ struct Options {
     scans: Option<Arc<Scans>>,
     /// The zone whose replicas are preferred, for a process outside the ring.
     zone: Option<Arc<str>>,
-    /// Whether the sources are fan-outs themselves, which explain their own reads.
+    /// Whether the sources are themselves fan-outs, which record their own reads for query explanations.
     is_nested: bool,
     /// The number of times that a read has continued without one of its sources.
     failure_count: Arc<AtomicU64>,
@@ -229,7 +230,7 @@ impl Fanout {
         self
     }
 
-    /// Marks the sources as fan-outs themselves.
+    /// Declares that the sources are themselves fan-outs, which record their own reads for query explanations.
     pub(crate) fn nested(mut self) -> Self {
         self.options.is_nested = true;
         self
@@ -278,15 +279,15 @@ impl Fanout {
         *self.options.tolerance.write() = tolerance;
     }
 
-    /// Sets the zones of the replicated sources: of those in this process, and of the others by name. Sources of one
-    /// zone that fail together count as one against [`FailureTolerance`]. `lost` is the zone of all lost disks, if nothing else
-    /// accounts for [`FailureTolerance::thin`].
+    /// Sets the zones of the replicated sources: `own` for those in this process, and `by_name` for the others. Sources
+    /// of one zone that fail together count as one failure against [`FailureTolerance`]. `lost` is the zone that
+    /// contains all lost disks, if they are the only cause of the under-replication in [`FailureTolerance::thin`].
     pub fn set_zones(&self, own: Option<Zone>, by_name: BTreeMap<String, Zone>, lost: Option<Zone>) {
         *self.options.zones.write() = Zones { own, by_name, lost };
     }
 
-    /// Returns how many times a read has continued without a source. The result of such a read may lack data that the
-    /// data versions cover.
+    /// Returns how many times a read has continued without one of its sources. Such a result may be incomplete even
+    /// though the data versions are unchanged.
     pub(crate) fn failure_count(&self) -> u64 {
         self.options.failure_count.load(Ordering::SeqCst)
     }
@@ -303,7 +304,8 @@ impl SelectTenants for Fanout {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
-        // A list of sources that is incomplete now stays so for this read, also if the fan-out learns the rest meanwhile.
+        // If the list of sources is incomplete now, keep that warning for this read, even if the fan-out learns of the
+        // other sources meanwhile.
         let (mut options, incomplete_reason) = (self.options.clone(), *self.options.incomplete_reason.read());
         if incomplete_reason.is_some() {
             options.incomplete_reason = Arc::new(RwLock::new(incomplete_reason));
@@ -374,8 +376,8 @@ impl TenantFanout {
             false => (None, None),
         };
         let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());
-        // Push-down is not possible. Let the caller plan again without it, which costs nothing unless a catalog was
-        // already fetched.
+        // Push-down is not possible, so let the caller repeat the read without it. If catalogs were already fetched,
+        // continue with this plan instead, to avoid fetching them twice.
         if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
             self.trace.discard();
             return Ok(None);
@@ -385,7 +387,7 @@ impl TenantFanout {
             return Ok(Some(Box::new(ReadySet::new(Vec::new(), failures.warnings()))));
         }
         let replicas = work.and_then(|work| work.deduplication.clone());
-        // The sort order decides which HA replica is preferred.
+        // Request sorted series for deduplication, because their order decides which HA replica is preferred.
         let ordered = SelectRequest {
             sorted: request.sorted || replicas.is_some(),
             ..request.clone()

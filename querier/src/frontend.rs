@@ -47,16 +47,17 @@ use std::{
 use tokio::sync::OnceCell;
 use tokio_rustls::rustls::ClientConfig;
 
-/// A larger result is evaluated whole, streamed and not cached.
+/// The size limit of a split query's result. A query with a larger result is evaluated whole, streamed and not cached.
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;
 
-/// Cells that read data younger than this are not cached, because the next write would invalidate them.
+/// The minimum age of the data that a cached cell may depend on. A cell with newer data would be invalidated by the
+/// next write.
 const SETTLED_MS: i64 = 60_000;
 
 /// After its parts could not be joined, a query is evaluated whole for this long.
 const WHOLE_PERIOD: Duration = Duration::from_secs(300);
 
-/// The memory limit for remembering which queries must be evaluated whole.
+/// The memory limit of the set that remembers which queries cannot be split.
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 
 /// How the frontend splits and caches.
@@ -75,7 +76,7 @@ pub struct FrontendSettings {
     pub cache_bytes: usize,
     /// A cache that several processes share.
     pub redis: Option<RedisUrl>,
-    /// Only processes with the same namespace share entries in Redis.
+    /// The namespace of the Redis keys. Only processes with the same namespace share entries.
     pub redis_namespace: String,
     /// How a `rediss://` server is verified. Without it, connecting to one fails.
     pub redis_tls: Option<Arc<ClientConfig>>,
@@ -85,7 +86,7 @@ pub struct FrontendSettings {
     pub foreign_freshness: Duration,
 }
 
-// The released type was unwind safe, and programs may rely on that.
+// These traits are part of the public API, so programs may rely on them.
 impl std::panic::UnwindSafe for FrontendSettings {}
 impl std::panic::RefUnwindSafe for FrontendSettings {}
 
@@ -93,7 +94,7 @@ impl Default for FrontendSettings {
     fn default() -> Self {
         Self {
             split_interval: Duration::from_secs(24 * 3600),
-            // Each part repeats the series lookups, and the local evaluator already uses every core.
+            // Use few parts: each repeats the series lookups, and the local evaluator already uses every core.
             parts_max: 4,
             parallelism: 4,
             align_with_step: false,
@@ -111,14 +112,14 @@ impl Default for FrontendSettings {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "state", content = "versions", rename_all = "lowercase")]
 pub(crate) enum Versions {
-    /// For each range of steps, a text that changes whenever the result may.
+    /// One version string per range of steps. A version changes whenever the result for its range may have changed.
     Exact(Vec<String>),
     /// Like `Exact`, but at least one source cannot report changes, so a text may stay the same when the result
     /// changes.
     Foreign(Vec<String>),
     /// A source is down or incomplete, so nothing cached can be trusted.
     Unavailable,
-    /// With the backend's settings, points of this query depend on its range.
+    /// The query must not be split: with the backend's settings, its points depend on its start or end.
     Unsplittable,
 }
 
@@ -154,8 +155,8 @@ impl Versions {
 pub(crate) enum Uncut {
     /// The response is an error that the whole query would also return.
     Error,
-    /// The whole query may have a different outcome: the part hit a limit, a full queue or one of several possible
-    /// errors.
+    /// The part failed, but the whole query might succeed or fail differently: the part hit a limit, a full queue or
+    /// one of several possible errors.
     Refused,
     /// The response has warnings, is too large, or depends on the query's range.
     Unmergeable,
@@ -193,13 +194,14 @@ pub(crate) trait Backend: Sync {
 
 /// A range query that may be split.
 pub(crate) struct RangeQuery {
-    /// Everything besides the times that the result depends on: tenants, text, parameters and credentials.
+    /// Identifies the query by everything except its times that the result depends on: tenants, text, parameters and
+    /// credentials.
     pub(crate) identity: Vec<u8>,
     pub(crate) start: Timestamp,
     pub(crate) end: Timestamp,
     pub(crate) step_ms: i64,
     pub(crate) reach: Reach,
-    /// A result with more points is left to the backend, which rejects it.
+    /// The most points in a merged result. A query with more is evaluated whole, so that the backend rejects it.
     pub(crate) samples_max: u64,
 }
 
@@ -356,7 +358,8 @@ impl Frontend {
         }
     }
 
-    /// The plan, and the key under which identical queries may share a result. `None` to evaluate the query whole.
+    /// Plans a split query. Also returns the key under which identical concurrent queries may share a result. Returns
+    /// `None` if the query must be evaluated whole.
     async fn plan<'a>(&self, query: &'a RangeQuery, backend: &impl Backend) -> Option<(Plan<'a>, Option<Key>)> {
         let grid = Grid::new(query.start, query.end, query.step_ms, self.split_ms())?;
         let widths = [grid.step_ms, grid.cell_ms].map(i64::to_le_bytes).concat();

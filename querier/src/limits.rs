@@ -129,7 +129,7 @@ impl Limits {
         }
     }
 
-    /// The value of [`LIMITS_HEADER`], if it would set a limit.
+    /// Returns these limits as a value of [`LIMITS_HEADER`], or `None` if no range, series or byte limit is set.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
         let range_ms = self.values.range_max.map(|max| max.as_millis() as u64);
         let numbers = [range_ms, self.values.series_max, self.values.bytes_max];

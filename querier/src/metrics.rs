@@ -116,7 +116,8 @@ impl SourceMetrics {
         Self { failures }
     }
 
-    /// Counts a failure. Source names come from the operator or the ring, not from clients.
+    /// Counts a failure of `source`. The label's cardinality is bounded, because source names come from the operator or
+    /// the ring, not from clients.
     pub(crate) fn failed(&self, source: &str) {
         self.failures
             .get_or_create(&SourceName {

@@ -175,7 +175,8 @@ impl Querier {
         self.frontend.get_or_init(|| frontend);
     }
 
-    /// Sets the processes that the views cover and that report data versions. Call it once, before serving.
+    /// Sets the processes that cluster-wide status routes report on, and that supply data versions for the cache. Call
+    /// it once, before serving.
     pub fn set_cluster(&self, cluster: Arc<Cluster>) {
         self.activity.serve(self.cluster.get_or_init(|| cluster));
     }

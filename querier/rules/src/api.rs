@@ -30,7 +30,7 @@ pub const PATHS: [&str; 3] = [
     "/config/v1/rules/{namespace}/{group}",
 ];
 
-/// Reloads the rule files.
+/// The path of the route that reloads the rule files.
 pub const RELOAD_PATH: &str = "/-/reload";
 
 /// The length limit of a namespace or group name, so that its base64 form fits in a file name.

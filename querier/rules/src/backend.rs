@@ -66,7 +66,8 @@ pub trait Source: Send + Sync {
         self.query(tenant, expr, at, partial)
     }
 
-    /// Like [`Self::query`], for a result that is stored: it fails unless native histograms have their true layout.
+    /// Like [`Self::query`], for a result that will be stored. Fails if the exact bucket layout of a native histogram
+    /// cannot be determined.
     fn query_exact<'a>(
         &'a self,
         tenant: &'a Tenant,

@@ -121,7 +121,8 @@ impl RuleFiles {
     }
 }
 
-/// Parses the groups of a file. `old` is the text currently in use, against which truncation is detected.
+/// Parses the groups of a file. `old` is the file's text currently in use, which is compared with the new text to
+/// detect a truncated file.
 fn parse(
     path: &Path,
     old: Option<&str>,

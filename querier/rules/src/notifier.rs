@@ -49,8 +49,8 @@ const REQUESTS: Bounds = Bounds {
 pub struct NotifierSettings {
     /// Labels added to each alert, unless it already has a label of the same name.
     pub external_labels: Labels,
-    /// Alerts of every tenant but this one get the label `tenant_id`, so that Alertmanager keeps them apart. A
-    /// different existing value of that label moves to `exported_tenant_id`.
+    /// The only tenant whose alerts do not get the label `tenant_id`, by which Alertmanager keeps tenants apart. In
+    /// other tenants' alerts, a different existing value of that label moves to `exported_tenant_id`.
     pub default_tenant: Tenant,
     /// Labels to remove.
     pub drop_labels: Vec<String>,

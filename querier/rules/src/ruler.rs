@@ -47,8 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changed files must stay the same for this long, so that a write in progress is not applied.
 const SETTLE: Duration = Duration::from_millis(250);
 
-/// Limits concurrent parsing of groups. A group's memory is charged only after parsing, and a tenant's limits hold only
-/// if its groups are checked one at a time.
+/// Limits concurrent parsing of groups. The total is limited because a group's memory is charged only after parsing.
+/// Each tenant parses one group at a time, so that concurrent checks cannot exceed its limits.
 const PARSERS: Bounds = Bounds {
     running: 4,
     tenant_running: 1,

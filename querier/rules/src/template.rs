@@ -30,7 +30,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-/// Prometheus names a template after its alert, with this prefix.
+/// The prefix that Prometheus puts before an alert's name to form the name of its templates.
 const NAME_PREFIX: &str = "__alert_";
 
 /// The labels and annotations of an alerting rule. They are parsed in each evaluation that has an alert.

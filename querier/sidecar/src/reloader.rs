@@ -74,7 +74,8 @@ impl Reloader {
             let outcome = match self.snapshot() {
                 Ok(current) if applied.as_ref() == Some(&current) => Ok(()),
                 Ok(current) if previous.as_ref() == Some(&current) => {
-                    // A failed attempt has changed the output file, so even a reverted change must be applied.
+                    // Forget what was last applied: a failed attempt may still change the output file, so a return to
+                    // the old files must be applied too.
                     applied = None;
                     self.apply(&current, &prometheus)
                         .await

@@ -24,7 +24,7 @@ const TIME_BOUNDS: TimeRange = TimeRange::new(-62_135_596_800_000, 253_402_300_7
 pub(crate) struct PrometheusSelect {
     pub(crate) prometheus: Arc<Prometheus>,
     pub(crate) external: Labels,
-    /// Older samples are not requested.
+    /// The oldest time that is requested from Prometheus.
     pub(crate) min_time: Timestamp,
 }
 
@@ -137,7 +137,7 @@ impl PrometheusSelect {
     }
 }
 
-/// The limit of [`Select::select`] is left to the wrapper that adds the external labels.
+/// [`Select::select`] ignores the request's limit, which the wrapper that adds the external labels applies.
 impl Select for PrometheusSelect {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(self.series(request))

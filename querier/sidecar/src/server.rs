@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub struct SidecarSettings {
     /// The tenant of the data, unless the external label `tenant_id` names one.
     pub default_tenant: Tenant,
-    /// Older data is not served.
+    /// The oldest time that is served, if limited.
     pub min_time: Option<TimeBound>,
     /// Requirements that Prometheus's flags and configuration must meet.
     pub requirements: Requirements,
@@ -55,7 +55,7 @@ pub struct Sidecar {
 }
 
 impl Sidecar {
-    /// Serves nothing until [`Self::follow`] has reached Prometheus.
+    /// Creates the sidecar. It serves nothing until [`Self::follow`] has reached Prometheus.
     pub fn new(prometheus: Arc<Prometheus>, settings: SidecarSettings, env: &Env, registry: &mut Registry) -> Self {
         let is_up = Gauge::default();
         registry.register(
@@ -119,7 +119,8 @@ impl Sidecar {
     pub async fn ship(&self, mut shipper: Shipper, interval: Duration) {
         let _ = self.readiness().wait_for(|ready| *ready).await;
         loop {
-            // A block keeps its labels for ever, so they are read afresh. An unsafe set-up is logged by `follow`.
+            // Fetch the external labels again, because an uploaded block keeps its labels for ever. `follow` logs an
+            // unsafe set-up.
             let setup = self
                 .refresh()
                 .await

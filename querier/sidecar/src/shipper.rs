@@ -239,7 +239,8 @@ impl Shipper {
             return Ok(sources);
         }
         for (ulid, listing) in list_blocks(&*self.bucket).await? {
-            // A block is not older than its sources, which spares reading most of a large bucket.
+            // Skip blocks created before the oldest of `sources`, which cannot contain any of them. This avoids reading
+            // most of a large bucket.
             let may_hold = sources
                 .first()
                 .is_some_and(|oldest| oldest.timestamp_ms() <= ulid.timestamp_ms() + CLOCK_SKEW_MS);

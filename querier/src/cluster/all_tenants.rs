@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, sync::Arc};
 pub struct AllTenants {
     /// The source that holds the tenants' series.
     pub source: Arc<dyn SelectTenants>,
-    /// Lists the tenants if `source` reads from other processes.
+    /// If `source` reads from other processes, the cluster that is asked for their tenants.
     pub cluster: Option<Arc<Cluster>>,
     /// This tenant is always read, so that failing sources are reported even if no tenant is known.
     pub default_tenant: Tenant,

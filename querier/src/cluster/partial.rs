@@ -6,8 +6,8 @@ use proto::grpc::inspect;
 use std::sync::Arc;
 
 impl Cluster {
-    /// Like [`Self::routes`] without relaying. For a topic without a handler the process counts as
-    /// [foreign](Outcome::Foreign), since [`Outcome::NotServed`] would claim that it has no data to report on.
+    /// Like [`Self::routes`], but does not relay requests. A topic without a handler gets [`Outcome::Foreign`], because
+    /// [`Outcome::NotServed`] would claim that the process has no data to report on.
     pub fn partial_routes(self: Arc<Self>) -> axum::Router {
         inspect::routes(Arc::new(move |payload| {
             let cluster = Arc::clone(&self);

@@ -15,7 +15,7 @@ pub struct DataVersions {
 
 impl Topic for DataVersions {
     const NAME: &'static str = "data-versions";
-    /// `None` while the process knows that its results are incomplete.
+    /// One version per range; `None` while the process knows that its results are incomplete.
     type Reply = Option<Vec<u64>>;
 }
 

@@ -23,7 +23,7 @@ use window::Replicas;
 pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, hints: &Hints) -> Box<dyn Samples> {
     let counter = adjusts_counters(&hints.function);
     match dedup {
-        // Thanos removes the resets of a single counter too.
+        // Apply the penalty algorithm even to a counter with one replica, because Thanos removes its resets too.
         Dedup::Penalty if counter || replicas.len() > 1 => {
             Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms))
         }
@@ -46,7 +46,8 @@ pub fn by_union(replicas: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
 /// The samples of a series from several replicas, in order of preference.
 pub struct ReplicaSamples {
     replicas: Vec<Box<dyn Samples>>,
-    /// How [`Samples::read`] treats its range, which is a single window.
+    /// How the samples will be used when [`Samples::read`] is called, which treats its whole range as one evaluation
+    /// window.
     usage: WindowUse,
 }
 
@@ -80,7 +81,8 @@ impl Samples for ReplicaSamples {
         Some(self)
     }
 
-    /// Returns the chunks of all replicas: a chunk cannot be cut where the replica changes.
+    /// Returns the chunks of all replicas without deduplicating them, because a chunk cannot be cut at a switch between
+    /// replicas.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
         let mut chunks = Vec::new();
         for replica in &self.replicas {

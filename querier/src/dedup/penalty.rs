@@ -29,7 +29,7 @@ pub(crate) struct PenaltySamples {
     counter: bool,
     /// How long before the read range the choice between replicas starts.
     lead_ms: i64,
-    /// Reads a virtual replica that has aggregate chunks.
+    /// For a downsampled series, the callback that turns a run of non-overlapping chunks into samples.
     read_chunks: Option<ReadChunks>,
 }
 

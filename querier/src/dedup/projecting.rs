@@ -68,7 +68,7 @@ impl Downsampling {
         self.is_uncertain.load(Ordering::Relaxed).then(|| text.to_owned())
     }
 
-    /// The warning for a query that uses start timestamps.
+    /// Returns a warning if a function that uses start timestamps has read downsampled data, which has none.
     pub(crate) fn starts_warning(&self) -> Option<String> {
         let text = "part of this result comes from downsampled data, which has no start timestamps: \
                     rates and increases may be too low, most of all those of stored histogram deltas";

@@ -86,7 +86,7 @@ pub(super) struct Selector {
     pub(super) is_like_thanos: bool,
 }
 
-/// A window or a raw sample.
+/// A downsampled window or a raw sample.
 struct Point {
     /// The time span that the point covers; its timestamp is the end.
     span: TimeRange,
@@ -160,10 +160,11 @@ impl NarrowReader {
         pause <= self.selector.lookback_ms || pause < before.resolution.min(next.resolution)
     }
 
-    /// Finds when the series begins and ends in the windows next to a pause.
+    /// Estimates when the series begins or ends within each downsampled window that borders a gap.
     ///
     /// Windows have no stale markers, so a series ends when its next sample would have been due. A chunk records the
-    /// times of its first and last sample. Inside a chunk they follow from how full a window is.
+    /// times of its first and last sample. For a gap inside a chunk, those times are estimated from the window's sample
+    /// count.
     fn find_ends(&mut self, counts: &SampleBuffer) {
         let count = |point: &Point| Some(counts.values[counts.timestamps.binary_search(&point.span.max).ok()?]);
         for index in 0..self.points.len() {
@@ -202,8 +203,9 @@ impl NarrowReader {
         self.points.partition_point(|point| point.span.max <= at)
     }
 
-    /// Appends the newest point for an instant selector. A window stays current until the next one ends, and the first
-    /// one is current from its first sample. Returns the last evaluation time for which the appended points are valid.
+    /// Appends the newest point for an instant selector. A downsampled window's value applies until the next window
+    /// ends; the first window's value applies from its first sample. Returns the last evaluation time for which the
+    /// appended points are valid.
     fn newest(&self, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
         let (now, count) = (window.max, self.count_until(window.max));
         let (last, next) = (self.points[..count].last(), self.points.get(count));
@@ -233,7 +235,8 @@ impl NarrowReader {
             };
         };
         point.value.clone().push(point.span.max.max(window.min), out);
-        // The engine's own lookback gives the same result while points follow each other closely.
+        // Also append the following points while they are within the lookback of each other, because the engine then
+        // picks the right one by itself.
         let mut until = point.span.max;
         for next in &self.points[count..] {
             let is_close = next.span.max.saturating_sub(until) <= self.selector.lookback_ms;
@@ -342,8 +345,8 @@ impl WindowReader for NarrowReader {
             is_narrow(first) || (is_mixed && self.points[around.clone()].iter().chain(next).any(is_narrow));
         match usage {
             _ if !is_mixed && !is_any_narrow => return self.unchanged(around.start, window, buffer),
-            // Interpolate, because `rate` extrapolates by the average sample distance, which is misleading where that
-            // changes.
+            // Interpolate at the range's edges. `rate` would extrapolate by the average sample distance, which is
+            // misleading where the resolution changes.
             WindowUse::Counter | WindowUse::NewestTwo | WindowUse::Trend => self.trend(window, buffer),
             _ if is_any_narrow => self.overlapping(window, buffer),
             _ => {

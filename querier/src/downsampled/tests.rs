@@ -78,7 +78,7 @@ fn increase(values: &[f64]) -> f64 {
 /// Returns the count, sum, maximum and increase over the whole series.
 fn totals(replicas: &[Vec<Chunk>]) -> [f64; 4] {
     let values = |function| read(replicas, function).values;
-    // The engine counts the samples of a raw series itself.
+    // A raw series has no stored counts, so count its samples, as the engine does.
     let is_raw = projected(replicas, "count_over_time", 1000 * HOUR).counts().is_none();
     let counts = values("count_over_time");
     [

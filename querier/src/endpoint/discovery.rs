@@ -28,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 /// Most files that one pattern may match.
 const FILES_MAX: usize = 1000;
 
-/// Consecutive failed lookups of a name after which responses warn, and a name without records loses its endpoints.
+/// The number of consecutive failed DNS lookups of a name after which responses carry a warning. If the name has no
+/// records, its previous addresses are dropped then too.
 const LOOKUP_FAILURES_MAX: u32 = 3;
 
 /// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
@@ -170,7 +171,7 @@ pub trait ToTargets {
     /// Copies the relevant settings.
     fn to_targets(&self) -> Targets;
 
-    /// The TLS flags, which complete the `client_config` of an endpoint.
+    /// Returns the TLS settings from flags, which supply defaults for an endpoint's `client_config`.
     fn to_endpoint_tls(&self) -> EndpointTls {
         EndpointTls::default()
     }
@@ -209,7 +210,7 @@ pub struct Discovery {
     /// Why the last round may have missed endpoints.
     gaps: Vec<String>,
     flag_tls: EndpointTls,
-    /// The addresses of the last round whose TLS settings come from a file.
+    /// The TLS settings that endpoint files gave to addresses in the last discovery round.
     tls: BTreeMap<String, EndpointTls>,
     keyring: tls::Keyring,
 }

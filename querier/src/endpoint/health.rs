@@ -122,7 +122,7 @@ impl Health {
         if let Some(over) = self.failures.checked_sub(FAILURES_MAX) {
             let pause = PAUSE_MIN.saturating_mul(1 << over.min(10)).min(PAUSE_MAX);
             self.open_until = monotonic.saturating_add(pause);
-            // The process may be down, and may restart before the breaker closes.
+            // Schedule a recheck, because the process may be down and may restart before the breaker closes.
             self.recheck_from.get_or_insert(monotonic);
         }
     }

@@ -34,7 +34,7 @@ pub struct EndpointSettings {
     pub between_nodes: Option<Security>,
     /// The external label that identifies a series' tenant on components without tenant isolation, such as Thanos's.
     pub tenant_label: String,
-    /// The tenant of series without that label.
+    /// The tenant that owns the series without `tenant_label`.
     pub default_tenant: Tenant,
 }
 

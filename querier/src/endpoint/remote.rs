@@ -68,7 +68,7 @@ impl Endpoint {
         Self::verified(address, settings, env, None)
     }
 
-    /// Like [`Self::new`]; with `verifier`, for a ring member.
+    /// Like [`Self::new`]. If `verifier` is given, the endpoint is a ring member whose responses it checks.
     pub(super) fn verified(
         address: &str,
         settings: EndpointSettings,
@@ -205,7 +205,7 @@ impl Shared {
         Err(SelectError::Unavailable(text))
     }
 
-    /// Awaits `response` within the endpoint timeout.
+    /// Awaits `outcome` within the endpoint timeout.
     async fn within<T>(&self, outcome: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
         let timeout = self.settings.timeout;
         match select(pin!(outcome), pin!(self.env.clock.sleep(timeout))).await {
@@ -229,7 +229,8 @@ impl Shared {
         }
     }
 
-    /// Returns the last `Info` response, probing first if there is none yet. Fails if the endpoint is unhealthy.
+    /// Returns the last `Info` response. Probes first if there is none yet, or if it came from a Thanos receiver that
+    /// announced no labels. Fails if the endpoint is unhealthy.
     async fn info(&self) -> Result<Arc<EndpointInfo>, SelectError> {
         self.recheck().await;
         let health = self.health.read().clone();
@@ -237,7 +238,8 @@ impl Shared {
             health.check(self.env.clock.monotonic())?;
         }
         match health.info {
-            // A Thanos receiver announces its external labels only once it has a tenant.
+            // Probe again if a Thanos receiver has announced no external labels: it announces them only once it has a
+            // tenant.
             Some(info) if info.isolates_tenants || info.component != "receive" || !info.label_sets.is_empty() => {
                 Ok(info)
             }
@@ -448,7 +450,8 @@ impl RemoteSelect {
             let check = |matcher: &Matcher| matcher.check_cost(series.labels.get(&matcher.name).unwrap_or(""));
             scoped.iter().flatten().try_for_each(check)?;
         }
-        // A Thanos querier drops matchers on external labels, including the one that keeps other tenants out.
+        // Apply the matchers again here: a Thanos querier drops matchers on external labels, including the one that
+        // excludes other tenants.
         found.items.retain(|series| {
             let matches = |matcher: &Matcher| matcher.matches(series.labels.get(&matcher.name).unwrap_or(""));
             scoped.iter().any(|selector| selector.iter().all(matches))
@@ -541,7 +544,7 @@ impl Select for RemoteSelect {
 /// A streamed Series response, read frame by frame.
 struct RemoteSet {
     endpoint: Arc<Shared>,
-    /// `None` once the stream has ended.
+    /// The response stream; `None` once it has ended.
     stream: Option<SeriesStream>,
     /// Whether this stream is part of a read with a block assignment, which can fall back to other sources.
     is_divided: bool,

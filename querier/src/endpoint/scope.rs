@@ -78,10 +78,11 @@ pub(super) fn scope(
     }))
 }
 
-/// The external labels that a Thanos component returns and [`model::external`] hides.
+/// Returns the external labels that a Thanos component adds to series and that must be hidden, as [`model::external`]
+/// does.
 ///
-/// Copy labels are hidden only for ring members. A store gateway or querier does not say whether its `replica` label
-/// comes from receivers or from an HA pair, so there it stays for deduplication to handle.
+/// Receiver replica labels are hidden only for ring members. A store gateway or querier does not say whether its
+/// `replica` label comes from receivers or from an HA pair, so that label is left for deduplication to handle.
 fn hidden_labels(info: &EndpointInfo, settings: &EndpointSettings) -> Vec<String> {
     if info.isolates_tenants {
         return Vec::new();
@@ -101,8 +102,8 @@ pub(super) fn may_have_tenants(sets: &[Labels], label: &str) -> bool {
     sets.is_empty() || sets.iter().any(|set| set.is_empty() || set.get(label).is_some())
 }
 
-/// Whether a sidecar behind the endpoint could be left with only matchers of the empty string, which Prometheus rejects.
-/// It removes those on its external labels.
+/// Returns whether a sidecar behind the endpoint could send Prometheus only matchers that match the empty string, which
+/// Prometheus rejects. That can happen because a sidecar removes the matchers on its external labels.
 fn is_unanchored(info: &EndpointInfo, matchers: &[Matcher]) -> bool {
     let is_external = |matcher: &Matcher| info.label_sets.iter().any(|set| set.get(&matcher.name).is_some());
     matches!(&*info.component, "sidecar" | "query")

@@ -137,7 +137,7 @@ impl EndpointSet {
         }
     }
 
-    /// A number that grows whenever reads may have used other sources than before.
+    /// Returns a counter that grows whenever the endpoints change or a read continues without one of them.
     pub(crate) fn epoch(&self) -> u64 {
         self.changes.load(Ordering::SeqCst) + self.fanout.failure_count()
     }
@@ -188,7 +188,8 @@ impl EndpointSet {
     /// Returns the external label sets and the time range of all endpoints, for a process that proxies them. No label
     /// sets means that any series may be present.
     pub fn holds(&self) -> (Vec<Labels>, TimeRange) {
-        // Announce everything, so that a querier above does not skip this process and lose the warning.
+        // If data may be missing, announce all labels and times, so that a querier that reads from this process does
+        // not skip it and miss the warning.
         if self.fanout.has_gaps() || self.statuses().iter().any(|status| status.error.is_some()) {
             return (Vec::new(), TimeRange::ALL);
         }
@@ -197,7 +198,7 @@ impl EndpointSet {
         let mut anything = false;
         for status in self.statuses() {
             anything |= status.label_sets.is_empty();
-            // Responses do not show the copy labels of ring members.
+            // Leave out the receiver replica labels of ring members, because responses do not show them either.
             let is_copy_label = |name: &str| self.replicated && COPY_LABELS.contains(&name);
             sets.extend(status.label_sets.iter().map(|set| set.without(is_copy_label)));
             range.min = range.min.min(status.range.min);

@@ -16,14 +16,15 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Units are keyed by the block window in which they start, which is the same for all copies.
+/// The time range of an uncompacted block. Overlapping blocks are assigned to a gateway by the range in which they
+/// start, which is the same for all copies.
 const WINDOW_MS: i64 = 2 * 3_600_000;
 
 /// The properties of a source that are known without calling it.
 pub(super) struct Peer {
     pub(super) name: Arc<str>,
     pub(super) is_replica: bool,
-    /// Whether it was a separate store gateway when it last responded.
+    /// Whether the source was a separate store gateway when it last responded.
     pub(super) is_store: bool,
 }
 
@@ -42,7 +43,7 @@ impl Topology {
         self.local_count == self.peers.len()
     }
 
-    /// Whether a source may repeat the series of the first.
+    /// Returns whether any source after the first is a replica, and so may have copies of the first source's series.
     pub(super) fn has_replicas(&self) -> bool {
         self.peers.iter().skip(1).any(|peer| peer.is_replica)
     }
@@ -73,7 +74,7 @@ pub(super) struct Input {
     /// Whether this input returns only data from the bucket. Such an input has no vote of its own on conflicting
     /// values.
     pub(super) is_share: bool,
-    /// The blocks that no other input reads.
+    /// The IDs of the blocks assigned to this input. No other input reads them.
     pub(super) blocks: Vec<String>,
     /// The matchers added to [`SelectRequest::blocks`]. If empty, the source reads everything it has.
     matchers: Vec<Matcher>,
@@ -141,7 +142,8 @@ pub(super) struct Assignment {
     pub(super) inputs: Vec<Input>,
     /// How many sources offered blocks of the bucket.
     pub(super) gateways: usize,
-    /// The number of those gateways that vote for the bucket's value of a sample when they have no local copy of it.
+    /// When values of a sample conflict, the number of gateways whose vote goes to the bucket's value unless they have
+    /// a local copy of that sample.
     pub(super) bucket_votes: usize,
     /// Whether every source reads all that it has.
     pub(super) is_everything: bool,
@@ -261,9 +263,9 @@ impl Blocks {
     ) {
         let held = unit.iter().map(|(block, _)| holders.get(&*block.id));
         let is_current = |offer: &&Offer<'_>| offer.catalog.bucket.as_ref().is_none_or(|bucket| bucket.is_current);
-        // Read local blocks instead of the bucket only if every receiver has one in this unit, or a gateway's listing
-        // is out of date. Otherwise the bucket's copies can decide a conflict with a receiver that has none, so their
-        // votes must be counted.
+        // Read receivers' local blocks instead of their copies in the bucket only if every receiver has a block in this
+        // set of overlapping blocks, or a gateway's listing is out of date. Otherwise the bucket's copies are needed as
+        // votes, in case they conflict with a receiver that has no such block.
         let stands_in = |held: HashSet<&usize>| {
             held.len() == self.local.len() || !unit.iter().flat_map(|(_, offers)| offers).all(is_current)
         };
@@ -282,7 +284,8 @@ impl Blocks {
         for offer in unit.iter().flat_map(|(_, offers)| offers) {
             *offered.entry(offer.source).or_default() += 1;
         }
-        // A gateway that has not yet listed all blocks of the unit comes last.
+        // Prefer the gateway that has listed the most of these overlapping blocks, then a separate store gateway, then
+        // the highest hash.
         let rank = |offer: &&&Offer<'_>| {
             let hash = xxh3_64_with_seed(topology.peers[offer.source].name.as_bytes(), key);
             (offered[&offer.source], offer.is_store(topology), hash)

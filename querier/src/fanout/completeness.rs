@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 /// member that responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FailureTolerance {
-    /// The number tolerated for samples written now.
+    /// The number of failed sources tolerated for samples written now.
     pub now: usize,
-    /// A time before which samples are under-replicated, and the number tolerated for those samples.
+    /// A time before which samples are under-replicated, and the number of failed sources tolerated for those samples.
     pub thin: Option<(Timestamp, usize)>,
 }
 
 impl FailureTolerance {
-    /// Returns the number tolerated for a read that goes back to `oldest`.
+    /// Returns the number of failed sources tolerated for a read that goes back to `oldest`.
     pub fn since(self, oldest: Timestamp) -> usize {
         match self.thin {
             Some((until, tolerance)) if oldest < until => tolerance.min(self.now),
@@ -90,7 +90,7 @@ pub(super) enum Verdict {
 
 /// The facts about one read from which its completeness is decided.
 pub(super) struct Read<'a> {
-    /// The start of its time range.
+    /// The start of the read's time range.
     pub(super) oldest: Timestamp,
     pub(super) tolerance: FailureTolerance,
     /// The zone that contains all lost disks. Set only if nothing else has left samples under-replicated since the
@@ -130,7 +130,8 @@ impl Report<'_> {
 }
 
 impl Read<'_> {
-    /// The verdict on the source with this index. The result is complete if no source has [`Verdict::Gap`].
+    /// Decides how the source at `index` affects completeness. The result is complete if no source has
+    /// [`Verdict::Gap`].
     pub(super) fn verdict(&self, index: usize) -> Verdict {
         let source = &self.sources[index];
         let is_replaced = match (source.has_failed, source.is_replica) {
@@ -192,14 +193,15 @@ impl Read<'_> {
         self.sources.iter().any(is_twin)
     }
 
-    /// Whether another source reaches the bucket that `impaired` does not.
+    /// Returns whether a healthy source can read the blocks that `impaired` serves but cannot read reliably.
     fn has_other_gateway(&self, impaired: &Report<'_>) -> bool {
         let is_current = |other: &Report<'_>| other.bucket.is_some_and(|bucket| bucket.is_current);
         let mut others = self.sources.iter();
         others.any(|other| is_current(other) && !other.is_impaired() && other.includes(impaired))
     }
 
-    /// Whether heads and local blocks make the bucket unnecessary. A member that needs it counts as failed.
+    /// Returns whether the data in the bucket of `impaired` is also in the members' heads and local blocks. A member
+    /// that needs a bucket which no source can read counts as failed.
     fn is_covered(&self, impaired: &Report<'_>) -> bool {
         let is_lost = |other: &Report<'_>| {
             (other.has_failed && other.is_replica) || (other.is_impaired() && !self.has_other_gateway(other))

@@ -35,7 +35,7 @@ pub(super) struct Failures {
     pub(super) unqueried: usize,
     /// Reasons other than failed sources why the result is incomplete.
     pub(super) gaps: Vec<String>,
-    /// Warnings that sources gave outside their series.
+    /// Warnings that sources returned with their catalogs or when opening a scan, rather than with their series.
     pub(super) reported: Vec<String>,
 }
 
@@ -97,7 +97,7 @@ impl Failures {
         self.with_read(missing, self.unqueried, |read| read.verdict(index) != Verdict::Gap)
     }
 
-    /// Marks the buckets that other sources make up for, once [`Self::buckets`] is known.
+    /// Marks as left out each bucket whose data other sources make up for. Call it after [`Self::buckets`] is filled.
     pub(super) fn leave_out_replaced_buckets(&mut self) {
         let is_replaced = |read: &Read<'_>, index: usize| read.verdict(index) == Verdict::Replaced;
         let replaced = self.with_read(&[], self.unqueried, |read| {
@@ -135,8 +135,8 @@ impl Failures {
         buckets.filter_map(|(index, bucket)| Some((index, &bucket.as_ref().filter(|of| of.is_left_out)?.status)))
     }
 
-    /// Returns the warnings of the buckets that were left out, or none if the `earlier` read had a failure that this
-    /// one lacks.
+    /// Returns the warnings of the buckets that were skipped because other sources make up for them. Returns none if a
+    /// source that failed in the `earlier` read has not failed in this one.
     pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<String> {
         let is_known = |index: &usize| self.failed.iter().any(|(failed, _)| failed == index);
         let is_same = earlier.failed.iter().all(|(index, _)| is_known(index));
@@ -159,7 +159,8 @@ impl Failures {
         }
     }
 
-    /// Accounts for the replicas that the responses have revealed to be missing from the sources.
+    /// Counts the replicas that are not among the sources, which the responses may have revealed. Records a warning, or
+    /// fails under the strict policy, if the result may be incomplete without them.
     pub(super) fn check_replicas(&mut self) -> Result<(), SelectError> {
         let names = |is_left_out: &dyn Fn(usize) -> bool| {
             let sources = self.sources.iter().enumerate();
@@ -213,7 +214,7 @@ impl OnFailure for Failures {
         let failed = self
             .uncovered()
             .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
-        // Check again, because the sources that replaced a bucket may have failed since.
+        // Check the skipped buckets again, because the sources that made up for them may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
             .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))
@@ -226,7 +227,8 @@ impl OnFailure for Failures {
     fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let grace_period = self.options.grace_period.as_ref().filter(|_| !self.is_sole)?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
-        // A source that has already failed without a replacement is no reason to wait for the others.
+        // Stop waiting for the `missing` sources only if that loses no data. Ignore earlier failures that nothing makes
+        // up for, because waiting would not help with those.
         let mut lost = (self.failed.iter().map(|(index, _)| *index)).chain(self.left_out().map(|(index, _)| index));
         let is_redundant = self.with_read(missing, self.unqueried, |read| {
             missing.iter().all(|index| read.verdict(*index) != Verdict::Gap)

@@ -46,7 +46,8 @@ impl GracePeriod {
     pub(super) fn given_up(&self, name: &Arc<str>) {
         let (now, mut given_up) = (self.clock.monotonic(), self.given_up.lock());
         given_up.retain(|_, until| now < *until);
-        // Do not extend the entry, so that a merely slow source eventually gets the full grace period again.
+        // Keep an existing expiry time, so that a source that is merely slow eventually gets the full grace period
+        // again.
         given_up
             .entry(name.clone())
             .or_insert(now.saturating_add(TIMEOUT_EXPIRY));

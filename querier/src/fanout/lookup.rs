@@ -11,8 +11,8 @@ use model::{
 };
 use std::{collections::HashSet, pin::pin, time::Duration};
 
-/// How long to wait for the preferred replica's labels before asking the others, which then need not send identical
-/// ones.
+/// How long to wait for the preferred replica's labels before asking the other replicas. If they arrive in time, the
+/// others get their digest and need not send an identical list.
 const FIRST_LABELS_TIMEOUT: Duration = Duration::from_millis(50);
 
 type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;
@@ -50,7 +50,8 @@ impl TenantFanout {
         Ok(list)
     }
 
-    /// Starts the calls to the preferred replica. Returns them by source, and the digest of their result if it came in time.
+    /// Starts the label lookup on the preferred replica. Returns the started calls, indexed by source, and a digest of
+    /// their result if it arrived within `FIRST_LABELS_TIMEOUT`.
     async fn first_labels(&self, query: &LabelQuery) -> (Vec<Option<LabelCall<'_>>>, Option<u128>) {
         let mut calls = Vec::from_iter(self.selects.iter().map(|_| None));
         let replicas = (0..calls.len()).filter(|source| self.sources[*source].replicated);
@@ -59,7 +60,8 @@ impl TenantFanout {
         let Some((preferred, scans)) = preferred.zip(scans) else {
             return (calls, None);
         };
-        // The other members return their head and bucket as one list.
+        // If this process is the preferred replica, call all its sources, because the other members' lists also combine
+        // head and bucket.
         let local = 0..self.topology.local_count;
         for source in if local.contains(&preferred) {
             local

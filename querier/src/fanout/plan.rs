@@ -6,7 +6,8 @@ use super::{
 };
 use model::select::{Catalog, Resolution, SelectError, SelectRequest};
 
-/// A series lookup with a lower limit is streamed, which lets sources stop early.
+/// The smallest `limit` at which a series lookup may use push-down. A lookup with a smaller limit is streamed, which
+/// lets sources stop early.
 const LOOKUP_LIMIT_MIN: usize = 10_000;
 
 /// How a selector is read.
@@ -78,13 +79,15 @@ impl Read<'_> {
             return false;
         }
         match topology.is_local() {
-            // Locally, catalogs serve only to skip local blocks that downsampled blocks replace.
+            // If all sources are in this process, catalogs are needed only to skip local blocks that downsampled blocks
+            // replace.
             true => self.is_old && self.resolution.max_ms() > 0 && !request.labels_only && !topology.is_sole,
             false => self.allows_push_down || !topology.is_sole,
         }
     }
 
-    /// Whether this is a series lookup that replicas would answer several times over.
+    /// Returns whether this is a series lookup with a large limit or none, in which several replicas would send the
+    /// same series.
     fn is_large_lookup(&self) -> bool {
         let is_large = self.request.limit == 0 || self.request.limit >= LOOKUP_LIMIT_MIN;
         self.request.labels_only && is_large && self.topology.has_replicas()

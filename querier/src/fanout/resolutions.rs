@@ -11,7 +11,7 @@ use storage::gateway::{choose_resolutions, skip_matcher, source_hash};
 /// The key in [`Skipped`] of the matchers that leave out local blocks.
 pub(super) const LOCAL: &str = "";
 
-/// By block, the matchers that name the times to skip in it.
+/// For each block ID, matchers that encode the time ranges to skip when reading that block.
 pub(super) type Skipped = HashMap<String, Vec<Matcher>>;
 
 /// Chooses resolutions across all catalogs, and replaces each catalog's bucket blocks by the chosen ones it has.
@@ -23,7 +23,8 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
     let blocks = Vec::from_iter(by_id.into_values());
     let mut chosen = Skipped::new();
     let choices = choose_resolutions(&blocks, range, resolution);
-    // Skip local blocks whose samples are read from downsampled blocks instead; a receiver keeps its blocks for hours.
+    // Skip local blocks whose samples are read from downsampled blocks instead. Both can exist, because a receiver
+    // keeps its blocks for hours after uploading them.
     let is_downsampled = |id: &&String| {
         let source = source_hash(id);
         let read = choices.iter().map(|choice| blocks[choice.index]);

@@ -42,7 +42,8 @@ impl TenantFanout {
         Ok(Some(all))
     }
 
-    /// The series of all sources, one after the other. Only one source has any, since the request names an origin.
+    /// Returns the series of all sources, one source after the other. No merge is needed: the request selects either
+    /// local data or the bucket, so only one source has series.
     pub(super) async fn select_origin(
         &self,
         request: SelectRequest,

@@ -106,8 +106,8 @@ impl TenantFanout {
         }))
     }
 
-    /// Merges all sources, but skips sorting if only the first has series. That source has the head, which is costly to
-    /// sort.
+    /// Merges all sources, but skips sorting if only the first has series. This matters because the first source reads
+    /// the head, which is costly to sort.
     async fn merge_unless_alone(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
         let ordered = &sorted(request);
         let peek = async |source: usize| {
@@ -154,8 +154,8 @@ fn sorted(request: &SelectRequest) -> SelectRequest {
     }
 }
 
-/// Maps failures of merge inputs to their sources. An input is `None` if no other input reads its blocks; its failure
-/// ends the merge.
+/// Maps failures of merge inputs to their sources. An input has no source index (`None`) if it alone reads some blocks;
+/// its failure then fails the merge.
 struct ByInput(Vec<Option<usize>>, Failures);
 
 impl OnFailure for ByInput {

@@ -15,11 +15,12 @@ pub(crate) enum PointKind {
     Histogram = 1,
 }
 
-/// One series in one cell.
+/// The labels and points of one series within one cell (a cached run of steps).
 pub(crate) struct Fragment {
     /// The labels as a JSON object.
     pub(crate) metric: Bytes,
-    /// By [`PointKind`]: JSON arrays `[time,value]` separated by commas.
+    /// The series' float points and histogram points, indexed by [`PointKind`]. Each list is comma-separated JSON
+    /// arrays `[time,value]`.
     pub(crate) points: [Bytes; 2],
 }
 
@@ -29,7 +30,7 @@ pub(crate) struct Cell {
     /// The steps of the evaluation that it was cut from, which `infos` belong to.
     pub(crate) evaluated: TimeRange,
     pub(crate) infos: Vec<String>,
-    /// The number of its points.
+    /// The number of points in the cell.
     pub(crate) points: u64,
     /// The encoded series. Each has three length-prefixed fields: the labels and the two point lists of a [`Fragment`].
     series: Bytes,
@@ -91,7 +92,8 @@ pub(crate) fn time_of(point: &[u8]) -> Option<Timestamp> {
     Some((seconds * 1000.0).round() as Timestamp)
 }
 
-/// The points of a list that lie in `steps`. The only strings in a point are numbers, so brackets can be counted.
+/// Returns the part of the JSON list `points` that lies in `steps`. Counting brackets finds the points, because their
+/// strings hold only numbers and so no brackets.
 fn within(points: &Bytes, steps: TimeRange) -> Option<Bytes> {
     let (mut depth, mut first, mut end) = (0usize, None, 0);
     for (index, byte) in points.iter().enumerate() {
@@ -164,7 +166,8 @@ impl Cutter {
         Some(())
     }
 
-    /// Ends the current series. `None` if the result is too large.
+    /// Finishes the series whose points were just added, giving it the labels `metric`. Returns `None` if the result
+    /// exceeds the size limit.
     pub(crate) fn series(&mut self, metric: &[u8]) -> Option<()> {
         for Draft { series, points, .. } in &mut self.drafts {
             if points.iter().all(Vec::is_empty) {
@@ -180,7 +183,7 @@ impl Cutter {
         Some(())
     }
 
-    /// The index and the encoding of each cell.
+    /// Encodes the finished cells, and returns each with its index in the grid.
     pub(crate) fn finish(self) -> impl Iterator<Item = (usize, Bytes)> {
         let evaluated = self.grid.span(&self.cells);
         let infos = serde_json::to_vec(&self.infos).expect("strings are plain data");

@@ -6,7 +6,8 @@
 use model::time::{TimeRange, Timestamp};
 use std::ops::Range;
 
-/// A query has about this many cells, or up to twice as many. A refresh evaluates the last one or two.
+/// The target number of cells per query; a query may have up to twice as many. A dashboard refresh then evaluates only
+/// the last one or two.
 const CELLS: i64 = 32;
 
 /// The minimum number of steps in a cell. Each cell repeats its series' labels, so smaller ones would waste memory.
@@ -15,7 +16,7 @@ const CELL_STEPS_MIN: i64 = 8;
 /// The most cells of a query, however short the split interval is.
 pub(crate) const CELLS_MAX: usize = 256;
 
-/// Times beyond this (the year 5138) would lose milliseconds as JSON numbers.
+/// The latest time (in the year 5138) for which queries are split. Later times would lose milliseconds as JSON numbers.
 const TIME_MAX: Timestamp = 100_000_000_000_000;
 
 /// The steps of a query and their cells.

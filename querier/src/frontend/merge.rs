@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-/// A response lists at most this many infos, so a longer list is no longer complete.
+/// The most info annotations that a response lists. A list of this length may have been truncated.
 const INFOS_MAX: usize = 10;
 
 /// A series, as JSON text.
@@ -43,7 +43,8 @@ impl MergedSeries {
     }
 }
 
-/// Whether the infos of several evaluations can be united. Some sum up the whole range and cannot.
+/// Returns whether `infos` can be merged with those of other evaluations. They cannot if the list may be truncated, or
+/// if an info summarises the whole query range.
 pub(crate) fn are_mergeable(infos: &[String]) -> bool {
     let is_summary = |info: &String| {
         ["monotonicity", "occurrences)", "downsampled"]
@@ -90,8 +91,8 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
 /// An info does not say which step caused it. It certainly applies only if it comes from an evaluation that lies inside
 /// the query and whose cells are all still current.
 fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
-    // An info is not current if another cell of the same evaluation has been replaced, since that cell may have caused
-    // it.
+    // A cell's infos are outdated if another cell of the same evaluation has been replaced, since the steps of that
+    // other cell may have caused them.
     let is_current = |cell: &&Cell| {
         let mut others = cells.iter().filter(|other| other.steps.overlaps(cell.evaluated));
         others.all(|other| other.evaluated == cell.evaluated && other.infos == cell.infos)

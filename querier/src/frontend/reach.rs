@@ -80,7 +80,8 @@ impl Walk {
                     return None;
                 }
             }
-            // `limitk` follows the order of the sources, and older Prometheus reads a parameter at the first step only.
+            // Do not split `limitk`, whose result depends on the order of series, or an aggregation with a non-constant
+            // parameter, which older Prometheus versions evaluate only at the first step.
             Expr::Aggregate(aggregate) => {
                 let is_constant = |param: &Expr| matches!(param.unwrap_parens(), Expr::Number(_) | Expr::String(_));
                 if aggregate.op == AggregateOp::LimitK || !aggregate.param.as_ref().is_none_or(is_constant) {
@@ -134,8 +135,8 @@ impl Walk {
     }
 }
 
-/// Whether the result can have series that differ only in name, type or unit. A range function or a sign drops those,
-/// and then fails on such series even if they lie in different parts of the query.
+/// Returns whether the result can have series that differ only in name, type or unit. A range function or unary minus
+/// drops those labels and then fails on the duplicates, which a split query would miss if they lie in different parts.
 fn may_mix_names(expr: &Expr) -> bool {
     let is_metadata = |name: &str| [METRIC_NAME, "__type__", "__unit__"].contains(&name);
     let mixes = match expr {

@@ -79,7 +79,7 @@ impl<'a> Evaluation<'a> {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
         };
-        // Only raw data has start timestamps, so it is preferred at any step.
+        // A query that needs start timestamps prefers raw data whatever its step, because downsampled data has none.
         let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(api_request.first("query"));
         let auto_step_ms = if needs_starts { 0 } else { step_ms };
         Ok(Self {
@@ -177,7 +177,8 @@ impl<'a> Evaluation<'a> {
             return None;
         }
         let _syntax = hold_syntax(&self.query.text).ok()?;
-        // The tenant's limits apply to the whole query, whatever is cached.
+        // Do not split a query that has a data limit or exceeds the range limit: the tenant's limits apply to the whole
+        // query, including cached parts.
         let (limits, step_ms) = (&self.api_request.limits, self.step_ms);
         let span_ms = || {
             let times = Times::Range { start, end, step_ms };

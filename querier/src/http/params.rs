@@ -75,7 +75,7 @@ pub struct WholeQuery(pub Arc<str>);
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultStep(pub Duration);
 
-/// An extension of a request: the start and end of a label or series lookup that lacks them.
+/// A request extension with the default start and end for a label or series lookup that omits them.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRange(pub TimeRange);
 
@@ -436,7 +436,8 @@ impl ApiRequest {
         self.select_of(&self.tenants, querier)
     }
 
-    /// Runs `read` for the tenants of the request, and adds the warning of [`IfUnnamed`].
+    /// Runs `read` for the tenants of the request. With [`IfUnnamed`], adds a warning if a request that named no tenant
+    /// might have returned more.
     pub(crate) async fn list<'a, T, F>(&'a self, read: impl Fn(&'a TenantSet) -> F) -> Result<Listed<T>, ApiError>
     where
         F: Future<Output = Result<Listed<T>, ApiError>>,

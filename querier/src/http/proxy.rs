@@ -65,11 +65,11 @@ const NATIVE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The downstream server and how it is called.
 pub struct Downstream {
-    /// Its URL without credentials. It is part of cache keys.
+    /// The downstream's URL without credentials. It is part of cache keys.
     pub url: String,
     /// Sends the requests.
     pub transport: Transport,
-    /// How often a failed read is repeated.
+    /// The number of times that a failed read is retried.
     pub retries: usize,
     /// Headers to pass on besides the standard ones. They are part of cache keys.
     pub forward_headers: Vec<HeaderName>,

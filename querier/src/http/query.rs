@@ -266,7 +266,7 @@ enum Stats {
     None,
     Summary,
     ByStep,
-    /// An unrecognised value. It gives the summary, but may get a meaning of its own later.
+    /// An unrecognised `stats` value. It returns the summary statistics, but may get a meaning of its own later.
     Unknown,
 }
 

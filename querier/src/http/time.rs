@@ -12,7 +12,7 @@ pub(crate) const TIME_MIN: Timestamp = -9_223_309_901_257_974_000;
 /// Prometheus's maximum time.
 pub(crate) const TIME_MAX: Timestamp = 9_223_309_901_257_974_999;
 
-/// The two extremes as Go prints them; their years are not valid RFC 3339.
+/// `TIME_MIN` and `TIME_MAX` as Go prints them; their years are not valid RFC 3339.
 const TIME_MIN_TEXT: &str = "-292273086-05-16T16:47:06Z";
 const TIME_MAX_TEXT: &str = "292277025-08-18T07:12:54.999999999Z";
 
@@ -75,7 +75,8 @@ fn millis_of(seconds: f64) -> Option<i64> {
     (whole as i64).checked_mul(1000)?.checked_add(fraction)
 }
 
-/// Times are converted as civil times, because `jiff::Timestamp` excludes the last day of the year 9999.
+/// The Unix epoch as a civil time. Conversions use civil times because `jiff::Timestamp` excludes the last day of the
+/// year 9999.
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Parses a time such as `2015-07-01T20:10:51.781+02:00`, truncated to milliseconds.

@@ -35,7 +35,8 @@ struct Tally {
     measure: Measure,
     max: u64,
     limits: Limits,
-    /// The total, and the highest count of each selection, so that a retried selection counts once.
+    /// The total count, and the highest count recorded for each selection (by hash), so that a retried selection counts
+    /// once.
     counts: Mutex<(u64, HashMap<u128, u64>)>,
 }
 

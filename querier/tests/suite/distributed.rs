@@ -220,14 +220,14 @@ async fn failed_gateway_causes_a_warning_unless_another_serves_the_same_blocks()
 }
 
 #[tokio::test]
-async fn a_process_without_sessions_does_not_stop_the_push_down_to_others() {
+async fn push_down_continues_on_other_processes_when_one_serves_only_store_api() {
     let mut nodes = with_bucket();
     nodes[0].serves_sessions = false;
     let cluster = Cluster::start(nodes).await;
     assert_eq!(last_value(&check(&cluster, TOTAL, &plain()).await), 40.0 * 55.0);
     assert_eq!(cluster.count("fallbacks"), 0);
 
-    // Ten series are also in a process that serves only StoreAPI, with later samples.
+    // A sidecar, which serves only StoreAPI, has later samples of ten of the series.
     let mut sidecar = Node::store(&[("a".to_owned(), 0, counters(10, 5..11))]);
     sidecar.serves_sessions = false;
     let cluster = Cluster::start(vec![Node::member(counters(200, 0..8)), sidecar]).await;
@@ -308,7 +308,8 @@ async fn rankings_and_label_and_histogram_functions_are_pushed_down() {
 #[tokio::test]
 async fn histograms_split_across_members_are_sent_to_the_querier_and_label_collisions_are_detected() {
     let all = buckets();
-    // One member has the last histograms whole, and the first ones are spread over all.
+    // The bucket series of the first 20 histograms are spread over all members. Member 0 has all series of the other
+    // 20.
     let part = |member: usize| {
         let is_held = |(index, _): &(usize, &_)| if *index < 120 { index % 3 == member } else { member == 0 };
         Node::member(
@@ -322,7 +323,8 @@ async fn histograms_split_across_members_are_sent_to_the_querier_and_label_colli
     let cluster = Cluster::start((0..3).map(part).collect()).await;
     check(&cluster, "max by (group) (histogram_quantile(0.5, b))", &plain()).await;
     assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (120, 120));
-    // The two replicas of a bucket become the same series, and no member has both.
+    // Removing `replica` gives two series the same labels. They are on different members, so only the querier can
+    // detect that.
     let collides = graph(r#"sum(label_replace(b{id="1"}, "replica", "", "id", ".*"))"#);
     let result = cluster.evaluate(&Engine::default(), &collides, &plain(), true).await;
     assert!(result.unwrap_err().to_string().contains("same labelset"));

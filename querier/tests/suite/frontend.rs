@@ -520,7 +520,8 @@ async fn result_is_not_cached_if_data_changed_during_evaluation() {
             data.1.fetch_add(1, SeqCst);
         };
         tokio::join!(front.get(&uri, &[]), write);
-        // Go back to the old version, as seen by another process that shares the cache. It must not get the result.
+        // Restore the old data version, which another process that shares the cache may still see. The new result must
+        // not be cached under it.
         data.1.fetch_sub(1, SeqCst);
         front.get(&uri, &[]).await;
         assert_eq!(front.counter("cache_hits"), 0);

@@ -101,7 +101,8 @@ async fn run_query(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectErr
 #[tokio::test]
 async fn sample_value_held_by_a_minority_of_members_is_outvoted() {
     let (kept, refused) = (1.0, 2.0);
-    // A member's local sources come first, and its own bucket holds copies of its head, so they get one vote.
+    // The two local sources, head and bucket, hold the same value. They belong to one member, so together they get one
+    // vote.
     for (own, others) in [
         (refused, [kept, kept]),
         (kept, [kept, refused]),

@@ -21,7 +21,8 @@ use std::{collections::HashMap, sync::Arc};
 /// histogram to another does not lower that one's resolution.
 const FINEST_SCHEMA: i32 = 8;
 
-/// Functions that turn counters into gauges, and idle histograms into empty ones.
+/// Functions that compute differences between samples. For a histogram that does not change, they return one without
+/// buckets.
 const DIFFERENCES: [&str; 5] = ["rate", "irate", "increase", "delta", "idelta"];
 
 /// Rewrites `expr` with `last_over_time` in place of `rate` and similar functions, so that it returns the original

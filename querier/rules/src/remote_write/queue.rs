@@ -58,7 +58,7 @@ struct State {
 /// The queued requests of one tenant.
 struct TenantQueue {
     tenant: Tenant,
-    /// Held while a file is written, so that files become durable in order.
+    /// A lock held while a request file is written, so that files become durable in order.
     appending: tokio::sync::Mutex<()>,
     progress: watch::Sender<Progress>,
     filled: Notify,

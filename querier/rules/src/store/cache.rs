@@ -90,7 +90,7 @@ pub(crate) struct Known {
     pub(crate) version: Version,
     /// Whether this process has listed the bucket.
     pub(crate) is_listed: bool,
-    /// Whether this process or an earlier one on the same disk has read all groups.
+    /// Whether all stored groups have been read, by this process or by an earlier one that used the same disk.
     pub(crate) is_complete: bool,
 }
 

@@ -65,7 +65,8 @@ impl Expander {
 
 /// The context in which a rule's templates are expanded during one evaluation.
 pub(crate) struct Setting<'a> {
-    /// If `None`, templates run on the calling thread, without limits on time or the memory budget.
+    /// The shared threads and quota for expansion. If `None`, templates run on the calling thread, without limits on
+    /// time or the memory budget.
     pub(crate) expander: Option<&'a Expander>,
     pub(crate) tenant: &'a Tenant,
     pub(crate) file: &'a str,

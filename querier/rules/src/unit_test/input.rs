@@ -13,7 +13,7 @@ pub(super) struct Input {
     series: BTreeMap<Labels, Vec<Item>>,
     start: Timestamp,
     step_ms: i64,
-    /// Number of values of each series that `take` has already passed.
+    /// The number of values of each series that earlier calls to `take` have consumed.
     taken: usize,
 }
 

@@ -26,7 +26,7 @@ pub(super) fn merge(decoded: &Decoded, primary: &[Point], other: &[Point], windo
     if fills.is_empty() {
         return primary.to_vec();
     }
-    // The more complete replica needs fewer switches, usually none.
+    // Make the replica with more samples the primary, because it needs fewer switches to the other, usually none.
     if other.len() > primary.len() {
         return merge(decoded, other, primary, window);
     }
@@ -86,7 +86,8 @@ impl Gap<'_> {
         growth
     }
 
-    /// The samples before the gap, after it, and of the other replica, reaching at least `margin` beyond the gap.
+    /// Returns three slices around the gap: the merged samples before it, the primary's samples after it, and the other
+    /// replica's samples. They reach at least `margin` beyond the gap where samples exist.
     fn surroundings(&self, margin: i64) -> [&[Point]; 3] {
         let min = self
             .before
@@ -132,7 +133,8 @@ impl Gap<'_> {
                     .max(self.growth(&[other]).increase)
     }
 
-    /// Whether the step between two replicas that do not overlap is far steeper than any that either saw.
+    /// Returns whether the counter rises far more steeply across the switch of replica than between any two samples of
+    /// one replica. That suggests that the replicas count from different bases.
     fn is_change_of_base(&self, fill: &[Point]) -> bool {
         let slope = |a: &Point, b: &Point| (b.value - a.value) / b.since(a) as f64;
         let steps = [self.before, self.after, self.other]
@@ -163,8 +165,9 @@ impl Gap<'_> {
         fill
     }
 
-    /// Shifts a rejected float fill at the edge of the window so that it continues the primary's values with its own
-    /// increases. Inside the window nothing is needed: the primary's next sample includes the increase.
+    /// Shifts the values of a rejected float `fill` at either end of the evaluation window, so that they continue from
+    /// the primary's value with the same increases. A fill in the middle of the window is dropped, because the
+    /// primary's next sample includes the increase.
     fn rebase(&self, fill: &[Point]) -> Vec<Point> {
         let (anchor, mut points) = match (self.before.last(), self.after.first()) {
             (Some(last), None) => (last, fill.to_vec()),

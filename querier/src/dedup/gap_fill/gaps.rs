@@ -3,14 +3,14 @@
 use super::point::{Point, distances, shared_times};
 use model::time::TimeRange;
 
-/// The scrape interval when there are too few samples to measure it: Prometheus's default.
+/// The scrape interval assumed when there are too few samples to measure it. It is Prometheus's default.
 pub(super) const DEFAULT_INTERVAL_MS: i64 = 60_000;
 
-/// If replicas alternate for this many intervals, their scrape interval was lengthened; it is not treated as missed
-/// scrapes.
+/// If single samples of two replicas alternate for this many scrape intervals, the interval is assumed to have been
+/// lengthened, so the gaps are not filled.
 const SLOWDOWN_INTERVALS: i64 = 8;
 
-/// The longest wait for the next sample that counts as jitter.
+/// Returns `interval` plus an allowance for jitter: the longest wait for the next sample that is not a missed scrape.
 pub(super) fn with_jitter(interval: i64) -> i64 {
     interval.saturating_add(interval / 5)
 }
@@ -57,7 +57,8 @@ pub(super) fn find_fills<'a>(primary: &[Point], other: &'a [Point], window: Time
         .collect()
 }
 
-/// Splits `other` at the timestamps of `primary`, leaving those out.
+/// Splits the samples of `other` into runs that lie between the samples of `primary`. Omits samples at timestamps that
+/// `primary` has too.
 fn between_samples<'a>(primary: &[Point], mut other: &'a [Point]) -> Vec<Fill<'a>> {
     let mut fills = Vec::with_capacity(other.len());
     for before in 0..=primary.len() {
@@ -76,7 +77,7 @@ fn between_samples<'a>(primary: &[Point], mut other: &'a [Point]) -> Vec<Fill<'a
 }
 
 impl Fill<'_> {
-    /// The primary's samples on either side.
+    /// Returns the primary replica's samples just before and just after this fill.
     fn neighbours<'p>(&self, primary: &'p [Point]) -> (Option<&'p Point>, Option<&'p Point>) {
         (primary[..self.before].last(), primary.get(self.before))
     }

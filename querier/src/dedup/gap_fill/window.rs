@@ -11,7 +11,8 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 
-/// In a raw read, how long a value overrides another replica's stale marker: Prometheus's default lookback.
+/// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
+/// this time before it. It is Prometheus's default lookback.
 const LOOKBACK_MS: i64 = 300_000;
 
 /// The decoded replicas of one series, in order of preference.
@@ -19,7 +20,7 @@ pub(super) struct Replicas {
     decoded: Decoded,
     replicas: Vec<Replica>,
     /// The largest distance between samples that never counts as a gap. `None` if the replicas are incomplete copies of
-    /// one scrape, where any missing sample is filled.
+    /// the same scrapes, in which case every missing sample is filled.
     steady_distance: Option<i64>,
 }
 
@@ -49,7 +50,8 @@ impl Replicas {
         })
     }
 
-    /// Appends the samples of `range` as one window, with a stale marker wherever the last live replica ends.
+    /// Appends the samples of `range`, treating it as one evaluation window. A stale marker is kept only where the
+    /// series has ended on every replica.
     pub(super) fn read_with_markers(&self, range: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) {
         let is_end = |marker: &&Point| {
             let lookback = TimeRange::new(marker.at.saturating_sub(LOOKBACK_MS), marker.at);
@@ -80,7 +82,8 @@ impl Replicas {
         };
         match usage {
             WindowUse::Newest => freshest(self.replicas.iter().filter_map(|replica| replica.live(window)), 1),
-            // Samples of two replicas can be arbitrarily close, and their difference would be noise.
+            // Take both samples from one replica. Samples of two replicas can be arbitrarily close in time, so their
+            // difference would be noise.
             WindowUse::NewestTwo => freshest(with_two, 2),
             WindowUse::All => values.fold(Vec::new(), merge),
             _ => match (values.fold(Vec::new(), merge), with_two.next()) {
@@ -90,8 +93,8 @@ impl Replicas {
         }
     }
 
-    /// Fast path: the samples of a replica that [`Self::choose`] uses alone from `window` on, and the time until which
-    /// it does. Healthy replicas are read in one such stretch.
+    /// A fast path for healthy replicas. If [`Self::choose`] would use a single replica from `window` on, returns that
+    /// replica's samples and the time until which that holds.
     fn steady(&self, window: TimeRange) -> Option<(&[Point], Timestamp)> {
         let mut stretch = TimeRange::new(window.min, Timestamp::MAX);
         for replica in &self.replicas {

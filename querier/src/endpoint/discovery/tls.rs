@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-/// A `client_config` section. What it leaves out is `None`.
+/// A `client_config` section. Settings that it omits are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct EndpointTls {
@@ -61,8 +61,8 @@ impl EndpointTls {
         Ok(Some(parsed).filter(|parsed| *parsed != Self::default()))
     }
 
-    /// Fills unset fields from `fallback`, unless `enabled` is set explicitly. A certificate file or
-    /// `insecure_skip_verify` then turns TLS on.
+    /// Fills unset fields from `fallback`, unless `enabled` is set explicitly. Without `enabled`, TLS is on if a
+    /// certificate or key file or `insecure_skip_verify` is set, or if `fallback` enables it.
     pub(super) fn or(self, fallback: &Self) -> Self {
         if self.enabled.is_some() {
             return self;

@@ -22,7 +22,7 @@ pub(super) struct ByBlockLabel {
     pub(super) tenant: Tenant,
     /// Whether the tenant is the default one, which also owns the blocks without the tenant label.
     pub(super) is_default: bool,
-    /// Selects the tenant by a series matcher, and hides the label.
+    /// A source that selects the tenant's series by a matcher on the tenant label, and removes that label from them.
     pub(super) labelled: Arc<dyn Select>,
     /// A source over all data of the gateway, whatever its tenant.
     pub(super) all: Arc<dyn Select>,
@@ -39,8 +39,8 @@ impl ByBlockLabel {
             lists.into_iter().for_each(|list| found.add_list(list));
             return Ok(found.finish());
         }
-        // Probe first: listing series is slow, and needed only if a series label could be mistaken for the tenant
-        // label.
+        // First check whether any series has the tenant label as an ordinary series label. Only then must the result be
+        // built by listing series, which is slow.
         let label = match self.is_default {
             true => Matcher::not_equal(TENANT_LABEL, ""),
             false => Matcher::equal(TENANT_LABEL, self.tenant.as_str()),

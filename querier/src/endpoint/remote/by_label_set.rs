@@ -53,7 +53,8 @@ pub(super) struct LabelSets {
 
 impl LabelSets {
     pub(super) fn new(endpoint: Arc<str>, sets: &[Labels]) -> Self {
-        // The querier adds its `--selector-label` values to every set, but not to series.
+        // Ignore labels that all sets have in common: Thanos's querier adds its `--selector-label` values to every
+        // announced set, but not to series.
         let is_common = |name: &str| {
             !COPY_LABELS.contains(&name) && sets.windows(2).all(|pair| pair[0].get(name) == pair[1].get(name))
         };
@@ -103,7 +104,8 @@ impl LabelSets {
         ))
     }
 
-    /// Selectors for the series that may have the tenant label as a series label.
+    /// Returns selectors for the series in which the tenant label may be an ordinary series label rather than an
+    /// external one.
     fn suspects(&self) -> Result<Vec<Vec<Matcher>>, SelectError> {
         let mut labelled = self.labelled.values().flatten();
         let Some(first) = labelled.next().filter(|_| !self.has_empty) else {
@@ -143,8 +145,8 @@ fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
 struct Part {
     all: Arc<dyn Select>,
     sets: Arc<LabelSets>,
-    /// If true, this part has the series of [`Origin::Unlabelled`]. Otherwise it has those whose tenant label, if any,
-    /// names their tenant.
+    /// If true, this part has the series of [`Origin::Unlabelled`]. Otherwise it has the series that lack the tenant
+    /// label, and those in which it is (or may be) an external label.
     is_unlabelled: bool,
 }
 
@@ -237,7 +239,7 @@ pub(super) struct ByLabelSet {
 }
 
 impl ByLabelSet {
-    /// `all` has the series of all tenants, and `metadata` the tenant's metadata.
+    /// Creates the source. `all` has the series of all tenants, and `metadata` has this tenant's metric metadata.
     pub(super) fn new(
         (all, metadata): (Arc<dyn Select>, Arc<dyn Select>),
         (tenant, default): (&Tenant, &Tenant),

@@ -63,8 +63,8 @@ impl Shared {
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
-        // Keep the previous view of a gateway that has restarted and cannot list its bucket; it is still responsible
-        // for it.
+        // If a restarted gateway cannot list its bucket, keep the part of the bucket that it reported earlier. It is
+        // still responsible for that part.
         let is_unlisted = |catalog: &Catalog| catalog.bucket.as_ref().is_some_and(|bucket| !bucket.is_current);
         if view.is_some() || !catalog.as_ref().is_some_and(is_unlisted) {
             *self.view.write() = view;
@@ -78,12 +78,12 @@ impl Shared {
         Ok((catalog, Some(Box::new(session))))
     }
 
-    /// Fetches the part of the bucket that a store gateway serves ahead of any query, so that another gateway can
-    /// replace it if it later fails.
+    /// Asks a store gateway, before any query needs it, which part of the bucket it serves. If the gateway fails later,
+    /// one that serves the same part can then replace it.
     pub(super) async fn refresh_view(self: &Arc<Self>) {
         let nothing = SelectRequest::new(Vec::new(), TimeRange::new(i64::MIN, i64::MIN));
         let catalog = self.catalog(&self.settings.default_tenant, Read::new(&nothing, Resolution::RAW));
-        // After a failure the last view stays.
+        // If the request fails or times out, the previously reported part of the bucket is kept.
         select(pin!(catalog), self.env.clock.sleep(PING_INTERVAL)).await;
     }
 }
@@ -106,7 +106,7 @@ impl RemoteSelect {
 pub(super) struct RemoteSession {
     endpoint: Arc<Shared>,
     tenant: Tenant,
-    /// `None` before the first request, during a request and after an error.
+    /// The session's stream; `None` before the first request, during a request and after an error.
     stream: Option<SessionStream>,
 }
 

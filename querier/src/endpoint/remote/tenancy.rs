@@ -47,7 +47,7 @@ impl Endpoint {
             && self.shared.health.read().info.as_ref().is_some_and(has_some)
     }
 
-    /// The label sets of a Thanos querier that is read for several tenants.
+    /// Returns the announced label sets if the endpoint is a Thanos querier that may hold several tenants' data.
     fn querier_label_sets(&self) -> Option<LabelSets> {
         let info = self.shared.health.read().info.clone()?;
         let has_tenants =

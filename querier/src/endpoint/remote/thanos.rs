@@ -1,8 +1,9 @@
 //! Chooses the resolution for a Thanos endpoint.
 //!
 //! Thanos never falls back to coarser data and does not say which blocks it has, so the choice is made for each series
-//! from its samples. The preferred level is read beside a list of the series of all levels. A coarser level is requested
-//! only once a series has a gap, and only windows that the finer data does not account for are passed on.
+//! from its samples. Two requests run together: one reads the preferred resolution (*level*), and one lists the series
+//! of all levels. A coarser level is requested only once a series has a gap, and its downsampled windows are returned
+//! only where the finer data lacks samples.
 
 use super::RemoteSelect;
 use crate::downsampled::{has_windows, resolve};
@@ -21,7 +22,7 @@ use storage::chunk::{
     windows::{resolution_of, whole_windows, with_neighbours},
 };
 
-/// Thanos downsamples only blocks that span this long, so younger data is always raw.
+/// The minimum age of downsampled data in Thanos, which downsamples only blocks that span at least this long.
 const DOWNSAMPLES_AFTER_MS: i64 = 40 * 3_600_000;
 
 const LEVELS: [i64; 3] = [0, RESOLUTION_5M, RESOLUTION_1H];
@@ -51,7 +52,7 @@ impl RemoteSelect {
         if preferred == coarsest || old.is_empty() || !matches!(info.component.as_str(), "store" | "query") {
             return self.open(&own, without, Resolution::at_most(preferred)).await;
         }
-        // A window can be compared with finer data only as a whole.
+        // Extend the range to whole downsampled windows, because a part of a window cannot be compared with finer data.
         let old = whole_windows(old, coarsest);
         (own.range, own.limit) = (
             TimeRange::new(own.range.min.min(old.min), own.range.max.max(old.max)),
@@ -123,7 +124,7 @@ impl Cursor {
     }
 }
 
-/// The series of an endpoint at the preferred level, completed from coarser ones.
+/// Reads an endpoint's series at the preferred resolution, and fills their gaps from coarser resolutions.
 struct Levels {
     select: RemoteSelect,
     /// The request used to read the coarser levels.
@@ -134,7 +135,7 @@ struct Levels {
     /// The part of `range` that may have been downsampled, extended to whole windows.
     old: TimeRange,
     preferred: Cursor,
-    /// The series that the coarsest level has in `old`.
+    /// A cursor over the labels of the series in `old`, requested at the coarsest resolution.
     listed: Cursor,
     /// The coarser levels and their cursors, each opened on first use. The coarsest comes first, since it is the
     /// cheapest way to learn that no window is needed.
@@ -161,8 +162,8 @@ impl Levels {
             if self.listed.take(&labels).await?.is_some() && has_gap(&chunks, self.old) {
                 chunks = self.complete(&labels, chunks).await?;
             }
-            // Keep raw chunks that lie just outside the range too: they may account for windows that another endpoint
-            // returns.
+            // Keep raw chunks that lie just outside the range too: they may make downsampled windows from another
+            // endpoint unnecessary.
             if !chunks.is_empty() {
                 let samples = Box::new(ChunkSamples::new(chunks, self.select.endpoint.origin.clone()));
                 out.push(Series { labels, samples });
@@ -172,7 +173,8 @@ impl Levels {
         Ok(out)
     }
 
-    /// Adds the chunks of coarser levels, unless the `own` ones hold all their samples.
+    /// Returns `own`, a series' chunks at the preferred resolution, plus its chunks at coarser resolutions if those
+    /// cover samples that `own` lacks.
     async fn complete(&mut self, labels: &Labels, own: Vec<Chunk>) -> Result<Vec<Chunk>, SelectError> {
         let mut all = own.clone();
         for (level, cursor) in &mut self.coarser {

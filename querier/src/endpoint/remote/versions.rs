@@ -14,7 +14,8 @@ use std::{
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Endpoint {
-    /// For each range, a hash of what decides whether a read of it skips this endpoint.
+    /// Returns, for each range, a hash of the announced labels and times that decide whether a read of that range skips
+    /// this endpoint.
     pub(crate) fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {
         let info = self.shared.health.read().info.clone();
         // Ring members are never skipped.

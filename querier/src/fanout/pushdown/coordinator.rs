@@ -28,10 +28,11 @@ use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
-/// The size limit of a window's series. It also bounds the message with the series that a source declines to aggregate.
+/// The most bytes of series in one batch (`Window`). It also bounds the response in which a source sends the series
+/// that it declines to aggregate.
 const WINDOW_BYTES: usize = 16 << 20;
 
-/// The most series in a window, which bounds its plan.
+/// The most series in one batch (`Window`). It bounds the memory for planning the batch.
 const WINDOW_SERIES: usize = 1 << 15;
 
 /// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
@@ -66,7 +67,8 @@ impl TenantFanout {
     ) -> Outcome {
         let (nothing, mut unlimited) = (PushDown::default(), request.clone());
         (unlimited.sorted, unlimited.limit) = (false, 0);
-        // Replicas of another system may have other replica labels, and their order then depends on all labels.
+        // Request all labels if a source has no catalog, as with Thanos. Its series may have other replica labels, so
+        // the order of preference among replicas depends on all labels.
         if work.is_some_and(|work| work.deduplication.is_some()) && assignment.inputs.iter().any(Input::is_whole) {
             unlimited.hints.labels = None;
         }
@@ -110,7 +112,8 @@ impl TenantFanout {
         let shares = try_join_all(Vec::from_iter(shares.into_iter().map(open)));
         let (opened, shares) = join(self.call_some(&mut failures, calls), shares).await;
         let mut opened = opened?;
-        // A source whose scan failed may still manage a sorted read, which must be tried before anything is left out.
+        // Fail the push-down if a needed source did not open its scan. That source may still serve a sorted read, which
+        // must be tried before returning a partial result.
         let can_be_left_out =
             |input: &Input| input.is_whole() || (!input.is_needed() && failures.is_tolerated(input.source, &[]));
         if let Some(input) = (voters.iter()).find(|input| opened[input.source].is_none() && !can_be_left_out(input)) {
@@ -121,7 +124,8 @@ impl TenantFanout {
         let Some(opened) = voters.chain(shares?).collect::<Option<Vec<_>>>() else {
             return Ok(None);
         };
-        // A gateway that has just lost the bucket reports that in its next catalog, and another then reads its share.
+        // Fail if a bucket scan has warnings and there is another gateway. A gateway that has just lost access to the
+        // bucket reports that in its next catalog, so the repeated read assigns its blocks to another.
         let of_shares = opened
             .iter()
             .filter(|(holder, _)| holder.is_bucket && assignment.gateways > 1);
@@ -226,7 +230,7 @@ struct SeriesCopy {
     position: u32,
 }
 
-/// A series that a holder sends.
+/// A copy of a series that one scan sends to the coordinator.
 struct Part {
     holder: usize,
     /// The number of receivers that hold an identical copy; 0 for a part from the bucket.
@@ -235,11 +239,11 @@ struct Part {
     ends_group: bool,
 }
 
-/// The series requested from the holders in one batch.
+/// One batch of series that the coordinator requests from the open scans.
 #[derive(Default)]
 struct Window {
     parts: Vec<Part>,
-    /// For each holder, the sizes of the groups that it may aggregate.
+    /// For each scan, the number of series in each replica group that it is asked to aggregate.
     offered: Vec<Vec<u32>>,
     series: usize,
     bytes: usize,
@@ -248,7 +252,8 @@ struct Window {
 }
 
 impl PushDownSet {
-    /// Takes groups from the lists until the window is full or a holder must list more.
+    /// Plans the next batch. Takes replica groups from the scans' listings until the batch is full or a scan must list
+    /// more.
     fn plan_window(&mut self) -> Window {
         let mut window = Window::default();
         window.offered.resize(self.holders.len(), Vec::new());
@@ -277,7 +282,8 @@ impl PushDownSet {
         window
     }
 
-    /// Offers a group for aggregation, if a holder has every sample of it. `copies` ascend by holder.
+    /// Asks a scan to aggregate a replica group, if that scan has all samples of the group. Returns whether one was
+    /// asked. `copies` must be sorted by holder.
     fn offer(&mut self, copies: &[SeriesCopy], window: &mut Window) -> bool {
         let is_same =
             |a: &SeriesCopy, b: &SeriesCopy| (a.entry.member, a.entry.digest) == (b.entry.member, b.entry.digest);
@@ -341,7 +347,7 @@ impl PushDownSet {
             .for_each(|part| part.ends_group = true);
     }
 
-    /// The series of the next window that were not aggregated; `None` after the last window.
+    /// Fetches the next batch, and returns those of its series that were not aggregated; `None` after the last batch.
     async fn next_window(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
         try_join_all(self.holders.iter_mut().map(Holder::refill)).await?;
         let window = self.plan_window();
@@ -445,7 +451,7 @@ impl SeriesSet for PushDownSet {
                     }
                 }
             };
-            // Frees the scans while the query is evaluated.
+            // Free the scans now, so that they hold no memory while the query is evaluated.
             self.holders.clear();
             result
         })

@@ -27,7 +27,7 @@ pub(super) const fn repeated(parameter: Parameter) -> Parameter {
     }
 }
 
-/// For parameters whose value can only come from an earlier response.
+/// The empty example, for parameters whose value can only come from an earlier response.
 pub(super) const NO_EXAMPLE: &str = "";
 
 pub(super) const QUERY: Parameter = required(parameter(

@@ -50,7 +50,8 @@ const VERSIONS_BYTES_MAX: usize = 1 << 20;
 /// How many bytes at the end of a response are searched for the data versions. Enough for `CELLS_MAX` cells.
 const MEMBER_BYTES_MAX: usize = 8 << 10;
 
-/// Parameters that are not part of a cache key.
+/// Parameters that are left out of a query's identity in cache keys. The frontend adds the parsed step and each cell's
+/// times itself.
 const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 
 /// Estimated memory per byte of a response while it is cut into cells, covering the cells and the positions of one
@@ -70,7 +71,8 @@ pub(super) async fn serve(
         }
         headers
     };
-    // The downstream decides what is invalid, so such requests are passed on unchanged.
+    // Pass on unchanged a request whose times cannot be parsed or whose step is not whole milliseconds. The downstream
+    // decides whether it is valid.
     let given = range_of(&request)
         .ok()
         .filter(|_| request.step().is_ok_and(|step| step % NANOSECONDS == 0));
@@ -287,7 +289,7 @@ struct Envelope<D> {
 struct Matrix<'a> {
     #[serde(rename = "resultType")]
     kind: &'a str,
-    /// Each series is parsed only when it is needed, which bounds the memory.
+    /// The series as unparsed JSON. Each is parsed only when it is needed, which bounds the memory.
     #[serde(borrow)]
     result: Vec<&'a RawValue>,
 }
@@ -357,8 +359,8 @@ impl Backend for Remote<'_> {
         }
     }
 
-    /// Evaluates, and takes the versions from the response itself: behind a load balancer, only the querier that
-    /// evaluated knows which versions it read.
+    /// Evaluates the steps, and takes the data versions from the response itself: behind a load balancer, only the
+    /// querier that evaluated knows which versions it read.
     async fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,
@@ -426,8 +428,8 @@ impl Backend for Remote<'_> {
         if is_accepted() || proxy.accepted.holds(&self.caller(), proxy.env.clock.monotonic()) {
             return true;
         }
-        // Check the caller's credentials with a query that reads nothing. On failure the client's own query gets the
-        // error.
+        // Check the caller's credentials with a query that reads nothing. If the check fails, the client's own query is
+        // sent downstream and gets the error.
         let kept = self.form(&["query", "start", "end"]);
         let at = seconds(range_of(self.request).map_or(0, |(_, end, _)| end));
         let probe = format!("query=vector%281%29&start={at}&end={at}&{kept}");

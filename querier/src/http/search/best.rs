@@ -32,7 +32,7 @@ impl Order {
 pub(super) struct Best {
     order: Order,
     wanted: usize,
-    /// At most twice `wanted` candidates, so that selection takes amortised constant time per name.
+    /// The best names so far. Up to twice `wanted` are kept, so that selection takes amortised constant time per name.
     kept: Vec<Found>,
     some_left_out: bool,
 }

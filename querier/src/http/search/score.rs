@@ -15,7 +15,7 @@ const AFTER_PENALTY: f64 = 0.1;
 pub(super) struct SearchTerms {
     texts: Vec<String>,
     case_sensitive: bool,
-    /// `None` if only substring matches count.
+    /// The fuzzy matching options; `None` if only substring matches count.
     fuzzy: Option<Fuzzy>,
 }
 

@@ -87,7 +87,8 @@ fn querier(stored: Stored, announced: &[&str], tenant: &str) -> ByLabelSet {
     ByLabelSet::new((all.clone(), all), (&tenant, &Tenant::default()), sets)
 }
 
-/// Expects these metric names from series, label values and exemplars, each with that warning or none.
+/// Asserts that series and label value lookups return these metric names, with that warning or none. Also checks that
+/// the label name `secret` is listed only if the metric `total` is expected.
 async fn expect(source: &dyn Select, names: &[&str], warning: Option<&str>) {
     let matchers = vec![Matcher::not_equal("__name__", ""), Matcher::not_equal("job", "none")];
     let request = SelectRequest::new(matchers.clone(), TimeRange::ALL);

@@ -16,7 +16,7 @@ use std::{mem::take, sync::Arc};
 use storage::{chunk::digest, merge::select_identified};
 use tokio::task::yield_now;
 
-/// Entries per page, unless its last group has more.
+/// The most entries per page. A page may exceed it so that its last replica group is not split.
 const PAGE_ENTRIES: usize = 1 << 15;
 
 /// Maximum number of series parts for which capacity is reserved up front.
@@ -44,7 +44,7 @@ const SERIES_BYTES_MAX: u32 = 4 << 20;
 
 /// The portion of a series that is in one head or block.
 struct Part {
-    /// The halves of [`Entry::group`], the upper one first, and [`Entry::member`].
+    /// The sort key: the upper and lower halves of [`Entry::group`], then [`Entry::member`].
     key: [u64; 3],
     /// The digest and size of the part. The size includes the labels.
     contents: Contents,
@@ -97,7 +97,7 @@ impl HeldScan {
         let mut set = select_identified(source, &request, key).await?;
         let mut scan = Self {
             inventories: Vec::new(),
-            // Reserved memory is not touched, and so costs nothing, until parts arrive.
+            // Reserve capacity up front. Unused capacity is never touched, so it takes no physical memory.
             parts: Vec::with_capacity(set.series_max().min(ROOM_PARTS_MAX)),
             order: Vec::new(),
             starts: vec![0],
@@ -284,7 +284,8 @@ impl HeldSeries {
         while let Some(batch) = set.next().await {
             let mut bytes = 0;
             for (identity, mut series) in batch? {
-                // A source without identities returns all labels.
+                // Remove the labels that were not requested, because a source that does not compute series identities
+                // returns all labels.
                 if let Some(shown) = &listing.shown {
                     let is_shown = |name: &str| shown.iter().any(|label| label == name);
                     if !series.labels.iter().all(|(name, _)| is_shown(name)) {

@@ -17,11 +17,11 @@ use storage::{
 pub(in crate::fanout) struct Entry {
     /// The identity of the series without its replica labels.
     pub(in crate::fanout) group: u128,
-    /// A hash of its replica labels.
+    /// A hash of the series' replica labels.
     pub(in crate::fanout) member: u64,
     /// A hash of its chunks.
     pub(in crate::fanout) digest: u64,
-    /// Its size when sent, up to `i32::MAX`.
+    /// The size of the series when sent, in bytes, capped at `i32::MAX`.
     pub(in crate::fanout) bytes: u32,
     /// Whether all samples are raw floats. Queriers of earlier releases push down aggregations only for such series.
     pub(in crate::fanout) is_plain: bool,
