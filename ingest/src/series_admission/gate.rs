@@ -97,7 +97,7 @@ pub(crate) struct Gate<'a> {
     /// The positions of the selectors that the last candidate matched.
     matched: Vec<usize>,
     /// Whether this is the tenant's first batch. If all of that batch fits under a limit, it may also use the limit's
-    /// reserve. It does not count as recent growth of the tenant's metrics.
+    /// reserve. Unless a series is refused, the batch does not count as recent growth of the tenant's metrics.
     is_first: bool,
     has_reserve: (bool, bool),
     has_neighbours: bool,
