@@ -50,7 +50,7 @@ pub(super) struct HttpConfig {
     max_idle_conns: usize,
     max_idle_conns_per_host: usize,
     max_conns_per_host: u32,
-    /// Compression is always off, because `Content-Length` must be the object's size.
+    /// Accepted but ignored. Compression is always off, because `Content-Length` must be the object's size.
     #[serde(rename = "disable_compression")]
     _disable_compression: bool,
     insecure_skip_verify: bool,

@@ -67,7 +67,8 @@ impl Layout {
                 );
                 Ok(encoded)
             }
-            // An access policy may allow only the exact prefix. Listing errors do not expose their status.
+            // An access policy may allow listing only the exact prefix. Match on the error text, because listing errors
+            // do not expose their HTTP status.
             Err(error) if error.to_string().contains("403 Forbidden") => {
                 self.has_blocks(exact).await?;
                 tracing::warn!("cannot check {encoded} for blocks of an earlier version: {error}");

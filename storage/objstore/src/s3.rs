@@ -195,7 +195,8 @@ impl S3Config {
             .unwrap_or("https://s3.amazonaws.com");
         let endpoint = endpoint_url(endpoint, self.insecure).context("config.endpoint")?;
         let bucket = self.bucket.clone();
-        // Version 0.1 required an endpoint from the environment to name the bucket, unless the lookup type was `path`.
+        // For compatibility with version 0.1, an endpoint from the environment may already include the bucket name,
+        // unless the lookup type is `path`.
         let names_bucket = endpoint.authority().starts_with(&format!("{bucket}.")) || endpoint.path() != "/";
         let style = match Style::choose(&self.bucket_lookup_type, &endpoint, &bucket)? {
             _ if self.endpoint.is_empty() && names_bucket && !self.bucket_lookup_type.eq_ignore_ascii_case("path") => {

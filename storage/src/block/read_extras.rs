@@ -1,4 +1,4 @@
-//! Reads the exemplars and metadata of an open block. Only damaged pages are skipped.
+//! Reads the exemplars and metadata of an open block. Damaged pages are skipped, and the other pages are still read.
 
 use super::{
     Block,

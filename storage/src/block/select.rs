@@ -154,7 +154,7 @@ pub(crate) fn select_error(block: &str, error: impl std::fmt::Display) -> Select
 /// The matching series of a block, found batch by batch.
 struct BlockSet {
     block: Arc<Inner>,
-    /// `None` after the end or an error.
+    /// The index scan; `None` once it has finished or failed.
     scan: Option<Scan>,
     /// Number of series that the limit still allows.
     left: usize,
@@ -189,7 +189,8 @@ impl BlockSet {
             None
         };
         let candidates = scan.as_ref().map_or(0, Scan::series_max);
-        // Charge for a batch if the result is sorted, because a merge in label order holds one batch of every block.
+        // Reserve memory for one batch if the result is sorted, because a merge in label order holds one batch of every
+        // block.
         let batch = if request.sorted && key.is_none() {
             BATCH_SERIES
         } else {

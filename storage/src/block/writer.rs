@@ -135,7 +135,7 @@ impl BlockWriter {
         let temporary = folder.join(format!("{ulid}{CREATION_SUFFIX}"));
         let io = |error| BlockWriteError::Io { ulid, error };
         match fs.remove_dir(&temporary) {
-            // Removed the leftovers of an earlier attempt.
+            // The leftovers of an earlier attempt were removed.
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io(error)),

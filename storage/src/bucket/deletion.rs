@@ -197,7 +197,8 @@ impl DeletionRequest {
         self.unaffected.insert(first_source(meta));
     }
 
-    /// The id of the deletion that the request belongs to; normally its own.
+    /// The ID of the deletion that this request belongs to: the request's own ID, unless it extends an earlier deletion
+    /// to more blocks.
     pub fn deletion_id(&self) -> Ulid {
         self.terms.as_ref().and_then(|terms| terms.part_of).unwrap_or(self.id)
     }

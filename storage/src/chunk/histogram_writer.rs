@@ -27,7 +27,7 @@ const NO_WINDOW: u32 = u32::MAX;
 /// Target size of a histogram chunk in bytes, as in Prometheus.
 pub const HISTOGRAM_CHUNK_BYTES: usize = 1024;
 
-/// A chunk with fewer histograms than this may grow to twice the target size.
+/// Minimum number of histograms per chunk. A chunk with fewer may grow to twice the target byte size.
 pub const HISTOGRAM_CHUNK_SAMPLES_MIN: u16 = 10;
 
 /// An open chunk of native histograms.
@@ -61,7 +61,7 @@ struct Side {
 #[derive(Debug, Clone, Copy)]
 struct Number {
     integer: i64,
-    /// Difference of the last two integers.
+    /// The previous integer value minus the one before it, for delta-of-delta encoding.
     delta: i64,
     float: f64,
     /// Leading and trailing zero bits around the XOR window, for floats.

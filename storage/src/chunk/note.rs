@@ -59,8 +59,8 @@ impl Note {
         note
     }
 
-    /// Returns the times at which backfill is known to have had a sample. Times on a window boundary are left out,
-    /// because they may be placeholders for an unknown time.
+    /// Returns the times at which backfill is known to have had a sample. Times on a downsampling window's boundary are
+    /// left out, because they may be placeholders for an unknown time.
     pub(crate) fn sample_times(&self) -> impl Iterator<Item = Timestamp> {
         let is_inside = |at: &Timestamp| {
             let window = window_of(*at, RESOLUTION_5M);

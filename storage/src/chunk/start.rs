@@ -19,7 +19,7 @@ pub(super) struct StartReader {
     change: u16,
     /// Start of the sample read last, 0 when unknown.
     start: Timestamp,
-    /// Previous sample's timestamp minus the start.
+    /// The previous sample's timestamp minus the start timestamp.
     distance: i64,
 }
 

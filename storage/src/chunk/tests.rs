@@ -90,7 +90,7 @@ fn assert_same(read: &Histogram, written: &Histogram) {
 }
 
 #[test]
-fn new_buckets_widen_the_chunk_and_missing_ones_pad_the_sample() {
+fn new_histogram_buckets_widen_the_chunk_layout_and_missing_buckets_are_padded() {
     for integer in [true, false] {
         let steps: [&[(i32, f64)]; 4] = [
             &[(0, 1.0), (5, 2.0)],

@@ -36,8 +36,9 @@ pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
 
 /// The window width of a chunk in milliseconds; 0 for raw samples.
 ///
-/// Neither the chunk nor StoreAPI states it, so it is inferred. Every timestamp is the end of a window, except the last
-/// and, after the reset of a histogram, the first. A chunk that fits both levels counts as 5m.
+/// Neither the chunk nor StoreAPI states the width, so it is inferred from the timestamps. Each is the end of a window,
+/// except the last one and, after a histogram reset, the first. A chunk whose timestamps fit both 5m and 1h windows
+/// counts as 5m.
 pub fn resolution_of(chunk: &Chunk) -> i64 {
     if chunk.encoding != ENCODING_AGGREGATE {
         return 0;
@@ -60,7 +61,8 @@ pub fn first_raw_time(chunk: &Chunk) -> Option<Timestamp> {
     first.filter(|at| *at <= chunk.min_time)
 }
 
-/// The timestamps of a float aggregate. Corruption ends them early; it is reported when the values are decoded.
+/// Iterates over the timestamps of a float aggregate. Iteration stops at corrupt data, which is reported when the
+/// values are decoded.
 fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp> {
     let mut reader = match aggregate::find(&chunk.data, aggregate) {
         Ok(Some((ENCODING_XOR, data))) => XorReader::new(data).ok(),
@@ -87,8 +89,9 @@ struct CounterWindow {
 impl Counter {
     /// Decodes the counter of a chunk. Returns `None` for histograms, or if the min or max aggregate is missing.
     ///
-    /// Only the last window's raw value is stored. Another window's is its maximum if the counter was not reset in it,
-    /// and is otherwise derived from the part of the next window's total that is due to resets.
+    /// The chunk stores the final raw counter value of its last window only. For any other window, that value is the
+    /// window's maximum if the counter was not reset in it. Otherwise it is derived from the part of the next window's
+    /// total that is due to resets.
     fn of(chunk: &Chunk) -> Result<Option<Self>, ChunkError> {
         let part = |aggregate| aggregate::find(&chunk.data, aggregate);
         let parts = (part(Aggregate::Counter)?, part(Aggregate::Min)?, part(Aggregate::Max)?);
@@ -160,8 +163,8 @@ pub(crate) fn raw_counter_at(chunk: &Chunk, at: Timestamp) -> Result<Option<f64>
     Ok(windows.iter().find(|window| window.at == at).map(|window| window.raw))
 }
 
-/// The windows of an aggregate chunk whose timestamps satisfy `keep`, as one chunk for each unbroken run. Counters
-/// thus continue as if the other windows had never had samples.
+/// Keeps the windows of an aggregate chunk whose timestamps satisfy `keep`, and returns one chunk for each consecutive
+/// run of them. Counters then behave as if the removed windows had never had samples.
 pub(crate) fn retain_windows(chunk: &Chunk, keep: impl Fn(Timestamp) -> bool) -> Result<Vec<Chunk>, ChunkError> {
     let all = Vec::from_iter(times(chunk, Aggregate::Count));
     let runs = all.chunk_by(|a, b| keep(*a) == keep(*b)).filter(|run| keep(run[0]));

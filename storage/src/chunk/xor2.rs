@@ -113,7 +113,8 @@ impl Reader<'_> {
         self.read_value()
     }
 
-    /// Reads the separate value code, used for the second sample and after a nonzero delta of deltas.
+    /// Reads a value that has its own control bits, as do the second sample and any sample with a nonzero delta of
+    /// deltas.
     fn read_value(&mut self) -> Result<(), ChunkError> {
         self.bits.prepare(3);
         let ones = self.bits.peek().leading_ones().min(3);

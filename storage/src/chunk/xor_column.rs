@@ -223,7 +223,8 @@ fn decode_page<const LAST: bool>(
     let (mut state, mut taken, mut short_runs) = (begin, 0, 0);
     let total = timestamps.len();
     loop {
-        // The number of samples at the current interval that are not past `newest`, and so need no individual check.
+        // Count how many more samples at the current time delta would not be later than `newest`. Those need no
+        // individual range check.
         let left = total - taken;
         let room = match state.at.wrapping_add(left as i64 * state.delta as i64) <= newest {
             true => left,

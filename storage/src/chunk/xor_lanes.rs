@@ -43,7 +43,8 @@ pub(super) struct Lanes {
     counts: [usize; LANES],
 }
 
-/// The number of samples in an XOR chunk, if it fits into a lane.
+/// Returns the number of samples in an XOR chunk. Returns `None` if the chunk has fewer than two samples or is too
+/// large for a SIMD lane.
 pub(super) fn lane_samples(chunk: &[u8]) -> Option<usize> {
     let count = usize::from(u16::from_be_bytes(*chunk.first_chunk::<HEADER_BYTES>()?));
     ((2..=SAMPLES_MAX).contains(&count) && chunk.len() <= PAGE_BYTES).then_some(count)
@@ -211,7 +212,8 @@ mod avx2 {
         let even = _mm256_shuffle_epi8(_mm256_set_m128i(bytes(2), bytes(0)), swap);
         let odd = _mm256_shuffle_epi8(_mm256_set_m128i(bytes(3), bytes(1)), swap);
         let (high, low) = (_mm256_unpacklo_epi64(even, odd), _mm256_unpackhi_epi64(even, odd));
-        // Extracts 64 of the 128 loaded bits, starting at `offset`. A sample ends within 7 + 24 + 13 + 64 bits.
+        // Extracts 64 of the 128 loaded bits, starting at `offset`. A sample always fits in the 128: up to 7 bits of
+        // byte offset, 24 of timestamp, 13 of value header and 64 of value.
         let window = |offset| or(left(high, offset), right(low, sub(splat(64), offset)));
         let mut position = vector(&last.positions, HALF);
         let mut offset = and(position, splat(7));

@@ -188,8 +188,8 @@ fn put_delta_of_delta(tail: &mut Tail<'_>, dod: i64) {
     }
 }
 
-/// Writes one sample at the end of a chunk. Whole words are stored to `buffer`, and the remaining bits stay in a
-/// register.
+/// A bit writer that appends one sample to a chunk. Whole words are stored to `buffer`, and the remaining bits stay in
+/// a register.
 struct Tail<'a> {
     buffer: &'a mut [u8],
     /// Byte offset of `word` in the buffer.

@@ -47,7 +47,7 @@ pub(super) struct Build {
     pub(super) deduplication: Option<Deduplication>,
     pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
-    /// Leave out damaged series and chunks instead of failing.
+    /// Whether to leave out damaged series and chunks instead of failing.
     pub(super) salvage: bool,
     pub(super) cancelled: Arc<AtomicBool>,
 }
@@ -242,7 +242,8 @@ impl Attempt<'_> {
                     let base = bases[entry.input].clone();
                     parts.push(self.read_part(entry, base, view, &mut bytes)?);
                 }
-                // Within one block, replicas can only differ in series labels.
+                // Look for series of one input block that differ only in a replica label but are not HA replicas of
+                // each other.
                 let is_distinct = |(index, a): (usize, &Part)| {
                     let mut others = parts[..index]
                         .iter()

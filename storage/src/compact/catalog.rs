@@ -65,7 +65,8 @@ impl Stored {
         let (ulid, is_marked) = (listing.ulid, listing.is_marked_for_deletion());
         match Self::read(store, listing).await {
             Err(error) if is_not_found(&error) => {
-                // A listing may still include a deleted block, but then it also includes the deletion mark.
+                // A listed file was not found. That is an error only if the block is still complete and has no deletion
+                // mark; otherwise the block was deleted after it was listed.
                 let listing = if is_marked {
                     None
                 } else {

@@ -58,8 +58,8 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
 /// Finds the blocks that are due for deletion, in an order in which they can be deleted safely.
 pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
     let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
-    // Replaced blocks whose replacement is also marked for deletion, keyed by resolution and a source that no live
-    // block has.
+    // Replaced blocks whose replacement is also marked for deletion. The key is the block's resolution and one of its
+    // source IDs that no unmarked block contains.
     let mut dependents: HashMap<(i64, Ulid), Vec<Ulid>> = HashMap::new();
     for (_, meta) in catalog
         .described()
@@ -104,8 +104,8 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
     garbage
 }
 
-/// A live block whose inputs are about to be deleted, and which must be verified first. A block that has itself been
-/// replaced was already verified by that job.
+/// A live block that must be verified before the blocks that it replaced are deleted. A block that has itself been
+/// replaced needs no check, because the job that replaced it verified it.
 pub(super) struct Successor<'a> {
     stored: &'a Stored,
     pub(super) meta: &'a BlockMeta,
@@ -160,8 +160,8 @@ impl<'a> Successor<'a> {
     }
 }
 
-/// Pauses if `garbage` includes uploads that look abandoned, so that any that are still in progress change before they
-/// are listed again.
+/// Sleeps briefly if `garbage` includes uploads that look abandoned. An upload that is still in progress then has time
+/// to change, which saves it from deletion.
 pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
     if garbage.iter().any(|block| block.stored.marked_at.is_none()) {
         clock.sleep(RECHECK_AFTER).await;

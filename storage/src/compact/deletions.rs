@@ -64,7 +64,7 @@ impl Held {
         errors
     }
 
-    /// Updates the requests as if [`Self::settle`] had succeeded, for a dry run.
+    /// For a dry run: moves the requests that are old enough to become final into `due`, as [`Self::settle`] would.
     pub(super) fn foresee(&mut self, settings: &CompactorSettings, now: Timestamp, due: &mut Due) {
         self.release(due, |stored| is_ripe(stored, settings, now));
     }
@@ -82,7 +82,7 @@ impl Held {
         undecided.map(|stored| &stored.request)
     }
 
-    /// Determines which held requests overlap a block and so restrict its merges.
+    /// Determines which cancellable or cancelled deletion requests overlap a block and so restrict its merges.
     pub(super) fn coverage(&self, meta: &BlockMeta, settings: &CompactorSettings, now: Timestamp) -> Coverage {
         let is_recent = |at: Timestamp| now.saturating_sub(at) < CORRECTION_TIME_MS && !settings.delete_delay.is_zero();
         let mut coverage = Coverage::default();
@@ -103,7 +103,8 @@ impl Held {
         coverage
     }
 
-    /// A cancellable deletion that would no longer apply if the block's labels or sources changed.
+    /// Returns the ID of a cancellable deletion that is pending for the block, if any. Such a deletion would no longer
+    /// apply if the block's labels or sources changed.
     pub(super) fn pending_for(&self, meta: &BlockMeta) -> Option<Ulid> {
         let pending = self.undecided().find(|request| request.is_pending_for(meta));
         pending.map(|request| request.deletion_id())
@@ -115,7 +116,8 @@ fn is_ripe(stored: &StoredDeletion, settings: &CompactorSettings, now: Timestamp
     stored.state == DeletionState::Undecided && stored.request.has_blocks() && age >= millis(settings.delete_delay)
 }
 
-/// The held requests whose time range overlaps a block.
+/// The deletion requests that overlap a block's time range but that no job may apply. They restrict how the block is
+/// merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
     /// IDs of the requests made when the block, or one of its sources, was already in the bucket.
@@ -138,7 +140,8 @@ impl Coverage {
         all
     }
 
-    /// Whether every held request would delete the same samples from the merged block as from these inputs.
+    /// Whether every cancellable or cancelled request would delete the same samples from the merged block as from these
+    /// inputs.
     pub(super) fn allows_merge<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> bool {
         let all = Self::union(inputs);
         !all.is_pinned && all.earlier.is_disjoint(&all.later)

@@ -26,7 +26,8 @@ const SPEED_TOLERANCE: f64 = 1e-3;
 pub(super) struct Edges(Vec<(Timestamp, Option<Vec<String>>)>);
 
 impl Edges {
-    /// Determines the edges of a raw block. `others` are the other blocks of its compaction group.
+    /// Finds the HA replica that the neighbouring blocks prefer at the start and at the end of a raw block. `others`
+    /// are the other blocks of its compaction group.
     pub(super) fn of(block: &BlockMeta, others: &[&BlockMeta]) -> Self {
         let edge = |at: Timestamp, facing: fn(&BlockMeta) -> Timestamp| {
             let neighbours = others.iter().filter(|other| facing(other).abs_diff(at) <= NEAR_MS);
@@ -39,8 +40,9 @@ impl Edges {
         ])
     }
 
-    /// Returns the part of a counter that would cause a false step, because it supplies the samples at an edge but is
-    /// not the replica expected there. The merged block prefers the replica `preferred`.
+    /// Returns the part of a counter that would cause a false reset or jump: it supplies the samples at the start or
+    /// end of the block, but comes from a different HA replica than the one expected there. The merged block prefers
+    /// the replica `preferred`.
     pub(super) fn false_step<'a>(&self, parts: &'a [Part], preferred: &[String]) -> Option<&'a Part> {
         self.0.iter().find_map(|(at, neighbour)| {
             let expected = neighbour.as_deref().unwrap_or(preferred);

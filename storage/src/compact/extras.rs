@@ -86,8 +86,8 @@ pub(super) fn carry(
         }
     }
     for pages in windows.into_values() {
-        // A large window takes several passes. Series are split by hash, so that duplicates are merged in the same
-        // pass.
+        // A time range with many exemplars takes several passes. Series are split by hash, so that duplicates are
+        // merged in the same pass.
         let bytes: u64 = pages.iter().map(|(_, page)| page.bytes.end - page.bytes.start).sum();
         let passes = bytes.div_ceil(PASS_BYTES);
         for pass in 0..passes {

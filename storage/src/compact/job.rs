@@ -64,7 +64,7 @@ pub(super) struct JobRun<'a> {
     /// The filter applied after relabelling.
     pub(super) after_relabel: Filter,
     pub(super) salvage: bool,
-    /// Write the result locally, but change nothing in the bucket.
+    /// Whether to write the result only locally, without changing the bucket.
     pub(super) dry_run: bool,
 }
 
@@ -337,8 +337,8 @@ impl JobRun<'_> {
         meta
     }
 
-    /// Makes the result list more sources than any marked or damaged block with the same uploads. Readers and Thanos's
-    /// compactor still see those blocks, and prefer the one with more sources, or else the older one.
+    /// Adds source IDs to `result` until it has more than any marked or damaged block with the same data. Readers and
+    /// Thanos's compactor still see those blocks, and prefer the block with more sources, or the older one on a tie.
     fn outrank_discarded(&self, result: &mut Candidate) {
         let is_rival = |(stored, meta): &(&Stored, &BlockMeta)| {
             let sources = &meta.compaction.sources;
@@ -347,7 +347,7 @@ impl JobRun<'_> {
                 && (stored.marked_at.is_some() || stored.is_damaged())
         };
         let rivals: Vec<_> = self.catalog.described().filter(is_rival).collect();
-        // Skip intact replaced blocks: their replacement already lists their revisions.
+        // Skip undamaged blocks that were replaced: their replacement already lists all of their source IDs.
         for (_, meta) in rivals
             .iter()
             .filter(|(stored, _)| stored.cause() != Some(Cause::Replaced) || stored.is_damaged())
@@ -449,7 +449,8 @@ impl JobRun<'_> {
     /// Marks blocks for deletion, all with the same time, so that readers drop all copies of a sample together.
     async fn mark(&self, blocks: &[&LiveBlock<'_>], text: &str, now: i64) -> Result<(), BucketError> {
         let mark = |block: &&LiveBlock<'_>| {
-            // Record rules only for inputs: lifting a rule must not restore a downsampled block that was rebuilt.
+            // Record the retention rules only in the marks of the job's inputs. Otherwise, removing a rule would
+            // restore a downsampled block that has been rebuilt.
             let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
             rules.retain(|_| self.job.inputs.contains(&block.meta.ulid));
             let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();

@@ -57,7 +57,8 @@ impl Leases {
         };
         delete_object(&*store, &path).await?;
         let put = async |text: &'static str, mode: PutMode| store.put_opts(&path, text.into(), mode.into()).await;
-        // A store may reject a condition that holds, or ignore one that does not.
+        // Test each kind of conditional put with a true and a false condition, because a store may reject the first or
+        // accept the second.
         if put("1", PutMode::Create).await.is_ok() {
             leases.can_create = put("1", PutMode::Create).await.is_err_and(|error| is_conflict(&error));
         } else {

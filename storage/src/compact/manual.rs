@@ -51,7 +51,7 @@ pub struct Rewrite {
     pub deletions: Vec<(Vec<Matcher>, TimeRange)>,
     /// A function that changes each series' labels or drops the series.
     pub relabel: Option<Relabel>,
-    /// Compute the result, but change nothing in the bucket.
+    /// Whether to compute the result without changing the bucket.
     pub dry_run: bool,
     /// The rules by which the selectors match.
     pub semantics: Semantics,
@@ -61,7 +61,7 @@ pub struct Rewrite {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Repair {
-    /// The block's parents were intact and have been restored. Holds their number.
+    /// The block's parents were intact and have been restored. The value is the number of parents.
     Restored(usize),
     /// The block was rewritten without its damaged series and chunks.
     Salvaged(Outcome),
@@ -231,7 +231,8 @@ impl BlockEditor {
                 .await
                 .map(Repair::Salvaged);
         };
-        // A quarantined block supersedes nothing, so a running compactor does not mark the parents again.
+        // Quarantine the block first. It then supersedes nothing, so a running compactor does not mark the restored
+        // parents for deletion again.
         quarantine(&*self.store, ulid, "being restored from its parents", now).await?;
         for parent in &parents {
             unmark(&*self.store, *parent).await?;

@@ -89,7 +89,8 @@ impl Compactor {
 
     /// Does all the work that is due. It is safe to drop the future at any time.
     ///
-    /// Fails only if the bucket cannot be listed or the work directory is unusable; other failures are in the report.
+    /// Fails if the bucket cannot be listed, the lease probe cannot be written to it, or the work directory is
+    /// unusable. Other failures are in the report.
     pub async fn run_once(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
         let result = self.pass(progress).await;
         let metrics = &self.metrics;

@@ -202,8 +202,8 @@ impl Pass<'_> {
         {
             let lead = match clock::lead(self.store, &*self.env.clock, &self.leases.owner).await {
                 Ok(lead) => lead,
-                // The probe fails on a full disk. Use the time of the last write, so that what was due by then is still
-                // deleted.
+                // The clock probe can fail, for example on a full disk. Use the time of the bucket's last write as its
+                // clock, so that whatever was due by then is still deleted.
                 Err(error) => {
                     self.fail("read the bucket's clock", &error);
                     self.state.has_reported_clock = true;

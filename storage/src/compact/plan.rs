@@ -176,7 +176,8 @@ impl<'a> Planner<'a> {
         late.or(self.awaits_decision(block).then_some(Why::UndecidedDeletion))
     }
 
-    /// Whether the block must be kept because a cancellable deletion would need it to rebuild the coarser blocks.
+    /// Whether the block must be kept because of a deletion that can still be cancelled. If the deletion becomes final,
+    /// the coarser blocks are rebuilt from this one.
     fn awaits_decision(&self, block: &Candidate) -> bool {
         let is_kept =
             |other: &Candidate| other.resolution > block.resolution && !self.is_expired_at(other.resolution, other);
@@ -207,7 +208,8 @@ impl<'a> Planner<'a> {
         let is_kept = |resolution| self.is_kept_at(resolution, block);
         match block.resolution {
             0 if is_kept(RESOLUTION_5M) => Some((RESOLUTION_5M, need(RESOLUTION_5M)?)),
-            // Only the 1h resolution is retained, but it is built from a 5m block.
+            // The 5m resolution has expired and the 1h resolution has not. A 5m block is still needed, to build the 1h
+            // block from.
             0 if is_kept(RESOLUTION_1H) => match (need(RESOLUTION_5M)?, need(RESOLUTION_1H)?) {
                 (Need::Missing, need) | (need, _) => Some((RESOLUTION_5M, need)),
             },
@@ -325,9 +327,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Finds an overlapping block that this raw block must be merged with before downsampling. Downsampling them
-    /// separately would lose samples that only one has in a shared window, so that is done only if they can never be
-    /// merged.
+    /// Finds an overlapping block that this raw block must be merged with before downsampling. Downsampling the two
+    /// separately would lose samples that only one of them has in a shared window, so they are downsampled separately
+    /// only if they can never be merged.
     fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
         let index_bytes: u64 = partners(block, blocks)
             .chain([block])

@@ -25,7 +25,8 @@ pub(super) struct Provenance {
     /// matches them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) retention_applied: BTreeSet<String>,
-    /// Revisions that the block lists in its sources although their changes are not applied to its samples.
+    /// IDs of rewrites (revisions) that the block lists in its sources, although their changes are not applied to its
+    /// samples.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) nominal: Vec<Ulid>,
     /// The time ranges that a downsampled block was merged from.
@@ -45,7 +46,7 @@ impl Provenance {
 
     /// Whether version 0.1 made the block with `rewrite`, which added no revision to its sources.
     pub(super) fn lacks_revision(meta: &BlockMeta) -> bool {
-        // Thanos's `rewrite` uses the id of the new block as its revision.
+        // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
         let is_revision = |id: &Ulid| is_manual_revision(id) || *id == meta.ulid;
         meta.thanos
             .as_ref()

@@ -398,7 +398,8 @@ impl<V: Value> Fill<'_, V> {
         values
     }
 
-    /// Whether one counter can have gone from `earlier` to `later`, with or without a reset.
+    /// Whether `earlier` and `later` could be samples of the same counter, with or without a reset, given the steepest
+    /// observed rate.
     fn is_plausible(&self, earlier: &Point<V>, later: &Point<V>) -> bool {
         let most = BURST_FACTOR * self.steepest * later.0.saturating_sub(earlier.0) as f64;
         let (from, to) = (earlier.1.size(), later.1.size());
@@ -413,8 +414,8 @@ impl<V: Value> Fill<'_, V> {
     fn continue_from(&self, before: &Point<V>) -> Option<Vec<V>> {
         let index = self.replica.partition_point(|(at, _)| *at < before.0);
         let (next, mut total) = (&self.replica[index], before.1.clone());
-        // Interpolate only if a later sample can correct the estimate. At the end of a block, too high a value would
-        // cause a false reset.
+        // Interpolate the replica's value at the time of `before` only if a later sample (`after`) can correct the
+        // estimate. At the end of a block, an overestimate would cause a false reset.
         let other = self.replica[..index].last().or(self.replica.get(index + 1));
         let is_growing = |other: &&Point<V>| match other.0 < next.0 {
             true => !next.1.is_reset_since(&other.1),

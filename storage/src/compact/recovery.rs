@@ -34,8 +34,8 @@ impl Holdings {
         holdings
     }
 
-    /// Collects the sources of the undamaged downsampled blocks. Marked ones count too: each has a successor, will be
-    /// restored, or was deleted on purpose.
+    /// Collects the source IDs of the undamaged downsampled blocks. Blocks marked for deletion count too: each has been
+    /// replaced, will be restored, or was deleted on purpose.
     fn downsampled(catalog: &Catalog) -> Self {
         let mut holdings = Self::default();
         let blocks = catalog
@@ -72,14 +72,14 @@ impl Holdings {
         self.0.contains(&(meta.resolution(), source))
     }
 
-    /// Whether these holdings include all sources of the block, which makes it redundant. For a damaged block,
-    /// revisions are ignored.
+    /// Whether this set includes all source IDs of the block, which makes the block redundant. For a damaged block, IDs
+    /// that only record a rewrite (revisions) are ignored.
     pub(super) fn cover(&self, stored: &Stored, meta: &BlockMeta) -> bool {
         if !stored.is_damaged() {
             return own_sources(meta).into_iter().all(|id| self.has(meta, id));
         }
         let sources = sources_of(meta);
-        // Thanos's `rewrite` uses the id of the new block as its revision.
+        // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
         let is_upload = |id: &&Ulid| !is_revision(id) && (**id != meta.ulid || sources.len() == 1);
         sources.iter().filter(is_upload).all(|id| self.has(meta, *id))
     }
@@ -110,7 +110,7 @@ impl Orphans {
             redundant: HashSet::new(),
         };
         let is_replaced = |(stored, meta): &(&Stored, &BlockMeta)| {
-            // Thanos drops empty inputs without a successor.
+            // Thanos deletes empty input blocks without writing a replacement, so they need none.
             let is_empty = meta.stats.num_samples == 0 && meta.stats.num_series == 0;
             stored.cause() == Some(Cause::Replaced) && !is_empty
         };
@@ -135,7 +135,8 @@ impl Orphans {
             } else if own_sources(meta).into_iter().any(|id| restored.has(meta, id)) {
                 orphans.redundant.insert(meta.ulid);
             }
-            // Add the sources even of a redundant block: one that Thanos rewrote is the only link to the original.
+            // Add the sources even of a redundant block. If Thanos rewrote it, only its sources show that the original
+            // block was replaced.
             safe.add(meta);
         }
         orphans
@@ -200,7 +201,7 @@ impl fmt::Display for Ground {
 pub(super) struct Restoration {
     pub(super) ulid: Ulid,
     pub(super) ground: Ground,
-    /// A new `meta.json` for the block, which keeps its successor from superseding it again.
+    /// A new `meta.json` for the restored block, which prevents the block that replaced it from superseding it again.
     pub(super) meta: Option<BlockMeta>,
 }
 
@@ -265,9 +266,9 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
     restorations
 }
 
-/// Builds the `meta.json` for restoring a block whose series a lifted retention rule had removed. The block then
-/// supersedes a successor with the same uploads, and is merged with any other. Returns `None` if restoring would undo
-/// an operator's change to a successor.
+/// Builds the `meta.json` for restoring a block after the series retention rule that caused its deletion mark was
+/// removed. The restored block supersedes a replacement with the same level-1 sources, and is merged with any other
+/// replacement. Returns `None` if restoring would undo an operator's change to a replacement.
 fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason) -> Option<BlockMeta> {
     if catalog.unread > 0 || stored.is_damaged() || reason.cause == Cause::Manual {
         return None;

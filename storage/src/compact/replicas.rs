@@ -84,8 +84,8 @@ pub(super) fn metric_name(series: &Labels) -> &str {
     series.get("__name__").unwrap_or("")
 }
 
-/// Whether two series have different values at the same timestamps. One scraper then saw both, so they are not replicas.
-/// Only the first chunks that overlap are compared.
+/// Whether two series have different values at the same timestamps. Equal timestamps mean that one scraper collected
+/// both, so they are distinct series rather than HA replicas. Only the first chunks that overlap are compared.
 pub(super) fn are_distinct_series(a: &[Chunk], b: &[Chunk]) -> bool {
     let partner = |own: &Chunk| {
         let other = b.get(b.partition_point(|other| other.max_time < own.min_time))?;

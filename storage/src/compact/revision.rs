@@ -23,8 +23,8 @@ pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: 
         .for_each(|id| hasher.update(&id.to_bytes()));
     let hash = u128::from(hasher.digest() >> (64 - HASH_BITS));
     let random = TAG << (HASH_BITS + 3) | if is_manual { MANUAL } else { 0 } | level(resolution) << HASH_BITS | hash;
-    // Reuse the newest source's time, so that neither end of the list moves: the newest source dates the last upload,
-    // and deletion requests name the oldest.
+    // Give the revision the newest source's timestamp, so that the sources' oldest and newest times do not change: the
+    // newest dates the last upload, and deletion requests name the oldest source.
     let time = sources.last().map_or(0, Ulid::timestamp_ms);
     sources.push(Ulid::from_parts(time, random));
     sources.sort_unstable();

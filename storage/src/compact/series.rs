@@ -61,8 +61,8 @@ pub(super) struct Relations {
     pub(super) has_backfill: bool,
 }
 
-/// Ranks the replica of each part, from 0. Consecutive blocks that were merged with different preferred replicas count
-/// as different replicas, since their counters may have different bases.
+/// Returns the rank of each part's HA replica, starting at 0. Consecutive blocks that were merged with different
+/// preferred replicas count as different replicas, since their counters may differ by an offset.
 fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
     let has_bases = is_disjoint && parts.iter().all(|part| part.base.is_some());
     let key = |index: usize| (&parts[index].replica, parts[index].base.as_ref().filter(|_| has_bases));
@@ -70,8 +70,8 @@ fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
     (0..parts.len()).map(|index| keys.range(..key(index)).count()).collect()
 }
 
-/// Merges the chunks of several HA replicas. `all` holds the chunks of every replica, sorted. See [`rebase`] for
-/// `twin`.
+/// Merges the chunks of several HA replicas. `all` holds the chunks of every replica, sorted. `twin` is the index of a
+/// replica whose counters are known to have no offset from the first replica's.
 fn merge_ha(
     metric: &str,
     (replicas, twin): (Vec<Vec<Chunk>>, Option<usize>),
@@ -120,8 +120,8 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
         }
         let replicas = Vec::from_iter(replicas.into_values().map(distinct));
         if replicas.len() > 1 && !replicas.contains(&all) {
-            // A block that was merged before has the counter offset of the replica that it preferred, so that replica
-            // needs no shifting.
+            // An input that is itself a merge of HA replicas has the counter values of the replica that it preferred,
+            // so that replica's samples need no offset correction.
             let base = ranked().find_map(|(part, rank)| part.base.as_deref().filter(|_| rank == 0));
             let twin = ranked().find(|(part, _)| base == Some(&part.replica[..]));
             return merge_ha(metric, (replicas, twin.map(|(_, rank)| rank)), all, merge);

@@ -53,7 +53,7 @@ pub struct CompactorSettings {
     /// Whether to keep the labels that distinguish ring copies, as Thanos does, unless [`Self::deduplication`] names
     /// them. Otherwise the copies are merged.
     pub keeps_copy_labels: bool,
-    /// Do nothing while the bucket has recent blocks of another compactor.
+    /// Whether to do nothing while the bucket has recent blocks from another compactor.
     pub stand_down: bool,
     /// Which work to do.
     pub scope: Scope,

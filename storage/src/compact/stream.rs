@@ -27,8 +27,8 @@ impl Stream {
             |name: &String| name == TENANT_LABEL || (visible.get(name).is_some() && !replica_labels.contains(name));
         let all = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
         let labels: BTreeMap<String, String> = all.filter(|(name, _)| is_kept(name)).collect();
-        // Readers use `thanos.source` to distinguish a copy label from an HA label of the same name, so preserve its
-        // meaning.
+        // A label such as `replica` may identify a ring copy or an HA replica. Readers decide by `thanos.source`, so
+        // choose a source that leads to the same decision for the new block.
         let is_ambiguous = COPY_LABELS.iter().any(|name| labels.contains_key(*name));
         let source = match meta.thanos.as_ref().map(|thanos| &*thanos.source) {
             Some("import") if is_ambiguous => "import",
@@ -39,23 +39,26 @@ impl Stream {
         Self { tenant, labels, source }
     }
 
-    /// The narrower stream of the blocks that also have the copy labels of `meta`, apart from `replica_labels`.
+    /// Narrows this compaction group by adding the labels of `meta` that distinguish ring copies, except those in
+    /// `replica_labels`.
     pub(super) fn with_copy_labels(mut self, meta: &BlockMeta, replica_labels: &[String]) -> Self {
         let before = self.labels.len();
         let stored = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
         self.labels
             .extend(stored.filter(|(name, _)| !replica_labels.contains(name)));
-        // Without the tenant label, readers recognise copy labels only if `thanos.source` is `receive`.
+        // If a block has no tenant label, readers recognise the labels that distinguish ring copies only if
+        // `thanos.source` is `receive`.
         if self.labels.len() > before && !self.labels.contains_key(TENANT_LABEL) {
             self.source = "receive";
         }
         self
     }
 
-    /// Gives a new block the labels and source of this stream.
+    /// Gives a new block the external labels and `thanos.source` of this compaction group.
     pub(super) fn label(&self, meta: BlockMeta) -> BlockMeta {
         if self.labels.is_empty() {
-            // A block in a bucket needs at least one external label, so add a copy label, which queries do not see.
+            // A block in a bucket needs at least one external label, so add one of the labels that distinguish ring
+            // copies, which queries do not see.
             let hidden = [(COPY_LABELS[1].to_owned(), "merged".to_owned())];
             return meta.with_thanos(hidden.into(), "receive");
         }

@@ -315,7 +315,7 @@ fn no_query_mark_survives_a_rewrite_and_prevents_downsampling() {
 }
 
 #[test]
-fn compactor_in_stand_down_mode_skips_work_for_a_day_after_another_wrote_a_block() {
+fn stand_down_mode_skips_work_for_a_day_after_another_compactor_wrote_a_block() {
     let mut world = World::new();
     world.upload_copy(0, 0);
     world.settings.stand_down = true;
@@ -331,7 +331,7 @@ fn compactor_in_stand_down_mode_skips_work_for_a_day_after_another_wrote_a_block
 }
 
 #[test]
-fn compactor_skips_a_job_leased_by_another_and_a_dry_run_changes_nothing() {
+fn compactor_skips_a_job_leased_by_another_compactor_and_a_dry_run_changes_nothing() {
     let world = World::new();
     world.upload_copy(0, 0);
     world.upload_copy(0, 1);

@@ -44,7 +44,7 @@ static REMOVED: Mutex<(VecDeque<fs::File>, bool)> = Mutex::new((VecDeque::new(),
 
 /// A mapped file, which [`remove`] does not truncate.
 pub(super) struct Mapping {
-    /// `None` only during construction and drop.
+    /// The memory map; `None` only during construction and drop.
     map: Option<Mmap>,
     inode: Inode,
 }

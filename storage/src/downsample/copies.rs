@@ -123,7 +123,8 @@ pub(super) fn exceeds(a: &Window, b: &Window) -> bool {
     a.min < b.min || a.max > b.max
 }
 
-/// Whether a window can have a sample of this value. The aggregates of up to three samples give all their values.
+/// Whether `value` could be one of the window's samples. For up to three samples the test is exact, because the
+/// minimum, maximum and sum determine all values.
 pub(super) fn may_have(window: &Window, value: f64) -> bool {
     let third = window.sum - window.min - window.max;
     let is_third = window.count == 3.0 && (third - value).abs() <= window.min.abs().max(window.max.abs()) * 1e-9;
@@ -155,9 +156,9 @@ pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange
     coarse.windows.iter().filter(is_matched).map(|own| own.span).collect()
 }
 
-/// Whether two runs hold the same samples where they overlap. `coarse` is not raw, and not finer than `fine`.
-/// `has_backfill` is whether backfill was added to either, in which case its first and last sample do not reveal all
-/// its scrape schedules.
+/// Whether two runs of windows summarise the same raw samples where they overlap. `coarse` must be downsampled, and at
+/// least as coarse as `fine`. Set `has_backfill` if backfill was added to either run: its first and last sample then do
+/// not reveal all of its scrape schedules.
 pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> bool {
     if coarse.ends().into_iter().flatten().any(|at| fine.has_sample_at(at)) && !starts_by_default(coarse, fine) {
         return true;
@@ -187,8 +188,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
         crowded.iter().filter(|(own, other)| test(own, other)).count() * 2 >= crowded.len()
     };
     let usual = coarse.steady_count();
-    // A late sample is still available as raw data for a while after it was added to its window. That window then has
-    // more samples than usual.
+    // A late sample remains available as raw data for a while after it was added to its downsampled window. Detect this
+    // by the window having more samples than usual.
     let was_added = |own: &Window, other: &Window| {
         fine.resolution == 0 && usual.is_some_and(|usual| own.count - other.count >= usual) && could_contain(own, other)
     };
@@ -234,8 +235,8 @@ fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
         if !(is_identical(stored, own) || is_edge && could_contain(stored, own)) {
             return false;
         }
-        // Do not count a match if the neighbouring windows have twice the samples: the two halves of a constant series'
-        // window are identical without being copies.
+        // Do not count a match if a neighbouring window has twice the samples. `stored` and `own` may then be the two
+        // halves of one window, which for a constant series are identical without being copies.
         let is_twice = |other: Option<&Window>| other.is_some_and(|other| other.count == 2.0 * stored.count);
         let is_half = is_twice(coarse.windows[..index].last()) || is_twice(coarse.windows.get(index + 1));
         is_any_identical |= is_identical(stored, own) && !(is_half && coarse.usual_count() == Some(2.0 * stored.count));
@@ -249,8 +250,8 @@ fn is_on_schedule(coarse: Run<'_>, fine: Run<'_>) -> bool {
     schedule.is_none_or(|schedule| fine.windows.iter().any(|sample| schedule.has(sample.span.max)))
 }
 
-/// Whether the only time that two runs share is a start on a window boundary, which may be a placeholder for an unknown
-/// time.
+/// Whether the only sample time that two runs share is a first timestamp on a window boundary. Such a timestamp may be
+/// a placeholder for an unknown time, so it does not prove that they are copies.
 fn starts_by_default(coarse: Run<'_>, fine: Run<'_>) -> bool {
     let [first, last] = coarse.ends();
     let is_edge = first.is_some_and(|at| window_of(at, coarse.resolution).min == at);

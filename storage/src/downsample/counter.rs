@@ -161,7 +161,8 @@ pub(super) fn read(
     Ok(())
 }
 
-/// Whether a sample shares its window with the next one, and the one before it is at most a window earlier.
+/// Whether the sample at `index` can be dropped: the next sample is in the same downsampling window, and the previous
+/// one is in that window or the one before.
 fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Timestamp>) -> bool {
     let (Some(before), Some(at), Some(after)) = (index.checked_sub(1).and_then(&time), time(index), time(index + 1))
     else {
@@ -217,8 +218,8 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
         return written + (after - total) - if after >= before { before } else { 0.0 };
     }
-    // The raw values of the two runs cannot be compared, so estimate the increase from whichever run has samples on
-    // both sides of the switch.
+    // The raw counter values before and after the switch of source cannot be compared, so estimate the increase from
+    // whichever source has samples on both sides of the switch.
     let elapsed = at.saturating_sub(last_at);
     let ours = index
         .checked_sub(1)
@@ -269,8 +270,8 @@ fn append_histograms<'a>(
     Ok(())
 }
 
-/// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`. `None` leaves a reset
-/// visible.
+/// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`, so that they continue
+/// the previous run's counter. `None` means no offset, so a drop in the counter appears as a reset.
 fn histogram_offset(
     last: Last<'_, HistogramOffset>,
     run: &Run<'_>,
@@ -289,11 +290,12 @@ fn histogram_offset(
     if !first.histogram.is_reset_since(&before.histogram) {
         return Ok(last.offset);
     }
-    // Histogram totals do not record the last raw value. After a reset inside the earlier chunk its total is too high,
-    // but the averages of the two windows still show whether the counter went on.
+    // Histogram counter aggregates do not record the last raw value. After a reset inside the earlier chunk, its total
+    // is too high to compare. The averages of the two windows still show whether the counter kept growing.
     let (earlier, later) = (last.run.average(before)?, run.average(first)?);
     if last.run.chunk.is_none() || later.count < earlier.count {
-        // A real reset. It is folded into the total, unless that would merge different bucket layouts.
+        // The counter was really reset. For downsampled data with an unchanged bucket layout, carry the previous total
+        // over as the offset; otherwise leave the reset visible.
         let (old, new) = (&before.histogram, &first.histogram);
         let is_same_layout = (old.schema, old.zero_threshold, &old.custom_values)
             == (new.schema, new.zero_threshold, &new.custom_values);
@@ -303,7 +305,8 @@ fn histogram_offset(
     Ok(combined(&before.histogram, carried().chain(increase)))
 }
 
-/// `base` plus or minus other histograms, marked as following no reset. `None` if their buckets are incompatible.
+/// Adds each term to `base`, or subtracts it if its sign is negative, and sets the reset hint to `NotReset`. Returns
+/// `None` if the buckets are incompatible.
 fn combined<'a>(base: &Histogram, terms: impl IntoIterator<Item = (&'a Histogram, f64)>) -> Option<Histogram> {
     let mut sum = base.clone();
     for (term, sign) in terms {

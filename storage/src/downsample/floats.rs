@@ -120,7 +120,8 @@ impl FloatWindows {
         }
     }
 
-    /// Adds the windows of a finer aggregate chunk. It is never split: raw counter values are known only at its ends.
+    /// Adds the windows of an aggregate chunk of finer resolution. They all go into one output chunk, because raw
+    /// counter values are known only at the start and end of the input chunk.
     pub(super) fn add_aggregates(&mut self, chunk: &Chunk, out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
         let column = |aggregate| read_column(chunk, aggregate);
         let (count, sum) = (column(Aggregate::Count)?, column(Aggregate::Sum)?);
@@ -154,7 +155,8 @@ impl FloatWindows {
         Ok(())
     }
 
-    /// Adds one window with the counter's `totals` in it. `first` is its first sample, in case it begins a chunk.
+    /// Adds one downsampled window, with its `aggregates` and the counter's running `totals` within it. `first` is the
+    /// window's first sample, which is needed if the window begins a chunk.
     pub(super) fn add_window(
         &mut self,
         at: Timestamp,

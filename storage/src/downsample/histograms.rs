@@ -33,8 +33,9 @@ struct Window {
     count: f64,
     sum: Histogram,
     last: Arc<Histogram>,
-    /// Whether the window starts with the sample after a reset, which gets a chunk of its own. In a full window the
-    /// counter could recover and hide the reset, and readers infer the resolution from a chunk's first timestamps.
+    /// Whether the window starts with the first sample after a counter reset. That sample gets a chunk of its own, for
+    /// two reasons: by the end of a full window the counter could exceed its old value and hide the reset, and readers
+    /// infer the resolution from a chunk's first timestamps.
     follows_reset: bool,
 }
 
@@ -62,7 +63,7 @@ impl HistogramWindows {
         Ok(())
     }
 
-    /// Adds `count` samples that sum to `sum` and end with `last`.
+    /// Adds `count` histogram samples at time `at`. `sum` is their sum, and `last` is the newest of them.
     pub(super) fn add(
         &mut self,
         at: Timestamp,

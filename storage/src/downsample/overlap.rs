@@ -73,7 +73,8 @@ impl Overlapping {
         self.has_backfill = has_backfill;
     }
 
-    /// States the resolution of all chunks, which is otherwise inferred and can be ambiguous for short ones.
+    /// Sets the resolution of all chunks. Otherwise it is inferred from their timestamps, which can be ambiguous for
+    /// short chunks.
     pub(crate) fn set_resolution(&mut self, resolution: i64) {
         self.chunks.iter_mut().for_each(|chunk| chunk.resolution = resolution);
     }
@@ -177,8 +178,8 @@ impl Overlapping {
         Ok(schedule(candidates).0)
     }
 
-    /// Groups one replica's chunks and raw samples into families of copies, and chooses the best windows and samples of
-    /// each.
+    /// Groups one replica's chunks and raw samples into families, whose members are copies of the same data, and
+    /// chooses the best windows and samples of each family.
     fn families(
         &self,
         chunks: &[usize],
@@ -188,7 +189,8 @@ impl Overlapping {
     ) -> Result<Vec<Vec<Cell>>, ChunkError> {
         let decoded = chunks.iter().map(|index| self.chunks[*index].windows());
         let mut members = decoded.collect::<Result<Vec<_>, _>>()?;
-        // Split the raw samples at gaps, because one stretch may be a copy and another backfill.
+        // Split the raw samples at time gaps, because one stretch may duplicate the downsampled windows while another
+        // is new backfill.
         let width = chunks
             .iter()
             .map(|index| self.chunks[*index].resolution)
@@ -200,8 +202,8 @@ impl Overlapping {
             windows: &members[member],
             resolution: self.chunks[chunks[member]].resolution,
         };
-        // Whether `other` has a sample at a time that `to` records as added backfill, which makes it a copy of that
-        // backfill.
+        // Whether `other` has a sample at a time at which the chunk `to` records added backfill. If so, `other` is a
+        // copy of that backfill.
         let was_added = |to: usize, other: Run<'_>| {
             let mut times = self.chunks[chunks[to]].note.sample_times();
             times.any(|at| self.chunks[chunks[to]].span.contains(at) && other.has_sample_at(at))
@@ -275,7 +277,8 @@ impl Overlapping {
         cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution)
     }
 
-    /// Returns the time spans that count as backfill: those of the chunks in all families but the largest.
+    /// Returns the time spans that count as backfill: those of the chunks outside the family (group of copies) with the
+    /// most samples.
     fn backfill(&self, families: &[Vec<Cell>]) -> Vec<TimeRange> {
         let samples = |index: &usize| families[*index].iter().map(|cell| cell.window.count).sum::<f64>();
         let largest = (0..families.len()).max_by(|a, b| samples(a).total_cmp(&samples(b)));
@@ -293,7 +296,8 @@ impl Overlapping {
         added.any(|span| span.overlaps(cell.window.span)) && uncertain::look_alike(&window.window, &cell.window)
     }
 
-    /// Combines the families by adding each cell to the window in which it ends, if that window is at least as wide.
+    /// Adds up several families (groups of copies) that hold different samples. Each window or raw sample is added to
+    /// the window in which it ends, if that window is at least as wide.
     fn add_up(&self, mut families: Vec<Vec<Cell>>, uncertain: &mut Vec<TimeRange>) -> Vec<Cell> {
         if families.len() == 1 {
             return families.remove(0);
@@ -301,7 +305,7 @@ impl Overlapping {
         let resolution = |cell: &Cell| self.resolution(cell);
         let (mut cells, mut shared, mut repeated) = (families.concat(), Vec::new(), Vec::new());
         let fullest = cells.iter().map(|cell| cell.window.count).fold(0.0, f64::max);
-        // Of two windows of a counter that end together, the one with the larger values has the later samples.
+        // If two windows of a counter end at the same time, the one with the larger average holds the later samples.
         let average = |cell: &Cell| cell.window.sum / cell.window.count;
         cells.sort_by(|a, b| {
             let order = (a.window.span.max, resolution(a)).cmp(&(b.window.span.max, resolution(b)));
@@ -365,7 +369,8 @@ fn within(windows: &[Window], span: TimeRange) -> &[Window] {
     &rest[..rest.partition_point(|window| window.span.max <= span.max)]
 }
 
-/// Whether a window would beat its raw copy only because the raw samples outside `range` were not read.
+/// Whether a downsampled window would be chosen over the same data in `raw` only because the raw samples outside
+/// `range` were not read.
 fn is_cut_off(window: &Window, raw: &[Window], range: TimeRange) -> bool {
     let inside = window.span.intersect(range);
     let length = |span: TimeRange| (span.max.saturating_sub(span.min) as f64 + 1.0).max(0.0);
@@ -392,8 +397,8 @@ fn keep_extremes(chosen: &mut [Cell], copy: &Window) {
     }
 }
 
-/// Selects the disjoint cells with the highest total weight. Each candidate comes with its weight per sample. Returns
-/// the selected cells, ascending, and the rest.
+/// Selects the non-overlapping windows and raw samples with the highest total weight. Each candidate comes with its
+/// weight per sample. Returns the selected candidates, ascending, and the rest.
 fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
     candidates.sort_by_key(|(cell, _)| cell.window.span.max);
     // `best[n]` is the highest total weight achievable with the first `n` candidates. If that selection includes
@@ -428,7 +433,8 @@ pub struct Resolved {
     pub(super) pieces: Vec<Piece>,
     /// The windows that differ from what their chunk has, ascending.
     amended: Vec<Window>,
-    /// The backfill and uncertain windows found while resolving, combined with those recorded in the chunks.
+    /// The time ranges that contain backfill or whose counts may be wrong. Includes both those found while resolving
+    /// overlaps and those recorded in the chunks.
     pub(super) note: Note,
 }
 

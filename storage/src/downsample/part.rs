@@ -248,7 +248,7 @@ impl AggregateChunk {
         let part = match projection {
             Projection::Sum => Some(self.required(Aggregate::Sum)?),
             Projection::Count => Some(self.required(Aggregate::Count)?),
-            // Native histograms have no extremes.
+            // Chunks of native histograms have no min or max aggregate.
             Projection::Min => aggregate::find(&self.chunk.data, Aggregate::Min)?,
             Projection::Max => aggregate::find(&self.chunk.data, Aggregate::Max)?,
             Projection::Average | Projection::Counter => None,

@@ -13,10 +13,11 @@ use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 use std::collections::{BTreeMap, btree_map::Entry};
 
 impl Resolved {
-    /// The windows as ascending chunks. A chunk that nothing was added to or cut from is returned as it is.
+    /// Encodes the resolved windows as chunks in time order. An input chunk is reused if none of its windows was
+    /// changed or removed and all data comes from one HA replica.
     pub(crate) fn to_chunks(&self, resolution: i64) -> Result<Vec<Chunk>, ChunkError> {
         let replica = |piece: &Piece| piece.chunk.map(|chunk| self.chunks[chunk].replica);
-        // The counters of two HA replicas must be joined also if their chunks do not overlap.
+        // The counters of two HA replicas must be joined even if their chunks do not overlap.
         let is_one_replica = self
             .pieces
             .windows(2)

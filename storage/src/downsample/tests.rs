@@ -305,7 +305,8 @@ fn partly_duplicated_window_is_reported_as_uncertain() {
     }
 }
 
-/// The number of samples that a query counts, and whether it warns.
+/// Returns the sample count that a query gets from `chunks` and `raw` together, and whether that count is flagged as
+/// uncertain.
 fn counted(chunks: &[Chunk], raw: &[(i64, f64)]) -> (f64, bool) {
     let (mut all, mut samples, mut counts) = (Overlapping::default(), SampleBuffer::default(), SampleBuffer::default());
     raw.iter().for_each(|(at, value)| samples.push_float(*at, *value));

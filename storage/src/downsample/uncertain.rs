@@ -58,10 +58,12 @@ pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
     (own - other).abs() <= own.abs() * 1e-12
 }
 
-/// Finds the added-up windows (`sums`) that may count a sample twice, among those that overlap the spans in `shared`. A
-/// window with at least the usual sample count is trusted, because its parts complement each other or have different
-/// scrape schedules. The exception is a constant window with exactly twice `fullest`, the largest count among the
-/// parts.
+/// Finds the windows in `sums`, each made by adding several windows, that may count a sample twice. Only those that
+/// overlap the spans in `shared` are checked.
+///
+/// A window with at least the usual sample count is trusted: its parts either complement each other or have different
+/// scrape schedules. The exception is a window of constant value whose count is exactly twice `fullest`, the largest
+/// count among the parts.
 pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
     let usual = sums.steady_count();
     let is_uncertain = |sum: &&Window| {

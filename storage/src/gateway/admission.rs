@@ -11,10 +11,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// Estimated share of the query memory pool that a large query needs per block.
 const BLOCK_BYTES: u64 = 16 << 10;
 
-/// A lease lapses if the client does not request the next batch within this time.
+/// A query loses its admission lease if the client does not request the next batch within this time.
 const IDLE_MAX: Duration = Duration::from_millis(500);
 
-/// A lease also lapses if producing one batch takes this long.
+/// A query loses its admission lease if producing one batch takes this long.
 const WORK_MAX: Duration = Duration::from_secs(15);
 
 /// How often a waiting query checks whether it can be admitted.
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Waiting,
-    /// Producing a batch since this time.
+    /// The query has been producing a batch since the given time.
     Working(Duration),
     /// Waiting, since the given time, for the client to request the next batch.
     Idle(Duration),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn admission_lease_lapses_while_the_client_is_not_reading() {
+    fn admission_lease_expires_while_the_client_is_not_reading() {
         let clock = TestClock::with(0, Sleep::Yield);
         let admission = Admission::new(clock.clone(), 150 * BLOCK_BYTES);
         let first = admission.enter(100).now_or_never().unwrap();

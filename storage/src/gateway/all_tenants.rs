@@ -11,9 +11,9 @@ pub(super) type OwnLabels = Box<dyn Fn(&Tenant, &Labels) -> Option<Labels> + Sen
 
 /// How a gateway that replaces a Thanos component shows blocks.
 pub(super) enum StoredView {
-    /// Every block with its stored labels, as a store gateway does.
+    /// Shows every block with its stored labels, as a Thanos store gateway does.
     Whole,
-    /// Only the blocks of this process, as a receiver or ruler does.
+    /// Shows only the blocks of this process, as a Thanos receiver or ruler does.
     Own {
         labels: OwnLabels,
         /// A random ID that distinguishes this view from those of other processes.

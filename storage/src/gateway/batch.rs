@@ -108,7 +108,7 @@ struct BatchSeries {
     labels: Labels,
     /// Index of the first block that contains the series.
     block: usize,
-    /// The intervals to remove from its chunks, for each block that has some.
+    /// The time intervals to remove from the series' chunks, for each block that has any.
     deleted: Vec<(usize, Vec<TimeRange>)>,
 }
 

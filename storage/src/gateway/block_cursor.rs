@@ -51,11 +51,11 @@ pub(super) type Found = (usize, usize);
 /// Settings for reading index entries, shared by all blocks of a query.
 #[derive(Clone, Copy)]
 pub(super) struct Windows {
-    /// Target size of one window of index entries, in bytes.
+    /// Target size in bytes of one window, the batch of index entries that is fetched from a block at once.
     pub(super) bytes: u64,
-    /// Whether to request the next window as soon as the current one arrives.
+    /// Whether to request the next batch of index entries as soon as the current one arrives.
     pub(super) reads_ahead: bool,
-    /// Number of series decoded from a window at a time.
+    /// Number of series decoded at a time from a batch of fetched index entries.
     pub(super) step: usize,
     /// The number of candidate series in all blocks.
     pub(super) candidates: usize,
@@ -147,7 +147,7 @@ impl BlockCursor {
         self.window.is_none() && self.next < self.ids.len()
     }
 
-    /// Returns the IDs of the series in the next window.
+    /// Returns the IDs of the series whose index entries are fetched next.
     fn next_ids(&self, windows: Windows) -> &[u32] {
         let cost = self.entry_bytes() / self.ids.len().max(1) as u64;
         let count = (windows.bytes / cost.max(1)).clamp(WINDOW_SERIES_MIN, WINDOW_SERIES_MAX) as usize;
@@ -161,7 +161,8 @@ impl BlockCursor {
         Ahead::new(async move { block.entries(&shared, &index, &ids, streams, windows.caching).await })
     }
 
-    /// Fetches windows until a series is ready or none is left. Returns the counts found.
+    /// Fetches windows of index entries until a series is ready or none is left. Returns the numbers of series and
+    /// chunks found.
     pub(super) async fn read(
         &mut self,
         shared: &Arc<Shared>,
@@ -200,7 +201,8 @@ impl BlockCursor {
         Ok(found)
     }
 
-    /// Decodes fetched entries until a series is ready or the window is exhausted. Returns the counts found.
+    /// Decodes fetched index entries until a series is ready or none of those entries is left. Returns the numbers of
+    /// series and chunks found.
     pub(super) fn decode(&mut self, step: usize) -> Result<Found, SelectError> {
         let mut found = (0, 0);
         while (self.sorts_all || self.ready.is_empty())

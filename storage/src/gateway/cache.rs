@@ -31,7 +31,7 @@ const LOCATION_BYTES: u64 = 160;
 const LOCATIONS_SHARE: u64 = 4;
 /// Size of a cache file. This much is buffered in memory before it is written.
 const FILE_BYTES: usize = 256 << 10;
-/// When the disk tier is full, the number of files divided by this is removed at once, oldest first.
+/// When the disk tier is full, this fraction (one in N) of its files is removed at once, oldest first.
 const FILES_REMOVED_SHARE: usize = 16;
 /// Maximum number of mapped files, since touched pages count as process memory while mapped.
 const MAPPED_FILES_MAX: usize = 8;

@@ -86,7 +86,8 @@ impl TenantBlocks {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
         let oldest = firsts.map(|block| block.ulid()).min();
-        // Use the nil ULID for a bucket that was listed and found empty, so that such gateways also get equal IDs.
+        // A bucket that was listed and found empty has no oldest block. Use the nil ULID instead, so that its gateways
+        // still compute the same view ID.
         let is_empty = || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {

@@ -26,8 +26,8 @@ use ulid::Ulid;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Local data never substitutes for the bucket for samples more than this much older than the last listing, because
-/// local blocks are not kept longer.
+/// How far before the last bucket listing local data can substitute for the bucket. Local blocks are not kept longer
+/// than this.
 const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 
 /// The data that the receiver in this process holds for one tenant.
@@ -68,7 +68,7 @@ struct Times {
     first_start: Timestamp,
     /// When a process on this disk last listed the bucket.
     listed: Option<Timestamp>,
-    /// See [`LocalData::since`].
+    /// The time from which the local receiver still holds every sample; see [`LocalData::since`].
     local: Timestamp,
     /// Whether another writer, such as a sidecar, has recently uploaded blocks that the query could match.
     has_other_writer: bool,
@@ -78,11 +78,11 @@ impl Times {
     /// Returns the earliest sample time from which local data makes up for blocks that are missing from the listing.
     fn covered_since(self) -> Timestamp {
         let known = match self.listed {
-            // The listing includes the blocks from before this disk was in use, so even a new node covers the last
-            // hour.
+            // The listing shows the blocks uploaded before this disk was in use, so even on a new node, local data
+            // counts as sufficient from an hour before the first start.
             Some(listed) => (self.first_start.saturating_sub(HOUR_MS)).max(listed.saturating_sub(BEFORE_LISTING_MS)),
-            // Without a listing, blocks uploaded from an earlier disk are unknown, and they may reach up to this disk's
-            // first start.
+            // Without a listing, the blocks that this node uploaded from a previous disk are unknown. They may hold
+            // samples up to the time of the first start on this disk.
             None => self.first_start,
         };
         // Another writer's samples older than an hour may be only in the bucket, because Prometheus and receivers cut a
@@ -108,19 +108,20 @@ pub(super) struct Read<'a> {
 pub(super) struct Narrowed {
     /// Why the remaining blocks may be incomplete.
     pub(super) warnings: Vec<String>,
-    /// If local data covers the range, the remaining blocks that ring members wrote.
+    /// The blocks still to be read that ring members wrote. Set only if local data covers the query's time range.
     pub(super) ring_blocks: Option<Vec<Ulid>>,
 }
 
 impl Gateway {
-    /// Tells the gateway what the receiver in this process holds. Every read of the gateway must then include that
-    /// receiver, since the gateway leaves out what it covers.
+    /// Tells the gateway which data the receiver in this process holds. The gateway then skips blocks that this data
+    /// makes unnecessary, so every query of the gateway must also read that receiver.
     pub fn set_local_data(&self, check: impl Fn(&Tenant, TimeRange) -> Option<LocalData> + Send + Sync + 'static) {
         self.shared.local.get_or_init(|| Box::new(check));
     }
 
-    /// Returns a handle for queriers that cannot tell when receivers make up for an outdated listing, such as Thanos's.
-    /// Reads of the last hour then do not warn of one, since receivers hold those samples and warn if they do not.
+    /// Returns a handle for queriers, such as Thanos's, that cannot tell when receivers make up for an outdated bucket
+    /// listing. Queries of the last hour then get no warning about the listing, since receivers hold those samples and
+    /// warn if they do not.
     pub fn beside_receivers(&self) -> Self {
         Self {
             shared: self.shared.clone(),

@@ -36,8 +36,8 @@ const TENANT_REQUESTS_MAX: usize = 10_000;
 /// removed.
 const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 
-/// Limits on the samples that a cancellation deletes because they were overwritten since the deletion: the number of
-/// series here, and the number of distinct time intervals below.
+/// When a deletion is cancelled, samples that were overwritten in the meantime stay deleted. These two constants limit
+/// the number of series and of distinct time intervals that such samples may span.
 const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 
@@ -59,7 +59,8 @@ impl Gateway {
         Ok(warnings)
     }
 
-    /// Like [`Self::store_deletion`] for a deletion whose request another node stores, perhaps in another bucket.
+    /// Like [`Self::store_deletion`], but another node stores the original request, perhaps in another bucket. This
+    /// stores an extension of it for the matching blocks of this bucket, if there are any.
     pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
         let shared = &self.shared;
         let mut warnings = shared.sync_for_deletion().await?;
@@ -122,7 +123,7 @@ impl Gateway {
             other => return Ok(other),
         };
         shared.sync_listing().await.map_err(text)?;
-        // An earlier attempt may have made the decision.
+        // Read the stored decision, which may come from an earlier attempt to cancel rather than this one.
         let decision = read_decision(&*shared.bucket, id).await.map_err(text)?;
         let is_recent = |decision: &Decision| shared.env.clock.now() < decision.at.saturating_add(CORRECTION_TIME_MS);
         if let Some(decision) = decision.filter(is_recent) {
@@ -255,9 +256,9 @@ impl Gateway {
     }
 }
 
-/// Builds a request that extends the deletion `parts` to those `copies` that it would have covered had they been in the
-/// bucket. Returns `None` if there are none. `known` are all blocks of the bucket, and `random` is the random part of
-/// the new ID.
+/// Builds a request that extends a deletion to those blocks in `copies` that it would have applied to had they been in
+/// the bucket. Returns `None` if there are none. `parts` are the deletion's existing requests, `known` are all blocks
+/// of the bucket, and `random` is the random part of the new ID.
 pub fn part_for_copies(
     parts: &[&DeletionRequest],
     copies: &[&BlockMeta],
@@ -319,8 +320,8 @@ impl Shared {
         parts.map_err(|error| error.to_string())
     }
 
-    /// Removes purged blocks from the ledger; called when a listing is empty. A purge leaves no deletion mark, so the
-    /// empty bucket would otherwise be mistaken for an unmounted one.
+    /// Removes purged blocks from the known blocks; called when a listing is empty. A purge leaves no deletion mark, so
+    /// the empty bucket would otherwise be mistaken for an unmounted directory.
     pub(super) async fn forget_purged(&self, ledger: &mut Ledger) {
         if !ledger.known.is_empty()
             && let Ok(mut purges) = list_deletions(&*self.bucket).await
@@ -331,7 +332,7 @@ impl Shared {
         }
     }
 
-    /// Stores a request that is final at once, if any block may hold matching samples. Returns warnings.
+    /// Stores a deletion request that cannot be cancelled, if any block may hold matching samples. Returns warnings.
     async fn request_deletion(
         &self,
         tenant: &Tenant,

@@ -42,7 +42,8 @@ const DECODED_GROWTH: usize = 4;
 pub(super) type TenantPeriod = dyn Fn(&Tenant) -> Option<Duration> + Send + Sync;
 
 impl Gateway {
-    /// Hides exemplars that are older than their tenant's period, if it has one. Only the first call has an effect.
+    /// Hides exemplars that are older than their tenant's retention period, if it has one. Only the first call has an
+    /// effect.
     pub fn set_exemplar_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
         self.shared.exemplar_retention.get_or_init(|| Box::new(of_tenant));
     }
@@ -174,7 +175,8 @@ impl TenantBlocks {
         Ok((needed, hold))
     }
 
-    /// Syncs if one of the blocks has vanished, since a compactor may have replaced it. Returns whether it did.
+    /// Syncs if one of the blocks has vanished, since a compactor may have replaced it. Returns whether any block had
+    /// vanished.
     async fn has_resynced(&self, mut blocks: Vec<Arc<RemoteBlock>>) -> bool {
         blocks.retain(|block| block.status.missing.load(Relaxed));
         if !blocks.is_empty() {
@@ -239,7 +241,8 @@ impl TenantBlocks {
         let mut may_retry = true;
         loop {
             let (blocks, mut warnings) = self.blocks_with(METADATA_FILE, TimeRange::ALL).await;
-            // Metadata rarely changes, so most blocks repeat the pages of a newer one.
+            // Metadata rarely changes, so most blocks have the same pages as a newer block. Read each distinct page
+            // only once.
             let mut seen = HashSet::new();
             let is_needed = |_: &RemoteBlock, page: &Page| {
                 page.may_describe(family) && seen.insert((page.checksum, page.bytes.end - page.bytes.start))

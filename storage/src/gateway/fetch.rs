@@ -89,8 +89,8 @@ pub(super) struct PlanBounds {
     pub(super) streams: usize,
 }
 
-/// Returns how many of the [`STREAMS`] a step may use that reads `series` of a query's `total`. Steps run concurrently,
-/// so they share them.
+/// Returns how many of the [`STREAMS`] parallel requests one read may use, if it covers `series` of the query's `total`
+/// series. A query's reads run concurrently, so each gets a proportional share.
 pub(super) fn streams_for(series: usize, total: usize) -> usize {
     (STREAMS * series / total.max(1)).clamp(1, STREAMS)
 }
@@ -125,7 +125,7 @@ fn stream_bytes(wants: &[Want], gap_max: u64, streams: usize) -> u64 {
     }
     let total = wants.iter().map(|want| want.end - want.begin).sum::<u64>();
     let total = total + gaps(wants).filter(|gap| *gap <= gap_max).sum::<u64>();
-    // The margin avoids a last request for a small remainder.
+    // Add `REQUEST_BYTES` to each share, so that a small remainder does not need a request of its own.
     (total / streams as u64 + REQUEST_BYTES).max(STREAM_BYTES_MIN)
 }
 

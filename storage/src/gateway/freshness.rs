@@ -51,7 +51,8 @@ impl Freshness {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// Records that a sync installed a state. A state that did not come from a listing carries its own warning.
+    /// Records that a sync has published a block list, so queries stop waiting for the first sync. A list that did not
+    /// come from a bucket listing gets a separate warning.
     pub(super) fn installed(&self) {
         self.has_state.send_replace(true);
     }

@@ -17,14 +17,14 @@ use ulid::Ulid;
 /// The default bound on the headers on disk.
 const DISK_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// Headers leave this much of the disk free, since the WAL may be on it.
+/// Disk space that cached headers must leave free, since the WAL may be on the same disk.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Name of a header in the directory of its block.
 const HEADER_FILE: &str = "header";
 
-/// Smaller headers are read rather than mapped: a mapping takes whole pages, and the number of mappings per process is
-/// limited.
+/// Minimum size of a header that is memory-mapped. Smaller ones are read, because a mapping takes whole pages and the
+/// number of mappings per process is limited.
 pub(super) const MAPPED_BYTES_MIN: u64 = 16 << 10;
 
 /// Where a header is stored.
@@ -34,7 +34,7 @@ pub(super) enum Location {
     Disk,
     /// In a file that is unlinked once it is open, because headers in use by queries already fill the disk limit.
     Temporary,
-    /// In memory, because the disk is full or fails.
+    /// In memory, because the disk is full or failing.
     Memory,
 }
 
@@ -70,7 +70,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether a query uses or is loading the header. Removing its file would then free no space.
+    /// Whether a query is using or loading the header. Removing its file would then free no space.
     fn is_in_use(&self) -> bool {
         self.index.strong_count() > usize::from(self.open.is_some()) || Arc::strong_count(&self.loading) > 1
     }

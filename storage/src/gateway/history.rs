@@ -25,7 +25,7 @@ pub(super) struct History {
     pub(super) first_start: Timestamp,
     /// When the bucket was last listed and every `meta.json` read, by this process or an earlier one.
     pub(super) listed: Option<Timestamp>,
-    /// The state that an earlier process listed, kept until this one has its own.
+    /// The block list that an earlier process saved, kept until this process has its own.
     pub(super) recalled: Option<Arc<State>>,
     saved: Option<Saved>,
 }

@@ -100,8 +100,8 @@ impl CursorMerge {
         let count = cursors.len().max(1);
         let entry_bytes: u64 = cursors.iter().map(BlockCursor::entry_bytes).sum();
         let hold = |bytes: u64| shared.memory.hold(bytes.min(entry_bytes) + candidates as u64 * 4);
-        // If the pool has room, reserve memory for two windows of index entries, so that one can be read ahead. Not for
-        // a query with a limit, which may need only the start of the first.
+        // If the pool has room, reserve memory for two windows (batches) of index entries, so that one can be read
+        // ahead. Skip this for a query with a limit, which may need only the start of the first window.
         let both = (shared.memory.max() / 4).min(shared.memory.read_ahead_room());
         let is_wide = both >= 2 * WINDOWS_BYTES && request.limit == 0 && !shared.reads.is_local();
         let (held, bytes, reads_ahead) = match is_wide.then(|| hold(both)) {

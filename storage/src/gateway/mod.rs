@@ -109,11 +109,12 @@ struct Shared {
     exemplar_retention: OnceLock<Box<extras::TenantPeriod>>,
     history: Mutex<History>,
     metrics: GatewayMetrics,
-    /// Replaced atomically by each sync. Each query keeps the snapshot it started with.
+    /// The current snapshot of the blocks, replaced atomically by each sync. Each query keeps the snapshot it started
+    /// with.
     state: RwLock<Arc<State>>,
     /// How old `state` is.
     freshness: Freshness,
-    /// Locked for the duration of a sync.
+    /// The state carried between syncs, locked for the duration of a sync.
     syncing: tokio::sync::Mutex<Ledger>,
     /// Held by the query that syncs because a block has vanished.
     resyncing: tokio::sync::Mutex<()>,
@@ -125,7 +126,7 @@ struct Shared {
     admission: Admission,
     /// Cached series entries and chunks.
     cache: Arc<Cache>,
-    /// Headers on disk and open ones.
+    /// The index headers that are cached on disk or open.
     headers: Arc<HeaderCache>,
     /// A counter for unique temporary file names, since a sync and a query may download the same file.
     copies: AtomicU64,

@@ -7,7 +7,8 @@
 use model::label::Labels;
 use std::collections::VecDeque;
 
-/// Reorders a stream of series. The number held back is bounded by the largest series' label count.
+/// Reorders a stream of series by their labels including external ones. It holds back at most as many series as the
+/// largest series has labels.
 pub(super) struct Order<T> {
     /// The greatest external label name; `None` if there are no external labels and the order is unchanged.
     last_added: Option<String>,

@@ -41,9 +41,9 @@ const DELAY_MIN: Duration = Duration::from_millis(4);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 /// Expected transfer rate once a response has started (50 MB/s).
 const BYTES_PER_MS: u64 = 50_000;
-/// Reads needed to earn one hedge, which bounds the long-term hedge rate.
+/// Number of reads that earn one hedge (a duplicate request for a slow read). This bounds the long-term hedge rate.
 const READS_PER_HEDGE: u32 = 8;
-/// Maximum burst of hedges.
+/// Maximum number of hedges (duplicate requests for slow reads) that can be saved up for a burst.
 const HEDGES_SAVED_MAX: u32 = 64;
 /// Minimum read concurrency, however low the store's latency.
 const CONCURRENCY_MIN: usize = 16;
@@ -54,7 +54,7 @@ const GATE_UNIT: u64 = 4096;
 /// Maximum bytes of one response that the HTTP client buffers.
 const CONNECTION_BYTES: u64 = 400 << 10;
 
-/// Reads ranges of one bucket.
+/// A reader for byte ranges of the objects in one bucket.
 pub(super) struct Reads {
     env: Env,
     breaker: CircuitBreaker,
@@ -80,7 +80,8 @@ struct LatencyTracker {
     p90: Option<Duration>,
     /// The lowest recent latency in microseconds.
     fastest: Option<u32>,
-    /// The hedge budget. Each read adds one, and a hedge costs `READS_PER_HEDGE`.
+    /// The budget for hedges, which are duplicate requests for slow reads. Each read adds one, and a hedge costs
+    /// `READS_PER_HEDGE`.
     allowance: u32,
 }
 
@@ -173,7 +174,7 @@ impl Reads {
         self.runs(path, &[range]).await
     }
 
-    /// Like [`Self::range`] for several ascending runs, which are read in one request and concatenated.
+    /// Like [`Self::range`] for several ascending byte ranges, which are read in one request and concatenated.
     pub(super) async fn runs(&self, path: &Path, runs: &[Range<u64>]) -> Result<Bytes, object_store::Error> {
         self.breaker.check()?;
         let range = span(runs);

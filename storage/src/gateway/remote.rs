@@ -40,13 +40,13 @@ const REREADS_MAX: usize = 2;
 /// Number of series whose index entries are read at once when checking whether deletions left them any samples.
 const DELETION_BATCH_SERIES: usize = 4096;
 
-/// Ends the warning about a block that was removed while a query read it. The next query syncs first, so a retry finds
-/// the block that replaced it.
+/// The final words of the warning about a block that was removed while a query read it. The next query syncs first, so
+/// a retry finds the replacement block.
 pub const BLOCK_VANISHED: &str = "is not in the bucket any more";
 
 /// A block that is served.
 pub(super) struct RemoteBlock {
-    /// The block's metadata and file list, shared with the sync ledger.
+    /// The block's metadata and file list, shared with the state that syncs keep.
     pub(super) known: Arc<ManifestBlock>,
     pub(super) tenant: Tenant,
     /// The external labels that are added to the block's series and that matchers see.
@@ -91,8 +91,8 @@ pub(super) struct BlockStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
     On,
-    /// Skips the cache, for a query that needs more than it holds. Each item would be evicted before a repeat of the
-    /// query could use it.
+    /// Skips the cache, for a query that reads more than the cache can hold. Each item would be evicted before a repeat
+    /// of the query could use it.
     Bypass,
 }
 
@@ -140,7 +140,7 @@ impl Entries {
             return;
         };
         self.bytes.extend_from_slice(bytes);
-        // `behind` never names an entry that is itself wanted, so IDs stay unique.
+        // `wanted.behind` is `None` if the next entry is also wanted, so no ID is added twice.
         if let Some((next, _)) = wanted.behind.filter(|_| end > behind) {
             self.offsets.push((next, behind, end));
         }

@@ -18,15 +18,15 @@ use model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// The block label by which a request names the times to skip. Its matchers are negative, so they match every block,
-/// and released gateways ignore them.
+/// The pseudo-label through which a request tells the gateway which time ranges of a block to skip. It is used only in
+/// `!=` matchers, which match every block, so older gateways ignore it.
 const SKIPPED: &str = "__block_skip";
 
 /// A block to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Choice {
-    /// Its index among the candidates.
+    /// The block's index among the candidate blocks.
     pub index: usize,
     /// The times that are read from blocks of another resolution, ascending and disjoint.
     pub skipped: Vec<TimeRange>,
@@ -65,7 +65,8 @@ fn has(block: &Lineage, source: &u64) -> bool {
     block.sources.binary_search(source).is_ok()
 }
 
-/// The times that a block has data for. An entry of [`Lineage::backfill`] without sources is a gap between them.
+/// Returns the time ranges for which a block has data: its whole range minus its gaps. A gap is stored as an entry of
+/// [`Lineage::backfill`] without sources.
 fn spans(block: &Lineage) -> Vec<TimeRange> {
     let mut gaps = Vec::new();
     let entries = block.backfill.iter();
@@ -75,8 +76,8 @@ fn spans(block: &Lineage) -> Vec<TimeRange> {
     outside(block.block.range, &gaps)
 }
 
-/// Returns the indexes of the blocks that may have to be read for `range`, regardless of blocks outside this list. A
-/// block is left out if blocks at resolutions that the query prefers hold all its sources.
+/// Returns the indexes of the blocks that may have to be read for `range`, whichever blocks other gateways have. A
+/// block is left out if all its sources are also in blocks at resolutions that the query prefers.
 pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<usize> {
     let rank = |block: &Lineage| match block.resolution <= resolution.preferred_ms() {
         true => (0, Reverse(block.resolution)),
@@ -103,8 +104,8 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
             }
         };
         let (mut needed, mut held): (Vec<usize>, Vec<usize>) = indexes.iter().partition(is_needed);
-        // A finer block that replaces some windows may overlap other sources of those windows, which must then be read
-        // too.
+        // If a finer block replaces some windows of a coarser one, also read the other finer blocks that contributed to
+        // those windows, or their samples would be missing.
         let mut next = 0;
         while let Some(block) = needed.get(next).map(|index| blocks[*index]) {
             next += 1;
@@ -154,7 +155,8 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
             for covered in held.flat_map(|held| outside(whole_windows(held, coarse.resolution), &uncovered)) {
                 add_interval(&mut choices[position].skipped, covered);
             }
-            // In those spans the coarse windows already include the finer block's samples, so skip the finer block.
+            // In the `uncovered` spans the coarse block is read, and it already includes the finer block's samples, so
+            // skip the finer block there.
             if block(other).sources.iter().all(|source| has(coarse, source)) {
                 for backfill in uncovered.iter().filter(|backfill| backfill.overlaps(span)) {
                     add_interval(&mut choices[*other].skipped, *backfill);
@@ -166,7 +168,8 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
         let inside = blocks[choice.index].block.range.intersect(range);
         !inside.is_empty() && !outside(inside, &choice.skipped).is_empty()
     };
-    // Windows next to the range are needed only to interpolate between them and those inside it.
+    // Downsampled windows just outside the range are needed only for interpolation, so read them only if downsampled
+    // data inside the range is read too.
     let has_windows = |choice: &Choice| blocks[choice.index].resolution > 0 && is_read(choice, range);
     let needs_neighbours = choices.iter().any(has_windows);
     choices.retain(|choice| match needs_neighbours {

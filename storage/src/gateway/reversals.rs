@@ -36,8 +36,8 @@ impl Reversals {
         }
     }
 
-    /// Adds the reversals in the change from `before` to `now`. New blocks, compactions and new deletions undo nothing,
-    /// so they add no entry.
+    /// Compares the served blocks `before` and `now`, and records the time ranges in which an earlier change was
+    /// undone. New blocks, compactions and new deletions undo nothing, so they add no entry.
     pub(super) fn after(mut self, (before, was_replaced): Served<'_>, (now, is_replaced): Served<'_>) -> Self {
         for (tenant, old_blocks) in before {
             let new_blocks = now.get(tenant).map_or(&[][..], Vec::as_slice);

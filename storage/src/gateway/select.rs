@@ -60,9 +60,9 @@ type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 enum Choice {
     /// This gateway.
     Own,
-    /// A querier, which chose from catalogs and has already received their warnings.
+    /// The blocks were chosen by a querier from the gateways' catalogs. It has already received the catalogs' warnings.
     Assigned,
-    /// A caller that selects blocks by ID without using catalogs.
+    /// The blocks were chosen by a caller that selects them by ID without using catalogs.
     Named,
 }
 
@@ -330,10 +330,10 @@ impl TenantBlocks {
                 chosen.blocks.retain(has_tenant);
                 return chosen;
             }
-            // A caller that names blocks makes the choice itself.
+            // The caller has already chosen the blocks by ID, so no resolution is chosen here.
             let mut blocks = match request.origin() {
                 None => state.overlapping(&self.tenant, request.range),
-                // The catalog includes the neighbours of downsampled blocks.
+                // The querier may have chosen downsampled blocks just outside the range, so widen it.
                 Some(_) => state.overlapping(&self.tenant, with_neighbours(request.range, RESOLUTION_1H)),
             };
             blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());

@@ -6,10 +6,10 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 /// Longest gap that is read through in a local file. A system call costs about as much as reading this many bytes.
 const FILE_GAP_BYTES: u64 = 8 << 10;
 
-/// Short runs of a file are read together up to this size.
+/// Maximum size of one read that combines several short byte ranges of a local file.
 const FILE_WINDOW_BYTES: u64 = 256 << 10;
 
-/// The range from the first of the ascending `runs` to the last.
+/// The byte range from the start of the first of the ascending `runs` to the end of the last.
 pub(super) fn span(runs: &[Range<u64>]) -> Range<u64> {
     let ends = runs.first().zip(runs.last());
     ends.map_or(0..0, |(first, last)| first.start..last.end)
@@ -20,9 +20,9 @@ pub(super) fn kept_bytes(runs: &[Range<u64>]) -> u64 {
     runs.iter().map(|run| run.end - run.start).sum()
 }
 
-/// Receives the [`span`] of some runs piece by piece, and keeps only the bytes inside the runs.
+/// Receives the [`span`] of the wanted byte ranges piece by piece, and keeps only the bytes inside those ranges.
 pub(super) struct Sieve<'a> {
-    /// The runs that are not complete yet.
+    /// The wanted byte ranges that have not been fully received yet.
     runs: &'a [Range<u64>],
     /// The offset of the next byte.
     position: u64,
@@ -55,13 +55,13 @@ impl<'a> Sieve<'a> {
         self.position
     }
 
-    /// The concatenated runs.
+    /// Returns the wanted byte ranges, concatenated.
     pub(super) fn finish(self) -> Bytes {
         self.kept.into()
     }
 }
 
-/// The concatenated `runs` of a local file, whose long gaps are skipped.
+/// Reads the byte ranges `runs` of a local file and returns them concatenated. Long gaps between them are not read.
 pub(super) fn read_file(file: &File, runs: &[Range<u64>]) -> io::Result<Bytes> {
     let (mut sieve, mut window) = (Sieve::new(runs), Vec::new());
     for near in runs.chunk_by(|a, b| b.start - a.end <= FILE_GAP_BYTES) {

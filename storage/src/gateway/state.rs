@@ -62,7 +62,7 @@ pub enum Hidden {
     NoQuery,
     /// The block is younger than the consistency delay.
     Fresh,
-    /// Never reported, since downsampled blocks are served.
+    /// The block is downsampled. Never reported, since downsampled blocks are served.
     Downsampled,
     /// The block is outside the served time range.
     Outside,

@@ -46,7 +46,7 @@ impl<'a> Streams<'a> {
         Ok((tenant, visible.map_err(|error| invalid(&error))?))
     }
 
-    /// Like [`Self::owner`], but a block of a tenant that no request can name belongs to [`Tenant::all`].
+    /// Like [`Self::owner`], but assigns a block whose tenant ID is invalid in Narthex to [`Tenant::all`].
     pub(super) fn owner_or_all(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
         self.owner(meta).or_else(|failure| {
             let stored = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
@@ -70,7 +70,8 @@ impl<'a> Streams<'a> {
                 // An import with its own replica name comes from one Prometheus, which may be half of an HA pair, so
                 // the label stays visible.
                 "import" => !self.ha_labels.contains(name) || thanos.labels[name] == "import",
-                // Other blocks count as a receiver's if they have the tenant label, which every receiver sets.
+                // Any other block is treated as a receiver's if it has the tenant label, which every receiver sets, and
+                // no sidecar or ruler uses the same external labels.
                 _ => thanos.labels.contains_key(&self.settings.tenant_label) && !self.scraped.contains(&thanos.labels),
             }
     }
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_label_is_hidden_only_in_blocks_from_receivers_and_unnamed_imports() {
+    fn replica_label_is_hidden_only_in_blocks_from_receivers_or_with_the_default_import_label() {
         let cases = [
             ("receive", "replica=1,tenant_id=t,zone=z", "t {zone=\"z\"}"),
             ("receive", "receive_replica=1", "main {}"),

@@ -53,7 +53,7 @@ pub struct SyncReport {
     pub aside: usize,
     /// Number of blocks with an incomplete upload.
     pub partial: usize,
-    /// Always 0: downsampled blocks are served.
+    /// Number of downsampled blocks that are not served. Always 0, because downsampled blocks are served.
     pub left_out: usize,
     /// Number of valid blocks that are not served; see [`Hidden`].
     pub hidden: usize,

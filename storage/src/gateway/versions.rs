@@ -9,8 +9,8 @@ use std::{
 
 impl Gateway {
     /// Returns, for each range, a hash of the tenant's blocks in it with their labels and pending deletions. Gateways
-    /// with the same view of the bucket agree on it, unless one saw a change reverted. Returns `None` while the bucket
-    /// is failing or blocks in the ranges are missing.
+    /// with the same view of the bucket return the same hashes, unless one of them saw a change that was later
+    /// reverted. Returns `None` while the bucket is failing or blocks in the ranges are missing.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let (shared, state) = (&self.shared, self.shared.state());
         let Some(hull) = ranges

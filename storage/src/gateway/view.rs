@@ -21,7 +21,7 @@ impl View {
         let shown = request.hints.labels.clone();
         Self {
             key,
-            // A caller that merges by labels needs all of them.
+            // Return all labels if the caller merges sorted series by their labels rather than by identity hash.
             shown: shown.filter(|_| key.is_some() || !request.sorted),
             last: Labels::empty(),
         }

@@ -6,7 +6,8 @@ use model::{
     select::Listing,
 };
 
-/// Computes the `Description` of each series from that of the previous one.
+/// Computes each series' label summary (`Description`) incrementally, from the labels that differ from the previous
+/// series.
 pub struct Describer {
     identifier: Identifier,
     previous: Vec<(u32, u32)>,
@@ -70,7 +71,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn incremental_description_equals_a_fresh_one_even_after_errors(
+        fn incremental_label_summary_equals_one_computed_from_scratch_even_after_errors(
             all in proptest::collection::vec(proptest::collection::btree_map(0u32..4, 0u32..6, 0..4), 1..20),
             key: u64,
         ) {

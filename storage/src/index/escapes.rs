@@ -17,7 +17,7 @@ impl Escapes {
         text
     }
 
-    /// The text of a string that was added.
+    /// Returns `stored` as text: unchanged if it is valid UTF-8, and otherwise the escaped form that `add` recorded.
     #[inline]
     pub(super) fn text<'a>(&'a self, stored: &'a [u8]) -> Option<&'a str> {
         let escaped = || self.0.get(stored).map(|text| &**text);

@@ -27,7 +27,7 @@ struct Plan<'a> {
     excludes: bool,
     /// The values to test.
     scope: Candidates<'a>,
-    /// Whether every value is selected, so that none needs testing.
+    /// Whether every value of the label is selected, so that no value needs testing.
     always: bool,
     /// Upper bound on the number of values to test.
     cost: usize,
@@ -37,8 +37,9 @@ impl<'a> Plan<'a> {
     fn new(matcher: &'a Matcher, index: &Index) -> Self {
         let excludes = matcher.matches_empty();
         let negated = matches!(matcher.op, MatchOp::NotEqual | MatchOp::NotRegex);
-        // `candidates` lists the values that the pattern matches. They are the ones to look up only if the matcher is
-        // both negated and excluding, or neither.
+        // An including matcher needs the values that it accepts, and an excluding one those that it rejects.
+        // `candidates` lists the values that the pattern matches, which is the needed set only if `negated ==
+        // excludes`.
         let scope = if negated == excludes {
             candidates(matcher)
         } else {

@@ -79,7 +79,7 @@ impl<'a> Postings<'a> {
 #[derive(Debug)]
 struct Name {
     name: String,
-    /// The name's range in [`PostingsTable::samples`].
+    /// The range of `PostingsTable::samples` that holds this label name's sampled entry offsets.
     samples: Range<usize>,
     /// Number of values.
     values: usize,

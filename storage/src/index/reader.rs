@@ -176,7 +176,7 @@ pub struct SeriesReader<'a> {
     index: &'a Index,
     entries: &'a dyn SeriesBytes,
     recent: RecentSymbols<'a>,
-    /// Reused to avoid allocations.
+    /// A label builder, reused to avoid allocations.
     builder: RefCell<LabelsBuilder>,
 }
 
@@ -220,7 +220,7 @@ impl<'a> SeriesReader<'a> {
         identifier.identify(&series.labels, |number| self.symbol(number, series))
     }
 
-    /// Returns the description of a series' labels for a listing.
+    /// Returns the summary (`Description`) of a series' labels for a series listing.
     pub(super) fn describe(&self, series: &RawSeries, describer: &mut Describer) -> Result<Description, IndexError> {
         describer.describe(&series.labels, |number| self.symbol(number, series))
     }

@@ -343,7 +343,8 @@ impl Ranks {
         Self { ranks, counts }
     }
 
-    /// Returns the end of the run of lists from `begin` that fits in `LIST_IDS_MAX`. The run has at least one list.
+    /// Returns the end of the longest sequence of postings lists that starts at `begin` and has at most `LIST_IDS_MAX`
+    /// IDs. The sequence always has at least one list.
     fn part_from(&self, begin: usize) -> usize {
         let (mut end, mut ids) = (begin, 0);
         while end < self.counts.len() && (end == begin || ids + self.counts[end] as usize <= LIST_IDS_MAX) {
@@ -353,7 +354,7 @@ impl Ranks {
         end
     }
 
-    /// Builds the postings lists with the ranks in `part`.
+    /// Builds the postings lists of the label pairs whose positions in sorted order lie in `part`.
     fn lay_out(&self, part: std::ops::Range<usize>, series_pairs: &[u32], series_ids: &[u32]) -> Lists {
         let mut start = 0;
         let mut next = self.counts[part.clone()].to_vec();
@@ -384,7 +385,7 @@ impl Ranks {
 
 /// Consecutive postings lists in one buffer.
 struct Lists {
-    /// Rank of the first list.
+    /// Position of the buffer's first list among all postings lists of the index.
     first: usize,
     ids: Vec<u32>,
     /// End offset of each list in `ids`.

@@ -33,7 +33,8 @@ impl Run {
         });
     }
 
-    /// Merges in the samples that `append` adds to `out`. Returns whether one of them conflicts with the run.
+    /// Merges the samples that `append` adds to `out` with those merged so far. Returns whether a new sample conflicts
+    /// with an existing one at the same timestamp.
     #[inline]
     pub(crate) fn add<E>(
         &mut self,
@@ -56,7 +57,7 @@ impl Run {
     }
 }
 
-/// A position in both columns of a buffer.
+/// A position in a sample buffer: one index into its floats and one into its histograms.
 #[derive(Clone, Copy, Default)]
 struct Mark {
     floats: usize,

@@ -24,8 +24,8 @@ pub trait OnFailure: Send + Sync {
     /// Returns warnings about the inputs skipped so far.
     fn warnings(&self) -> Vec<String>;
 
-    /// Returns a grace period, after which the inputs in `missing` that have not responded are abandoned. The others in
-    /// `missing` have just failed. Returns `None` if the inputs are required.
+    /// Returns a future that completes when the merge should stop waiting for slow inputs, or `None` if the inputs are
+    /// required. `missing` lists the inputs that have not responded yet or have just failed.
     fn patience(&self, _missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -52,7 +52,8 @@ impl OnFailure for FailAlways {
 /// Merges sorted series sets. Series with equal labels become one, with the union of their samples.
 pub struct MergedSet<F: OnFailure> {
     inputs: Vec<Input>,
-    /// The number of leading inputs that belong to one process and share a vote.
+    /// The number of inputs, counted from the first, that belong to one process. Together they get one vote when sample
+    /// values conflict.
     local_count: usize,
     /// The index of the first input that reads a part of the bucket, and the number of processes that can read the
     /// bucket.
@@ -184,7 +185,8 @@ impl<F: OnFailure> MergedSet<F> {
         Ok(out)
     }
 
-    /// Takes the smallest series, which either continues or completes the pending one.
+    /// Takes the next series in label order. If it has the labels of the pending series, it is merged into that;
+    /// otherwise the pending series is output and this one takes its place.
     fn step(&mut self, out: &mut Vec<Series>) -> Result<(), SelectError> {
         let (inputs, on_failure) = (&mut self.inputs, &mut self.on_failure);
         let next = (self.merge).next(|index, previous| inputs[index].advance(index, Some(previous), on_failure))?;
@@ -210,7 +212,8 @@ impl<F: OnFailure> MergedSet<F> {
     fn begin(&mut self, index: usize, batch: Vec<Series>) -> Result<(), SelectError> {
         let input = &mut self.inputs[index];
         input.batch = batch.into_iter();
-        // The merge waits while an input is drained, so the pending series is the last one of this input.
+        // The merge pauses while an input waits for its next batch, so the pending series is the last one that this
+        // input supplied.
         let previous = self.pending.as_ref().map(|(labels, _)| labels);
         if let Some((labels, part)) = input.advance(index, previous, &mut self.on_failure)? {
             self.merge.push(index, labels, part);

@@ -1,5 +1,5 @@
-//! Merges a series of which each distinct copy was transferred only once. Conflicts are resolved as if every process
-//! had sent all the data that it can read.
+//! Merges the copies of a series when identical copies were transferred only once. Conflicting values are resolved by
+//! the same vote as if every process had sent all the data that it can read.
 
 use super::{Conflict, distinct, overlap::Run, read_merged, vote::elect};
 use model::{

@@ -77,7 +77,7 @@ pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut vi
 }
 
 enum Fragment<'a> {
-    /// Nothing more in this page.
+    /// The page has no more fragments.
     End,
     /// The fragment is truncated or invalid.
     Torn,

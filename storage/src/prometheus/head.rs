@@ -167,7 +167,8 @@ impl Replay {
     fn load_chunks(&mut self, fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         let mut is_whole = true;
         for (_, path) in numbered(&list(fs, dir)?, dir, "") {
-            // After a damaged file, skip in-order chunks: they would hide the WAL's samples for the lost time.
+            // After a damaged file, skip the in-order chunks of later files. Loading them would make the replay skip
+            // all older WAL samples, including those that the damaged file lost.
             let trusts_order = is_whole;
             let is_readable = head_chunks::read_file(&fs.map(&path)?, |chunk| {
                 if trusts_order || chunk.is_out_of_order {
@@ -312,7 +313,8 @@ impl Replay {
         let Some(series) = self.by_reference.get(&reference).map(|&index| &mut self.series[index]) else {
             return;
         };
-        // Prometheus logs the whole range when it moves a stale series to a block. A later record starts a new series.
+        // Prometheus logs a tombstone for all time when it moves a stale series to a block. A later series record with
+        // the same labels starts a new series.
         if (range.min, range.max) == (Timestamp::MIN, Timestamp::MAX) {
             if !std::mem::replace(&mut series.is_evicted, true) {
                 self.by_labels.remove(&series.labels);

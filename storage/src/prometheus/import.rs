@@ -26,7 +26,7 @@ use std::{
 };
 use ulid::Ulid;
 
-/// Returns the ID of a new block, given its window's start time and its series.
+/// Returns the ID of a new block, given the start of its two-hour range and its series.
 type NewUlid<'a> = dyn Fn(Timestamp, &[(Labels, Vec<Chunk>)]) -> Ulid + 'a;
 
 /// Decompresses a WAL record, or returns `None` if it is invalid.
@@ -204,7 +204,7 @@ impl Import<'_> {
         Ok(writer.finish()?)
     }
 
-    /// Writes a block with the head's samples in one window, except those already in the `old` blocks.
+    /// Writes a block with the head's samples in one two-hour range, except those already in the `old` blocks.
     fn write_window(
         &self,
         old: &[Block],

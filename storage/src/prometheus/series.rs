@@ -179,8 +179,8 @@ impl HeadSeries {
     }
 
     /// Returns the series' labels, the samples that a query would return, and the first chunk decoding error. Of two
-    /// samples with one timestamp, the one stored first is kept. As in Prometheus, a head chunk that ends after the
-    /// blocks is kept whole.
+    /// samples with one timestamp, the one stored first is kept. As in Prometheus, a head chunk that extends past the
+    /// end of the newest block is kept whole.
     pub(super) fn finish(mut self, summary: &mut Summary) -> (Labels, SampleBuffer, Option<ChunkError>) {
         self.close();
         let (mut all, mut buffer, mut error) = (Vec::new(), SampleBuffer::default(), None);

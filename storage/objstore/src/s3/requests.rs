@@ -21,7 +21,7 @@ use std::sync::OnceLock;
 #[derive(Debug)]
 pub(super) struct Requests {
     pub(super) client: HttpClient,
-    /// `None` for anonymous access.
+    /// The credential provider; `None` for anonymous access.
     pub(super) credentials: Option<AwsCredentialProvider>,
     pub(super) address: Address,
     /// The region for which `object_store` addresses and signs requests.
@@ -44,7 +44,8 @@ impl HttpService for Requests {
             (response, Some(unquoted)) if response.status() == StatusCode::PRECONDITION_FAILED => {
                 drop(response);
                 match self.dispatch(unquoted).await? {
-                    // This service requires the quotes, so its first response (412) was the real answer.
+                    // A 400 for the unquoted ETag means that the service requires the quotes, so report the first
+                    // response's status (412).
                     mut second if second.status() == StatusCode::BAD_REQUEST => {
                         *second.status_mut() = StatusCode::PRECONDITION_FAILED;
                         Ok(second)

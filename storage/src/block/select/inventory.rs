@@ -1,6 +1,6 @@
-//! Lists the series of a block without reading the data of their chunks, and loads some of them.
+//! Lists the series of a block without reading their chunk data, and loads selected series on request.
 //!
-//! Damage is always an error here, because another replica may have the same chunk intact.
+//! Corrupt data is always an error here, never skipped, so that the caller can use another replica's intact copy.
 
 use super::{BATCH_SERIES, BlockSamples, BlockSet};
 use crate::{

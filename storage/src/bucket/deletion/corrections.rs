@@ -15,8 +15,8 @@ use model::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How long after a cancellation the samples that corrections replace may still be deleted from the restored blocks.
-/// Meanwhile the compactor does not merge those blocks with the ones that hold the corrections.
+/// How long after a deletion is cancelled the restored samples that were overwritten in the meantime may still be
+/// deleted. During this time the compactor does not merge the restored blocks with those that hold the newer values.
 pub(crate) const CORRECTION_TIME_MS: i64 = 10 * 60_000;
 
 /// Estimated bytes that one sample takes in JSON.

@@ -85,7 +85,7 @@ pub struct Decision {
     pub state: DeletionState,
     /// The time of the decision.
     pub at: Timestamp,
-    /// The samples that take precedence over the restored ones.
+    /// Samples written into the deleted range before the cancellation. They take precedence over the restored samples.
     #[serde(default, skip_serializing_if = "Corrections::is_empty")]
     pub corrections: Corrections,
 }
@@ -208,7 +208,7 @@ impl StoredDeletion {
         delete(store, &original).await
     }
 
-    /// Removes all objects of a deletion that covers no block.
+    /// Removes all of this deletion's objects from the bucket. Call it only once the deletion applies to no block.
     pub(crate) async fn remove(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
         for extension in [REQUEST, CANCELLED, DECISION, UNDO] {
             delete(store, &path_of(self.request.id(), extension)).await?;

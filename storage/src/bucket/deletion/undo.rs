@@ -18,7 +18,7 @@ use ulid::Ulid;
 
 const STAGING_DIR: &str = "narthex-undo";
 
-/// The blocks with the samples that a deletion removed before they were uploaded.
+/// The blocks needed to undo a deletion. They hold the deleted samples that had not yet been uploaded to the bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct UndoBlocks {
@@ -31,12 +31,12 @@ pub struct UndoBlocks {
 }
 
 impl UndoBlocks {
-    /// Returns the path at which a restore records the undo blocks of the deletion `id`.
+    /// Returns the path of the object in which a restore from backup lists the undo blocks of the deletion `id`.
     pub fn path(id: Ulid) -> Path {
         path_of(id, UNDO)
     }
 
-    /// Reads the undo blocks that a restore has recorded for the deletion `id`.
+    /// Reads the list of undo blocks that a restore from backup has recorded for the deletion `id`.
     pub async fn read(store: &dyn ObjectStore, id: Ulid) -> Result<Option<Self>, BucketError> {
         read_object(store, &Self::path(id)).await
     }

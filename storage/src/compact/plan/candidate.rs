@@ -35,8 +35,8 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) incomplete: bool,
     /// Whether a deletion request, a series retention rule or exemplar retention has yet to be applied to the block.
     pub(in crate::compact) needs_rewrite: bool,
-    /// Whether a cancellable deletion is pending for part of the block's time range. A deletion of the whole range does
-    /// not count: it removes whole series, which needs no raw data.
+    /// Whether a cancellable deletion is pending for only part of the block's time range. A deletion of the whole range
+    /// does not count: it removes whole series, so it can be applied to downsampled blocks without the raw data.
     pub(in crate::compact) has_undecided_deletion: bool,
     pub(in crate::compact) coverage: Coverage,
 }
@@ -79,7 +79,7 @@ impl Candidate {
         self.sources.binary_search(source).is_ok()
     }
 
-    /// Whether the block's samples include this upload or the change of this revision.
+    /// Whether the block's samples reflect `source`, which is the ID of a level-1 block or of a rewrite (a revision).
     pub(super) fn reflects(&self, source: &Ulid) -> bool {
         self.lists(source) && !self.nominal.contains(source)
     }
@@ -88,7 +88,7 @@ impl Candidate {
         self.sources.iter().filter(|id| !self.nominal.contains(id))
     }
 
-    /// Whether `other` covers this block's time range and lists all of its uploads as sources.
+    /// Whether `other` covers this block's time range and lists all of this block's level-1 source blocks as sources.
     pub(in crate::compact) fn is_within(&self, other: &Self) -> bool {
         other.min_time <= self.min_time && self.max_time <= other.max_time && self.uploads().all(|id| other.lists(id))
     }
@@ -114,8 +114,8 @@ impl Candidate {
         !sections.is_sorted_by(|a, b| a.max_time <= b.min_time)
     }
 
-    /// Returns the recorded sections if they account for all uploads, and otherwise one section that covers the whole
-    /// block.
+    /// Returns the recorded sections (time ranges with their number of level-1 source blocks) if they account for all
+    /// such sources. Otherwise returns one section that spans the whole block.
     pub(super) fn known_sections(&self) -> Vec<Section> {
         let uploads = self.uploads().count();
         match self

@@ -38,11 +38,12 @@ pub(in crate::compact) struct Job {
     pub(in crate::compact) is_rebuild: bool,
     /// Downsampled blocks that the result replaces, because they were made from the input alone.
     pub(in crate::compact) replaces: Vec<Ulid>,
-    /// If not empty, the job is needed only if one of these downsampled blocks has something to remove.
+    /// Downsampled blocks to check before the job runs. If there are any, the job is needed only if one of them has
+    /// data to remove.
     pub(in crate::compact) checks: Vec<Ulid>,
     /// Time ranges dropped from the first input, because other inputs hold rebuilt data for them.
     pub(in crate::compact) cuts: Vec<(Timestamp, Timestamp)>,
-    /// Whether the result needs a revision in its sources to be distinguishable from an existing block.
+    /// Whether the result needs an extra source ID (a revision) to be distinguishable from an existing block.
     pub(in crate::compact) revises: bool,
 }
 

@@ -59,7 +59,7 @@ impl<'a> Lineage<'a> {
         self.relatives(block).filter(move |other| other.resolution < resolution)
     }
 
-    /// Whether other usable blocks at `resolution` together contain all uploads of `block`.
+    /// Whether other usable blocks at `resolution` together contain all level-1 source blocks of `block`.
     pub(in crate::compact) fn is_held_at(&self, block: &Candidate, resolution: i64) -> bool {
         let others: Vec<_> = self.at(block, resolution).filter(|other| other.is_usable()).collect();
         !others.is_empty() && block.uploads().all(|id| others.iter().any(|other| other.lists(id)))
@@ -102,7 +102,8 @@ impl<'a> Lineage<'a> {
         self.at(block, block.resolution).any(|twin| twin.reflects(revision))
     }
 
-    /// Whether `coarse` was made from a rewrite of `block` that has since been lost or taken back.
+    /// Whether `coarse` was downsampled from a rewritten version of `block`, and that version has since been lost or
+    /// reverted.
     fn has_undone_revision(&self, coarse: &Candidate, block: &Candidate) -> bool {
         Self::other_revisions(coarse, block).any(|id| !self.is_in_twin(block, id)) && coarse.is_within(block)
     }
@@ -129,8 +130,8 @@ impl<'a> Lineage<'a> {
         }
     }
 
-    /// Whether `new` has every upload that the downsampled block `old` has in the time range of `new`, so that those
-    /// windows of `old` can be dropped.
+    /// Whether `new` contains every level-1 source block that the downsampled block `old` has in the time range of
+    /// `new`. If so, the windows of `old` in that range can be dropped.
     pub(in crate::compact) fn can_replace_range(&self, new: &Candidate, old: &Candidate) -> bool {
         let shared = |block: &Candidate| block.uploads().filter(|id| old.lists(id)).count();
         let window = old.resolution.max(1);

@@ -106,9 +106,9 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// If `group` reaches into a time whose raw data has expired, reduces it to blocks that overlap each other, and
-    /// returns the rest. Backfill merged with raw data of another time would appear to cover the whole span, and hide
-    /// the older downsampled windows in it.
+    /// If `group` overlaps a time range whose raw data has expired, keeps in it only blocks that overlap each other,
+    /// and returns the rest. Otherwise, backfill merged with raw data of another time would appear to cover the whole
+    /// span, and queries would skip the downsampled data in it.
     fn keep_backfill_apart(&self, group: &mut Vec<&'a Candidate>) -> Vec<&'a Candidate> {
         let is_in_expired_time = |block: &&Candidate| {
             let mut windows = self.without_raw.iter();
@@ -135,8 +135,8 @@ impl<'a> Planner<'a> {
         runs.concat()
     }
 
-    /// Whether merging `group` hides no downsampled data. Queries and rebuilds use a raw block instead of the windows
-    /// derived from it, so it must not grow over windows whose raw data has expired.
+    /// Whether merging `group` keeps all downsampled data visible. Queries and rebuilds prefer a raw block to the
+    /// windows derived from it, so the merged block must not extend over windows whose raw data has expired.
     fn hides_no_windows(&self, group: &[&Candidate]) -> bool {
         let job = Job::new(Kind::Merge, group);
         let is_safe = |block: &Candidate, windows: &Candidate| {
@@ -150,8 +150,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether the overlapping blocks in `group` may be merged: the result is not too long and hides no downsampled
-    /// data.
+    /// Whether the overlapping blocks in `group` may be merged: the result must not span too long a time, or cause
+    /// queries to skip data that exists only in downsampled blocks.
     pub(super) fn may_join(&self, group: &[&Candidate]) -> bool {
         self.has_mergeable_span(group) && self.hides_no_windows(group)
     }
@@ -211,9 +211,9 @@ impl<'a> Planner<'a> {
         job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).max(longest)
     }
 
-    /// Whether all blocks of `group` derive from the same finer blocks, or from none that still exists, and none awaits
-    /// a rebuild. Only then are downsampled blocks merged, so that each can be replaced as a whole when its origin
-    /// changes.
+    /// Whether all blocks of `group` were downsampled from the same finer blocks, or from none that still exists, and
+    /// none awaits a rebuild. Downsampled blocks are merged only then, so that each can be replaced as a whole when the
+    /// finer blocks change.
     fn keeps_origins_apart(&self, group: &[&Candidate]) -> bool {
         let origins = |block| self.lineage.origins(block).map(|origin| origin.ulid);
         group

@@ -192,7 +192,7 @@ fn downsampled_blocks_with_partly_shared_sources_merge_without_dropping_windows(
 }
 
 #[test]
-fn raw_blocks_are_not_merged_across_times_that_have_only_downsampled_data() {
+fn raw_blocks_are_not_merged_across_time_ranges_that_have_only_downsampled_data() {
     let raw = |number, hours: std::ops::Range<i64>| Candidate {
         min_time: hours.start * HOUR,
         max_time: hours.end * HOUR,
@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_upload_ends_up_in_exactly_one_block_of_each_retained_resolution(
+    fn every_source_block_ends_up_in_exactly_one_block_of_each_retained_resolution(
         uploads in proptest::collection::vec((-20i64..400, 0u8..20), 1..80),
         retention in proptest::array::uniform3(prop_oneof![Just(0u64), 1u64..60]),
     ) {

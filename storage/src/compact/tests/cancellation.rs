@@ -210,7 +210,7 @@ fn purge_ignores_delays_and_deletes_all_old_blocks() {
 }
 
 #[test]
-fn extending_a_deletion_covers_only_the_given_late_upload() {
+fn extending_a_deletion_to_one_late_block_does_not_affect_other_late_blocks() {
     let world = world();
     let all = world.query("t");
     let deletion = store(&world, request(&world, "a"));

@@ -159,7 +159,7 @@ fn retention_scope_rebuilds_downsampled_blocks_after_a_deletion() {
 }
 
 #[test]
-fn rewrite_and_its_undoing_propagate_to_every_resolution() {
+fn rewriting_a_block_and_undoing_the_rewrite_both_propagate_to_every_resolution() {
     let mut world = World::new();
     world.settings.delete_delay = days(2);
     let original = world.upload_minutes(0);
@@ -284,7 +284,7 @@ fn damaged_downsampled_block_is_rebuilt_instead_of_salvaged() {
 }
 
 #[test]
-fn windows_with_backfill_are_rebuilt_when_their_expired_raw_blocks_are_restored() {
+fn downsampled_blocks_with_backfill_are_rebuilt_when_their_expired_raw_blocks_are_restored() {
     let mut world = World::new();
     (world.settings.delete_delay, world.settings.retention.default.raw) = (days(2), days(1));
     world.upload_minutes(0);

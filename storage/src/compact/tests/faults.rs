@@ -112,7 +112,7 @@ fn disk_failure_at_any_step_of_compaction_loses_no_data() {
 }
 
 #[test]
-fn retention_continues_on_a_full_disk() {
+fn retention_is_applied_even_on_a_full_disk() {
     let scenario = Scenario::new();
     for capacity in (0..6000).step_by(400) {
         let (world, fs) = (scenario.world.fork(), MemoryFs::new());

@@ -142,7 +142,8 @@ fn lifting_a_series_rule_does_not_restore_a_block_emptied_by_a_rewrite() {
     world.compact();
     let block = world.ids(0)[0];
     assert_eq!(world.rewrite_without(block, "b", TimeRange::ALL), Outcome::Empty);
-    // Thanos's compactor respects these marks at once, unlike the deletion mark.
+    // The block also gets no-compact and no-downsample marks, which Thanos's compactor respects at once, unlike the
+    // deletion mark.
     let listing = &block_on(list_blocks(&*world.bucket)).unwrap()[&block];
     assert!(listing.is_marked_no_compact() && listing.is_marked_no_downsample());
     world.settings.retention.series.clear();

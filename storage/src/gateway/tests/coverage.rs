@@ -108,7 +108,7 @@ fn emptied_bucket_causes_no_warning_for_times_held_locally() {
 }
 
 #[test]
-fn other_writers_blocks_are_read_and_overdue_listing_warns_beyond_the_last_hour() {
+fn blocks_of_other_writers_are_read_and_a_stale_listing_warns_for_data_older_than_an_hour() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 3, &[OWN[0], ("site", "other")], &[up("x", &[4 * HOUR + HOUR / 2])]);
     let node = start(&world, world.bucket.clone(), &clock, 0, &[]);

@@ -29,7 +29,7 @@ fn identified(select: &dyn Select, names: Option<&[&str]>) -> Vec<(Identity, Str
 }
 
 #[test]
-fn identified_select_merges_series_across_blocks_whichever_labels_are_requested() {
+fn select_with_identity_hashes_merges_series_across_blocks_whichever_labels_are_requested() {
     let world = World::new();
     let (plain, zoned) = (
         [("tenant_id", "t"), ("replica", "a")],

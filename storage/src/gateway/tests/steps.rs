@@ -71,7 +71,7 @@ fn results_in_small_batches_are_complete_and_sorted() {
 }
 
 #[test]
-fn identified_select_in_small_batches_returns_every_series_once() {
+fn select_with_identity_hashes_in_small_batches_returns_every_series_once() {
     let (world, expected) = prefix_series_blocks();
     let select = world.gateway.tenant(&Tenant::new("t").unwrap());
     let (mut request, key) = (SelectRequest::new(vec![], TimeRange::ALL), 5);
