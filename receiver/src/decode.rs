@@ -49,10 +49,11 @@ const THROTTLED_NEW_SERIES: usize = 256;
 /// The slice weight of a series with one float sample: 1 for the series and 1 for the sample.
 const KNOWN_WEIGHT: usize = 2;
 
-/// Maximum weight of one series in a request, since a series cannot be split across slices.
+/// Maximum weight (see `SLICE_WEIGHT`) of one series in a request. A limit is needed because a series cannot be split
+/// across slices.
 const SERIES_WEIGHT_MAX: usize = 4 * SLICE_WEIGHT;
 
-/// Approximate bytes of memory per unit of a slice's weight.
+/// Approximate memory, in bytes, that one unit of `SLICE_WEIGHT` stands for.
 const WEIGHT_BYTES: usize = 48;
 
 /// A slice is split after this many bytes of labels and metadata of new series. In all protocols except remote write
@@ -77,11 +78,11 @@ impl From<WireError> for MalformedRequest {
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
     pub(crate) work: &'a Work,
-    /// Whether the request is pushed in small slices.
+    /// Whether the request is pushed in small slices because one of its tenant's writes was refused recently.
     pub(crate) is_throttled: bool,
     /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
-    /// The decoder of a protocol other than remote write.
+    /// The request's decoder if its protocol is not remote write.
     pub(crate) document: Option<&'a Document<'a>>,
     /// The decompressed body.
     pub(crate) body: &'a [u8],
@@ -123,7 +124,8 @@ impl<'a> Request<'a> {
         known: Option<&Metadata>,
         bytes: &mut usize,
     ) -> Result<(Rewritten, Option<Metadata>), WireError> {
-        // With rewrite rules the series may move to another tenant, which may lack the known metadata.
+        // Ignore `known` if there are rewrite rules: they may move the series to another tenant, which may not have
+        // that metadata yet.
         let (labels, metadata) = match self.decode(origin, known.filter(|_| self.rules.is_none())) {
             Ok(decoded) => decoded,
             Err(Refusal::Wire(error)) => return Err(error),
@@ -225,7 +227,7 @@ pub(crate) struct Slice {
     /// The series that belong to other tenants, in one slice per tenant.
     pub(crate) elsewhere: Vec<Slice>,
     weight: usize,
-    /// The weight that the slice starts with, which makes a throttled slice fill sooner.
+    /// The weight that an empty slice starts with. It is raised for a throttled tenant, so that the slice fills sooner.
     initial_weight: usize,
     /// Bytes of labels and metadata decoded for this slice.
     pub(crate) label_bytes: usize,
@@ -262,7 +264,7 @@ struct Mark {
     weight: usize,
 }
 
-/// The reference of a series that has not been resolved yet.
+/// The placeholder reference of a series that has not been resolved yet.
 const PLACEHOLDER: SeriesRef = SeriesRef(u64::MAX);
 
 impl Slice {
@@ -383,9 +385,9 @@ impl Slice {
         self.origins.push(origin);
     }
 
-    /// Looks up and finishes the single-float series whose origins start at index `begin`, and returns how many were
-    /// finished. Stops before a cache miss for which `has_valid_key` is false, meaning that its key was not computed
-    /// from exactly its labels.
+    /// Looks up the single-float series in `origins` from index `begin` on, adds them to the batch, and returns how
+    /// many were added. Stops at the first cache miss for which `has_valid_key` is false, which means that the end of
+    /// its labels was guessed wrongly.
     fn close_scattered(
         &mut self,
         begin: usize,

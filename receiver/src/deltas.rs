@@ -62,8 +62,8 @@ impl Drop for Held<'_> {
         let (charge, now) = (&self.totals.charge, self.totals.env.clock.now());
         let mut table = self.tenant.table.lock();
         let (budget, before) = (charge.budget(), table.bytes);
-        // All tenants' totals together may use half of the memory share for series. One tenant may use up to seven
-        // times the amount that remains free, which leaves room for other tenants.
+        // All tenants' totals together may use half of the memory share for series. One tenant may use at most seven
+        // times as much as then remains free of that half, which leaves room for other tenants.
         let free = (budget.share(Consumer::Series) / 2).saturating_sub(charge.bytes());
         let mut room = (free - free / 8).saturating_sub(before / 8);
         room = room.min(budget.available(Demand::NewSeries));
@@ -179,7 +179,8 @@ impl Totals {
         Ok(merged)
     }
 
-    /// Finds or creates the entries of the deltas, and returns them with the indices of the other series.
+    /// Finds or creates the table entry of each delta series in `batch`. Returns those entries, and the indices of the
+    /// series that are not deltas.
     fn hold(
         &self,
         batch: &WriteBatch,

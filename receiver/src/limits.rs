@@ -29,7 +29,7 @@ pub trait LimitSource: Send + Sync {
     /// Returns the cluster-wide limits of `tenant`.
     fn limits(&self, tenant: &Tenant) -> Limits;
 
-    /// Returns the number of nodes that share the requests, at least one.
+    /// Returns the number of nodes over which senders' requests are spread, at least one.
     fn nodes(&self) -> usize;
 
     /// Returns the samples per second of `tenant` that other nodes currently accept.
@@ -264,7 +264,7 @@ mod tests {
         fn nodes(&self) -> usize {
             2
         }
-        /// Other nodes use most of the tenant's rate.
+        /// Simulates other nodes that use most of the tenant's rate limit.
         fn taken_elsewhere(&self, _: &Tenant) -> f64 {
             150.0
         }

@@ -113,7 +113,7 @@ pub struct Pushgateway {
     store: Arc<Store>,
     /// A random id that identifies this process among the members.
     process: u64,
-    /// Timestamp of the latest interval whose samples any member may be writing.
+    /// Timestamp of the latest write interval that any member has announced, whose periodic samples it may be writing.
     claimed: AtomicI64,
     /// Whether this node has seen every change that was acknowledged before it became a member or started.
     is_caught_up: AtomicBool,
@@ -182,7 +182,7 @@ fn bad_request(text: String) -> WriteResponse {
     WriteResponse::refused(StatusCode::BAD_REQUEST, text)
 }
 
-/// Runs `work` to its end even if the caller stops waiting.
+/// Runs `work` to completion even if the caller stops waiting.
 async fn detached<T: Send + 'static>(env: &Env, work: impl Future<Output = T> + Send + 'static) -> Result<T, String> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     env.spawn

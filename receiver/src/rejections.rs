@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Maximum length of an example's description, in bytes.
+/// Maximum length, in bytes, of the text that describes the first rejected sample of a reason.
 const EXAMPLE_BYTES_MAX: usize = 700;
 
 /// How many unreadable lines or data points a response describes.
@@ -36,7 +36,7 @@ pub(crate) struct Rejections {
 #[derive(Debug)]
 struct Rejection {
     count: u64,
-    /// The first sample's timestamp, formatted, or empty if it has none.
+    /// The timestamp of the first rejected sample, formatted, or empty if that sample has none.
     at: String,
     first: String,
 }

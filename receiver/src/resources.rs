@@ -10,12 +10,13 @@ use std::{collections::HashMap, hash::BuildHasher as _};
 /// The reason id under which the Senders page lists the warning that distinct resources write the same series.
 pub const MERGED_RESOURCES: &str = "merged_resources";
 
-/// Number of recently created series whose resource is remembered. Finding one shared series per pair of resources is
-/// enough.
+/// Size of the table that remembers which OTLP resource began to write each recently created series. It need not hold
+/// every series, because one shared series is enough to detect that two resources overlap.
 const WRITERS: usize = 1 << 16;
 const OVERLAPS_MAX: usize = 1_024;
 
-/// A resource that has not sent for this long no longer overlaps with another.
+/// Time, in milliseconds, after which an OTLP resource that has sent nothing no longer counts as writing the same
+/// series as another resource.
 const ACTIVE_MS: Timestamp = 600_000;
 const LOG_INTERVAL_MS: Timestamp = 600_000;
 
@@ -53,7 +54,7 @@ impl State {
 }
 
 impl Resources {
-    /// Records that `resource` has begun to write the series with this number.
+    /// Records that the OTLP resource `resource` has begun to write the series with id `series`.
     pub(crate) fn note(
         &self,
         tenant: &Tenant,

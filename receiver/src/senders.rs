@@ -91,7 +91,7 @@ pub struct Sender {
 struct Tracked {
     sender: Sender,
     first_seen: Timestamp,
-    /// The start of the current period.
+    /// The start of the current period for counting this sender's samples.
     period: Timestamp,
     /// Number of samples stored in the previous period and in the current one.
     counts: [u64; 2],
@@ -161,7 +161,8 @@ struct Table {
 }
 
 impl Table {
-    /// Reserves room for a new sender of `tenant`, evicting idle senders if necessary. Returns false if there is none.
+    /// Reserves room for a new sender of `tenant`, evicting idle senders if necessary. Returns false if there is no
+    /// room.
     #[cold]
     fn admit(&mut self, tenant: &str, now: Timestamp) -> bool {
         let limit = self

@@ -382,7 +382,8 @@ impl Receiver {
             symbols.read(body, series_cache.hasher(), self.settings.symbols_max, is_repeated)?;
             self.reserve(&mut reservation, body.len() + symbols.bytes())?;
         }
-        // Get the cache before the rules, so that a request with a fresh cache also sees the new rules.
+        // Get the cache before the rules. A rule change sets the rules and then clears the cache, so a request that
+        // gets the cleared cache also gets the new rules.
         let cache = self.series_cache.tenant(&tenant);
         let rules = self.rules.read().clone();
         let (options, document);

@@ -26,8 +26,7 @@ const FORMAT: &[u8] = b"1";
 /// An error that makes the database unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// Cycle through 2,000 series (one scrape), then 100,000, then a million. The two larger sets exceed the CPU
-    /// caches.
+    /// A sled operation failed.
     #[error("{verb} {}: {error}", path.display())]
     Sled {
         /// The operation that failed.

@@ -174,7 +174,7 @@ pub enum DocumentError {
         id: MemberId,
         /// The member's current state.
         state: State,
-        /// The attempted operation, as a past participle.
+        /// The attempted operation, as a past participle that completes the error message.
         verb: String,
     },
     /// The address belongs to another member.

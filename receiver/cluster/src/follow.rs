@@ -171,8 +171,8 @@ async fn poll_newer(
     let first = round_index % members.len().max(1);
     members.rotate_left(first);
     let mut others = members.split_off(members.len().min(1));
-    // Also poll each seed whose address is listed for a member, but without naming that member, because a different
-    // member may have the address now.
+    // Also poll each seed whose address the document lists for a member. Send that request without a member id, because
+    // a different member may have the address now.
     let listed = seeds
         .iter()
         .filter(|seed| known.present().any(|member| member.address == **seed));

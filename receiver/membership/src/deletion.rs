@@ -36,7 +36,7 @@ pub(crate) struct ForwardedDeletion {
     bucket: bool,
 }
 
-/// Detects the messages of [`crate::deletions`], which alone have an `action` key.
+/// A probe that reads only the `action` key of a JSON message. Only the messages of [`crate::deletions`] have that key.
 #[derive(Deserialize)]
 struct Tagged {
     action: Option<String>,

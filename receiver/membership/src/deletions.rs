@@ -120,7 +120,7 @@ impl Deletions {
         futures::FutureExt::map(peer::with_timeout(&self.env, timeout, work), Result::flatten)
     }
 
-    /// Runs `work` to its end even if the client disconnects.
+    /// Runs `work` to completion even if the client disconnects.
     async fn detached<F, T>(&self, work: impl FnOnce(Arc<Self>) -> F) -> Result<T, AdminError>
     where
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
@@ -196,8 +196,8 @@ impl Deletions {
         stored.map(|request| request.is_some()).map_err(text)
     }
 
-    /// Returns whether a restore from a backup put all undo blocks of the deletion into the bucket, or `None` if no
-    /// restore is recorded.
+    /// Returns whether a restore from a backup put all of the deletion's undo blocks, which hold the deleted samples,
+    /// into the bucket. Returns `None` if no restore is recorded.
     async fn is_undo_restored(&self, id: Ulid) -> Option<bool> {
         let restored = UndoBlocks::read(&*self.ingester.bucket(), id).await;
         restored.ok().flatten().map(|undo| undo.is_complete)
@@ -239,7 +239,8 @@ impl Deletions {
             }
         }
         let stored = async {
-            // Add to a stored request instead of replacing it, because readers fetch each request only once.
+            // If the request is already in the bucket, store an additional part instead of replacing it, because
+            // readers fetch each request only once.
             match is_repeated && self.is_stored(id).await? {
                 true => self.gateway.store_deletion_part(&request).await,
                 false => self.gateway.store_deletion(&request).await,
@@ -292,9 +293,9 @@ impl Deletions {
             }
         };
         let decision = Decision::cancel(self.env.clock.now(), corrections);
-        // Without a local record, this node has no undo copy, unless a restore from a backup put the undo blocks into
-        // the bucket. If no restore is recorded, assume that another ring member has the copy when the request lists
-        // any members.
+        // Without a local record of the deletion, this node has no undo copy of the deleted samples, unless a restore
+        // from a backup put the undo blocks into the bucket. If no restore is recorded and the request lists ring
+        // members, assume that one of them has the copy.
         let lacks_undo = record.is_none() && state == DeletionState::Undecided;
         let lacks_undo = lacks_undo && !self.is_undo_restored(id).await.unwrap_or(request.has_members());
         let tenant = tenant.clone();

@@ -50,8 +50,8 @@ const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a lookup waits for the remaining members once enough have responded.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// A lookup that took longer than this is discarded: the process was paused, and another node may have taken over the
-/// total.
+/// Maximum duration of a lookup whose result is still used. If it took longer, the process was paused, and another node
+/// may have taken over the running total.
 const LOOK_UP_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// The response to a lookup of a total that the member is currently updating. It cannot be mistaken for a
@@ -97,7 +97,7 @@ struct Members {
     unsupported: Once,
 }
 
-/// Selects all series of a batch for encoding, each under its existing id.
+/// A view that makes the encoder send every series of a batch, each under the id that it has in the batch.
 struct Whole<'a>(&'a WriteBatch);
 
 impl Sent for Whole<'_> {
@@ -170,7 +170,8 @@ impl Members {
     async fn serve_add(self: Arc<Self>, totals: Arc<Totals>, mut request: Bytes) -> Result<Bytes, String> {
         let (_, is_alone) = self.generation();
         if is_alone && !self.membership.from_file {
-            // A standalone node cannot replicate totals; only the router in front of it can.
+            // A standalone node cannot replicate running totals, so they must be coordinated by the router in front of
+            // it.
             return Err("a standalone node does not coordinate the deltas of others".to_owned());
         }
         let _charge = self.admit(&request)?;

@@ -86,7 +86,7 @@ impl LimitBook {
     /// Uses the ring's limits as the fallback for those not set in the file. Persists the ring's recent node counts in
     /// `data_dir` until `stop` is cancelled.
     pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, data_dir: &Path, env: &Env, stop: CancellationToken) {
-        // Called once at startup, so the cells are still empty.
+        // This runs once at startup, so `shared` and `ring` are not set yet and setting them cannot fail.
         let _ = ring.shared_limits().map(|shared| self.shared.set(shared));
         let _ = self.ring.set(ring);
         persist::follow(self, data_dir, env, stop);
@@ -130,7 +130,7 @@ impl LimitBook {
         self.layers(tenant).exemplars_max()
     }
 
-    /// Returns the recent minimum number of reachable nodes, or `None` before the ring is known.
+    /// Returns the lowest number of reachable nodes seen recently, or `None` before the ring is known.
     fn fewest_nodes(&self) -> Option<usize> {
         let ring = self.ring.get().filter(|ring| ring.is_placed())?;
         let nodes = ring.copies_and_nodes().1;
@@ -152,8 +152,8 @@ impl LimitBook {
         let (copies, nodes) = ring.copies_and_nodes();
         let mut fraction = ring.replicator.share_of(tenant);
         fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
-        // Peak fractions are lost in a restart, but the minimum node count is saved. So also estimate the fraction that
-        // this node stored when the ring had that few nodes.
+        // A restart forgets the peak fraction of each tenant's series that this node stored, but not the ring's minimum
+        // node count. So also estimate this node's fraction in a ring of that minimum size.
         let reachable = nodes.saturating_sub(ring.unreachable_count());
         if fewest < reachable && fraction > 0.0 {
             let scaled = ring.replicator.share_of(tenant) * reachable as f64;

@@ -113,7 +113,7 @@ type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
 
 /// This process's view of its ring and its role in it.
 pub struct Membership {
-    /// Replicates writes to the ring.
+    /// The sink that replicates writes to the ring.
     pub replicator: Arc<Replicator>,
     /// The Raft group. `None` with a ring file or when standalone.
     pub group: Option<Group>,
@@ -156,7 +156,7 @@ pub struct Membership {
     file_hash: Gauge,
     /// Samples before this time may have fewer replicas than the ring file specifies.
     file_under_replicated_until: AtomicI64,
-    /// Admits or rejects writes to the local ingester.
+    /// The gate that admits or rejects writes to the local ingester.
     gate: Arc<Gate>,
     /// The reason why this process is permanently excluded from the ring, if it is.
     shut_out: OnceLock<&'static str>,
@@ -167,17 +167,17 @@ pub struct Membership {
     groups: Arc<OnceLock<UnaryHandler>>,
     /// Handles deletions forwarded by other members.
     deleter: UnaryHandler,
-    /// Deletes from this node and then from its bucket.
+    /// The handler that deletes series from this node and then from its bucket.
     bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
-    /// Handles deletions that have an id.
+    /// The handler for forwarded deletions that have an id, and for their cancellations.
     deletion_handler: Arc<OnceLock<UnaryHandler>>,
     /// Whether this data directory has been in a ring with other members.
     had_peers: bool,
     env: Env,
 }
 
-/// Guards the ingester against replicated writes. Closed when this node drains, so that no write arrives after its last
-/// block cut.
+/// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
+/// last block cut.
 struct Gate {
     ingester: Arc<Ingester>,
     shut: AtomicBool,
@@ -227,7 +227,8 @@ impl Push for Gate {
     }
 }
 
-/// The sink for writes from other nodes: counts their samples per tenant and forwards them to the gate.
+/// The sink for writes from other nodes: counts their samples per tenant and forwards them through `Gate` to the
+/// ingester.
 struct CountingSink {
     gate: Arc<Gate>,
     usage: Arc<Usage>,
@@ -299,7 +300,8 @@ impl Membership {
         let peers: Arc<dyn Peers> = Arc::new(GrpcPeers::new(security.clone()));
         let file_address = settings.ring_file.as_ref().map(|_| address.clone());
         let gossip = Gossip::open(dir, file_address, Arc::clone(&peers), env)?;
-        // A data directory that never had peers cannot be a copy of a member's, so it is admitted without a check.
+        // A data directory that was never in a ring with other nodes cannot duplicate another running member's, so it
+        // is admitted without a check.
         let had_peers = match &group {
             Some(group) => group.document().present().any(|member| member.id != group.id()),
             None => settings.ring_file.is_some() && gossip.own().is_some(),
@@ -586,7 +588,8 @@ impl Membership {
         self.replicator.unreachable_count()
     }
 
-    /// Subscribes to ring changes. A notification comes after the new placement takes effect, or shortly before.
+    /// Subscribes to ring changes. Subscribers are notified once the new placement has taken effect, or shortly before
+    /// it does.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

@@ -65,10 +65,11 @@ pub fn follow(
     let follow = async move {
         let mut changes = Changes::of(&ring);
         loop {
-            // Any change after this point triggers another round, however long this one takes.
+            // Any ring change after this point triggers another iteration of the loop, however long this one takes.
             changes.mark_unchanged();
             let members = ring.update(&set, &fanout, &fetched.read());
-            // Restart on a ring change, so that a new member is queried as soon as it accepts samples.
+            // Abandon the probes and start over on a ring change, so that a new member is queried as soon as it accepts
+            // samples.
             tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
                 first_round_done.send_replace(true);
@@ -223,7 +224,8 @@ impl Ring {
                 membership.unavailable_reason().or_else(|| short_ring(membership)),
                 membership.gap(range),
             ),
-            // Members report lost disks in their own responses.
+            // A non-member adds no warning about lost disks, because the members include that warning in their own
+            // responses.
             Ring::Other(follower) => (follower.is_stale().then_some(STALE_RING), None),
         };
         stale.map(str::to_owned).into_iter().chain(lost).collect()
@@ -352,7 +354,7 @@ impl Changes {
         }
     }
 
-    /// Waits for the next change. Never completes once the sender is dropped.
+    /// Waits for the next ring change. Never completes once the channel's sender is dropped.
     async fn next(&mut self) {
         let changed = match self {
             Changes::Own(changes) => changes.changed().await,

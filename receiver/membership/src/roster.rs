@@ -21,8 +21,8 @@ pub(crate) struct Roster {
     /// The epoch of the ring document; 0 with a ring file.
     epoch: u64,
     members: BTreeSet<u32>,
-    /// Members that are so new that all their samples are also on other members. Missing one matters only if another
-    /// member fails too.
+    /// Members that are so new that all their samples are also on other members. If a read does not query one of them,
+    /// that matters only if another member fails too.
     arriving: BTreeSet<u32>,
     /// Maps each member address of a consensus ring to that member's key. Not included in the encoded form.
     keys: BTreeMap<String, u32>,
@@ -34,8 +34,8 @@ fn hash(bytes: impl AsRef<[u8]>) -> u32 {
 
 impl Roster {
     pub(crate) fn of_document(document: &Document) -> Self {
-        // While a ring has no more members than its replication factor, every member receives every sample, so all
-        // count as arriving.
+        // While a ring has no more members than its replication factor, every member receives every sample, so none
+        // holds samples that the others lack. All of them then go into `arriving`.
         let owners = document.present().filter(|member| member.state != State::Joining);
         let is_forming = owners.count() <= document.replication_factor as usize;
         let mut roster = Self {
@@ -155,8 +155,8 @@ mod tests {
         Roster::of_document(&document(epoch, members))
     }
 
-    /// Returns the numbers of established and arriving members that a reader missed if it queried A, B and C, and A
-    /// reports `reported`.
+    /// Returns how many established and how many newly arriving members a reader missed. The reader has the roster
+    /// `own`, queried A, B and C, and got the roster `reported` from A.
     fn lacking(own: Roster, reported: impl ToString) -> (usize, usize) {
         let unqueried = own.unqueried(["A", "B", "C"].into_iter(), [("A", reported.to_string())].into_iter());
         (unqueried.replicas, unqueried.arriving)

@@ -15,15 +15,15 @@ pub struct RingSettings {
     pub cluster_join: Vec<String>,
     /// `--cluster.advertise`
     pub cluster_advertise: Option<String>,
-    /// `--cluster.replication-factor`
+    /// The value of `--cluster.replication-factor`.
     pub cluster_replication_factor: u32,
     /// `--cluster.zone`
     pub cluster_zone: String,
     /// `--cluster.weight`
     pub cluster_weight: u32,
-    /// `--store.sync-interval`
+    /// The value of `--store.sync-interval`.
     pub store_sync_interval: Duration,
-    /// `--web.enable-admin-api`
+    /// The value of `--web.enable-admin-api`.
     pub web_enable_admin_api: bool,
     /// Whether a bucket is configured; otherwise the embedded one is used.
     pub has_bucket: bool,

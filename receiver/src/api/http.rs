@@ -91,7 +91,7 @@ fn help() -> MethodRouter<Arc<Receiver>> {
 
 async fn respond(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    // Held until the response is ready, since the body stays in memory until then.
+    // Keep the memory reservation until the response is ready, since the body stays in memory until then.
     let mut reservation = receiver.reserve_body(&parts.headers, tenant.as_deref());
     let protocol = Protocol::RemoteWrite;
     let reply = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {

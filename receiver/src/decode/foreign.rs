@@ -47,8 +47,8 @@ struct SliceSink<'a> {
     cache: CacheReader<'a>,
     slice: &'a mut Slice,
     rejections: &'a mut Rejections,
-    /// The slice's position at the start of the current series. Set only if exemplars were added before that series'
-    /// sample.
+    /// The slice's column lengths at the start of the current series. Set only if exemplars were added before that
+    /// series' sample.
     exemplars_since: Option<Mark>,
 }
 

@@ -10,9 +10,9 @@ use proto::compression::Encoding;
 /// The remote write version, determined by the message type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Version {
-    /// `prometheus.WriteRequest`
+    /// Remote write 1.0, whose message is `prometheus.WriteRequest`.
     V1,
-    /// `io.prometheus.write.v2.Request`
+    /// Remote write 2.0, whose message is `io.prometheus.write.v2.Request`.
     V2,
 }
 

@@ -90,8 +90,8 @@ impl SymbolTable {
 
     fn push(&mut self, start: usize, len: usize) {
         if !self.symbols.is_empty() {
-            // Contiguous means a one-byte tag and a minimal length varint, so the gap between two symbols depends only
-            // on the second one's length.
+            // Symbols count as contiguous if only a one-byte tag and a minimal length varint lie between them. That gap
+            // depends only on the second symbol's length.
             let head = 1 + len.checked_ilog2().unwrap_or(0) as usize / 7 + 1;
             self.contiguous_end = self
                 .contiguous_end
@@ -106,8 +106,8 @@ impl SymbolTable {
 
     /// Returns the length of the body's prefix that consists only of symbols.
     pub(crate) fn leading_bytes(&self) -> usize {
-        // The first symbol is empty, so it starts at offset 2, after a tag and a zero length, only if it is the body's
-        // first field.
+        // The first symbol is always empty. If it is also the body's first field, its text starts at offset 2, after a
+        // tag and a zero length.
         let begins = self.symbols.first().is_some_and(|first| first.start == 2);
         self.contiguous_end.filter(|_| begins).unwrap_or(0)
     }
@@ -196,7 +196,7 @@ mod tests {
         let mut fragmented = body(&["", "a"], b"");
         put_bytes(&mut fragmented, 4, b"b");
         assert_eq!(table_key(&fragmented), None);
-        // A length encoded as a non-minimal varint.
+        // The second symbol's length is encoded as a non-minimal varint.
         assert_eq!(table_key(&[0x22, 0, 0x22, 0x81, 0x00, b'a']), None);
         assert_eq!(table_key(&[]), None);
     }

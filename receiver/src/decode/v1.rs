@@ -68,7 +68,7 @@ fn take_expected<'a>(
         return;
     }
     let (room, mut taken) = (slice.room_for_known(), 0);
-    // Local copies can stay in registers.
+    // Work on local copies, which the compiler can keep in registers during the loop.
     let (mut rest, mut plain_samples, mut cursor) = (entries.clone(), *samples, cache.cursor());
     while taken < room
         && let Some(labels_end) = cursor.expected_labels_end()
@@ -90,9 +90,9 @@ fn take_expected<'a>(
     }
 }
 
-/// Consumes single-float series in any order, with batched cache lookups. The end of the labels is guessed from the
-/// trailing sample's encoding; a cache hit confirms the guess, since no other bytes have that key. Returns how many of
-/// the next series should be decoded individually.
+/// Consumes series that have a single float sample and arrive in any order, using batched cache lookups. The end of a
+/// series' labels is guessed from the encoding of its trailing sample. A cache hit confirms the guess, since only the
+/// exact label bytes have that key. Returns how many of the following series the caller should decode individually.
 #[inline(always)]
 fn take_scattered<'a>(
     entries: &mut Entries<'a>,
@@ -132,7 +132,8 @@ fn take_scattered<'a>(
     0
 }
 
-/// Returns whether the series really consists of its labels followed by exactly one float sample.
+/// Returns whether the series consists of its labels followed by exactly one float sample. It parses the labels to
+/// confirm the end that was guessed from the trailing sample.
 fn ends_with_lone_float(series: &[u8]) -> bool {
     let guess = PlainSamples::default()
         .read_last(series)

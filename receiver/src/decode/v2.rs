@@ -97,7 +97,7 @@ fn take_expected<'a>(
     slice: &mut Slice,
 ) {
     let (room, mut taken) = (slice.room_for_known(), 0);
-    // Local copies can stay in registers.
+    // Work on local copies, which the compiler can keep in registers during the loop.
     let (mut rest, mut plain_samples, mut cursor) = (entries.clone(), *samples, cache.cursor());
     while taken < room
         && let Some((plain, remainder)) = rest.leading_plain(&mut plain_samples)
@@ -116,7 +116,8 @@ fn take_expected<'a>(
     }
 }
 
-/// Returns the key computed from a series' raw reference bytes, if it has the plain single-float layout.
+/// If the series is in the plain layout with a single float sample, returns its parts and the cache key of its raw
+/// reference and metadata bytes.
 fn key_of_plain<'a>(
     series: Series<'a>,
     hasher: ReferencesHasher<'_>,
@@ -126,8 +127,8 @@ fn key_of_plain<'a>(
     Some((plain, hasher.key(plain.refs, plain.metadata)?))
 }
 
-/// Decodes one series: appends its samples, then looks up its reference by its symbol hashes. A hit is also cached
-/// under the key `by_bytes`.
+/// Decodes one series: appends its samples, then looks up its reference by its symbol hashes. On a hit, the reference
+/// is also cached under `by_bytes`, the key of the series' raw reference bytes.
 fn add_series<'a>(
     series: Series<'a>,
     request: &Request<'a>,
@@ -174,7 +175,7 @@ fn add_series<'a>(
         Err((reason, describe)) => {
             let mut count = slice.added_since(mark);
             if count == 0 {
-                // A series with no valid content counts as one rejected sample.
+                // A rejected series that contributed no samples or exemplars still counts as one rejected sample.
                 slice.counts.seen += 1;
                 count = 1;
             }
@@ -213,7 +214,7 @@ impl<'a> KeyBuilder<'a> {
 
     #[inline]
     fn add(&mut self, refs: Refs<'_>) -> Result<(), WireError> {
-        // Local copies can stay in registers during the loop.
+        // Work on local copies, which the compiler can keep in registers during the loop.
         let (keys, mut mixer, mut out_of_range) = (self.keys, self.mixer, self.out_of_range);
         refs.for_each(|number| match keys.get(number as usize) {
             Some(key) => mixer.add(*key),
@@ -226,7 +227,8 @@ impl<'a> KeyBuilder<'a> {
     /// Returns the key, or the reason for rejecting the series. Checks run in the same order as in Prometheus.
     #[inline]
     fn key(mut self) -> Result<Key, (Reason, Describe)> {
-        // An out-of-range reference may mask an odd length; both have the same rejection reason.
+        // An out-of-range reference is not added to the mixer, so the count may then hide an odd number of references.
+        // That is harmless, because both errors have the same rejection reason.
         if self.out_of_range || !self.mixer.count().is_multiple_of(2) {
             return Err((Reason::InvalidSymbolRef, describe_refs));
         }
@@ -237,7 +239,8 @@ impl<'a> KeyBuilder<'a> {
             };
             self.mixer.add(*help);
             self.mixer.add(*unit);
-            // The third key makes the count odd, so labels with metadata never collide with labels alone.
+            // Labels add an even number of keys and metadata adds three, so a series with metadata never collides with
+            // one without.
             self.mixer.add(Key::from_number(self.metadata.kind as u64));
         }
         if !self.has_data {
@@ -332,8 +335,8 @@ fn add_exemplar(
     Ok(())
 }
 
-/// Returns the limit on references: enough for twice the label limit, so that labels with empty values do not trigger
-/// it early.
+/// Returns the maximum number of label references per series: two per label, for twice the label limit. The headroom is
+/// for labels with empty values, which are dropped later and must not trigger the limit.
 fn refs_max(limits: &LabelLimits) -> usize {
     2 * limits.labels_max.saturating_mul(2)
 }
@@ -383,7 +386,8 @@ pub(super) fn labels_and_metadata(
     }
     let text = |number: u32| {
         let text = request.symbols.text(request.body, number).unwrap_or_default();
-        // Bound the work, since all series may share one long text. The extra byte marks the text as too long.
+        // Truncate the text to bound the work, since all series may share one long text. Keep one byte more than the
+        // limit, so that the text is still recognised as too long.
         &text[..text.len().min(METADATA_BYTES_MAX + 1)]
     };
     let (kind, unit, help) = (metadata.kind, text(metadata.unit), text(metadata.help));
@@ -408,7 +412,7 @@ pub(super) fn labels_and_metadata(
 /// Returns the size of a series' labels in bytes, even if they are invalid.
 pub(super) fn label_bytes(request: &Request<'_>, bytes: &[u8]) -> usize {
     let mut refs = Vec::new();
-    // Ignore errors: `refs` then holds the references read so far, and only those caused decoding work.
+    // Ignore errors: `refs` then holds the references read before the error, and only those would have been decoded.
     let _ = references(request, Series::new(bytes), &mut refs);
     let texts = refs
         .iter()

@@ -45,8 +45,9 @@ impl Part {
         self.origins.push(index);
     }
 
-    /// Adds the exceptions of `outcome` to `merged`, with their indices translated to those of `whole`. The verdict on
-    /// a series' last sample is reported for the original sample; a verdict on a marker before it is dropped.
+    /// Adds the exceptions of `outcome` to `merged`, with their indices translated to those of the original batch
+    /// `whole`. A late delta is written as two samples, a marker and a total. The verdict on a series' last sample is
+    /// reported for the original sample, and a verdict on a marker is dropped.
     pub(super) fn translate(&self, whole: &WriteBatch, outcome: &WriteOutcome, merged: &mut WriteOutcome) {
         for exception in &outcome.exceptions {
             let Some(&series) = self.origins.get(exception.series as usize) else {

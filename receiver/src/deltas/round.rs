@@ -36,7 +36,7 @@ pub(super) struct TenantTotals {
     warned_at: Mutex<Timestamp>,
 }
 
-/// A series of the batch that is a delta.
+/// A series of the batch whose sample is an OTLP delta.
 #[derive(Clone, Copy)]
 pub(super) struct Delta {
     pub(super) index: u32,
@@ -115,8 +115,8 @@ impl Round<'_> {
         }
     }
 
-    /// Writes the totals of `deltas`, and the series `others` as they are. Returns the deltas whose reference the
-    /// replicator did not know; a second round sends them with labels.
+    /// Writes the running totals of `deltas`, and writes the series at the indices `others` unchanged. Returns the
+    /// deltas whose reference the replicator did not know; a second round sends them with labels.
     pub(super) async fn run(
         &self,
         deltas: &[Delta],
@@ -188,7 +188,8 @@ impl Round<'_> {
         Ok(again)
     }
 
-    /// Reads the stored samples of each series whose cached total may be outdated, or is not older than a delta.
+    /// Reads the stored samples of each series whose cached total is not enough to add its deltas: the total is
+    /// missing, may be outdated, or has a timestamp at or after a delta's.
     async fn histories(&self, deltas: &[Delta], generation: u64, is_alone: bool) -> Result<Histories, PushError> {
         let mut histories = Histories::new();
         let mut wanted = WriteBatch {
@@ -264,7 +265,7 @@ impl Round<'_> {
                 && let Some(total) = entry.total.as_mut().filter(|total| total.sample.at < last.at)
             {
                 // The stored total is newer than the cached one, so another coordinator has added deltas. The cached
-                // claims do not include those and are no longer valid.
+                // claims (records of which source wrote which samples) lack those deltas, so discard them.
                 total.claims.clear();
             }
             let step = match &history {
@@ -357,7 +358,8 @@ fn record(entry: &mut Entry, sample: Sample, (delta, fingerprint): (&Sample, Fin
     let overlaps = |total: &Total| delta.at < total.sample.at || (delta.start != 0 && delta.start < total.sample.at);
     let same_resource = before.filter(|total| total.latest.0.has_resource_of(fingerprint));
     let is_late = sample.at != delta.at;
-    // Record a claim for the previous delta, unless it was late: a late delta's claims were recorded when it was added.
+    // Record which source wrote the samples up to the previous delta (a claim). Skip that if the previous delta was
+    // late, because its claims were recorded when it was added.
     if let Some(total) = before.filter(|total| total.latest.1 == total.sample.at)
         && (is_late || same_resource.is_none())
     {

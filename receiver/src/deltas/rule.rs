@@ -11,7 +11,8 @@ use model::{time::Timestamp, verdict::Reason};
 /// may be late.
 pub(super) const LOOKBACK_MS: Timestamp = 3_600_000;
 
-/// Maximum number of adjustments that a lookup returns for one delta.
+/// Maximum number of adjustments (samples that add a late delta to the total) that a lookup of stored samples returns
+/// for one delta.
 const ADJUSTMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -51,8 +52,8 @@ pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
         if next.value.matches(&next_total(before.last(), delta).value) {
             return Step::Repeat(next.clone(), None);
         }
-        // A stored sample that equals the total before it counts as a late delta's marker. The zero at the start of a
-        // total is one example.
+        // A late delta leaves a marker at its timestamp: a sample that repeats the preceding total. Treat any such
+        // sample as a marker, including the zero at the start of a total.
         let is_marker = next.value.matches(&base);
         let adjustments = rest.windows(2).filter(|pair| pair[1].at == pair[0].at + 1);
         match adjustments.clone().find(|pair| is_sum(&pair[0].value, &pair[1])) {
@@ -81,7 +82,8 @@ pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
     }
 }
 
-/// The samples that [`step`] needs for a delta at `at`: its neighbours, later adjustments and the newest one.
+/// Selects the stored samples that [`step`] needs for a delta at `at`: the samples just before and after that time, the
+/// newest sample, and later pairs of samples one millisecond apart, which may be adjustments for late deltas.
 pub(super) fn relevant(samples: &[Sample], at: Timestamp) -> impl Iterator<Item = &Sample> {
     let next = samples.partition_point(|sample| sample.at < at);
     let is_adjustment = |index: usize| {

@@ -31,7 +31,7 @@ pub(super) struct Entry {
 #[derive(Clone)]
 pub(super) struct Total {
     pub(super) sample: Sample,
-    /// The ring generation in which the total was written.
+    /// The placement's generation number (`DeltaRing::generation`) at the time when the total was written.
     pub(super) generation: u64,
     /// The fingerprint and timestamp of the delta that was added last.
     pub(super) latest: (Fingerprint, Timestamp),
@@ -39,8 +39,8 @@ pub(super) struct Total {
     pub(super) same_resource_since: Timestamp,
     /// Whether deltas have overlapped in time, which shows that the series has several sources.
     pub(super) is_shared: bool,
-    /// Records of recent changes of resource and of late deltas, oldest first. Empty for a single source that sends in
-    /// order.
+    /// Records of which OTLP resource and delta produced recent samples. They are added when the resource changes or a
+    /// delta is late, oldest first. Empty for a single source that sends in order.
     pub(super) claims: Vec<Claim>,
 }
 
@@ -127,7 +127,7 @@ impl Table {
         let total = entry.total.as_ref().map_or(0, |total| {
             total.sample.value.heap_bytes() + total.claims.capacity() * size_of::<Claim>()
         });
-        // Count the entry twice, because the vector and the map may be half empty.
+        // Count the entry's fixed size twice, because the vector and the map that hold entries may be half empty.
         let bytes = 2 * (size_of::<Entry>() + 16) + entry.labels.text_len() + 8 * entry.labels.len() + total;
         let before = entry.bytes;
         if !entry.is_admitted || bytes > before.saturating_add(*room) {
@@ -157,7 +157,7 @@ impl Table {
         let len = self.slots.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
         self.slots.truncate(len);
         self.slots.shrink_to(2 * len);
-        // Low slots are reused first, so that the vector can shrink.
+        // Order the free list so that low slots are reused first, which lets the vector shrink later.
         self.free.retain(|slot| (*slot as usize) < len);
         self.free.sort_unstable_by(|one, other| other.cmp(one));
         self.free.shrink_to_fit();
@@ -170,7 +170,7 @@ impl Table {
 }
 
 impl Entry {
-    /// Returns whether the series occurs more than once in the requests in progress.
+    /// Returns whether more than one delta in the requests in progress refers to this series.
     pub(super) fn has_several_users(&self) -> bool {
         self.users > 1
     }

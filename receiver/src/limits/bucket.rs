@@ -108,11 +108,11 @@ mod tests {
         assert_eq!(bucket.may_send(rate, at(1)).unwrap_err().as_secs(), 4);
         assert_eq!(bucket.refused, 1);
         assert_eq!(bucket.may_send(rate, at(6)), Ok(()));
-        // A clock that goes backwards does not refill twice.
+        // A clock that goes backwards and then forwards again does not refill the bucket twice for the same time.
         assert_eq!(bucket.may_send(rate, at(2)), Ok(()));
         bucket.sent(2_000);
         assert!(bucket.may_send(rate, at(7)).is_err());
-        // The wait is capped, however large the debt.
+        // The wait is capped, however far the bucket is overdrawn.
         bucket.sent(u64::MAX);
         assert_eq!(bucket.may_send(rate, at(7)), Err(WAIT_MAX));
     }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, HashSet};
 
 /// Why a body is not stored.
 pub(super) enum Invalid {
-    /// It cannot be parsed or exceeds a limit. The group does not change.
+    /// The body cannot be parsed or exceeds a limit. The group does not change.
     Unreadable(Box<WriteResponse>),
     /// The body breaks a consistency rule of the Pushgateway. The push is recorded in the group's failure time.
     Inconsistent(String),

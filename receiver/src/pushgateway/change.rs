@@ -28,8 +28,8 @@ const REMOVED: &str = "the group was removed meanwhile";
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 const FORWARD_ATTEMPTS: usize = 3;
 
-/// When two concurrent pushes conflict, the earlier one waits for the later one to be undone: at most `CONFLICT_WAITS`
-/// times, for `CONFLICT_WAIT` each.
+/// How often, and how long each time, the earlier of two conflicting concurrent pushes waits for the later one to be
+/// undone.
 const CONFLICT_WAITS: usize = 10;
 const CONFLICT_WAIT: Duration = Duration::from_millis(100);
 
@@ -52,7 +52,8 @@ fn stamped(mut change: Group, version: Version) -> Group {
     change
 }
 
-/// Builds the change that undoes the push `version`, which turned `before` into `current`, and records it as failed.
+/// Builds the change that undoes the push with this `version` and records that push as failed. `before` is the group
+/// before the push, and `current` is the group now.
 fn undoing(before: &Group, current: &Group, version: Version) -> Group {
     let next = Version {
         tie: version.tie.saturating_add(1),
@@ -155,8 +156,8 @@ impl Pushgateway {
             .store
             .get(id)
             .map_or_else(|| change.emptied(), |entry| entry.group.clone());
-        // Deleting an unknown group needs no tombstone if all members responded. Otherwise one that did not respond may
-        // have the group, so a tombstone is stored if there is room.
+        // Deleting a group that this node does not know needs no tombstone if all members responded. Otherwise a member
+        // that did not respond may have the group, so a tombstone is stored unless the size limits prevent it.
         let is_unknown = before.newest() == Version::default();
         if change.deleted == PENDING && is_unknown && (is_complete || self.check_bytes(&before, &before).is_err()) {
             return Ok(WriteResponse::stored());
@@ -334,8 +335,8 @@ impl Pushgateway {
         Ok(())
     }
 
-    /// Returns a page of JSON descriptions of the tenant's groups from the id `from` on, each followed by a comma, and
-    /// the id to continue from.
+    /// Returns one page of the tenant's groups, starting at id `from`, and the id at which the next page starts. Each
+    /// group is a JSON object followed by a comma.
     pub(super) async fn list(self: &Arc<Self>, tenant: &Tenant, from: Id) -> Result<(Vec<u8>, Id), String> {
         let mut out = Writer::default();
         let page = match self.describe(tenant, from, &mut out).await {

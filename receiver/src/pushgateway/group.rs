@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 pub(super) const PUSH_TIME: &str = "push_time_seconds";
 pub(super) const FAILURE_TIME: &str = "push_failure_time_seconds";
 
-/// Maximum size of a group, in bytes. A group of this size, plus its series that await stale markers, fits in one
-/// message between members.
+/// Maximum size of a Pushgateway group, in bytes. A group of this size, plus its removed series that still need stale
+/// markers, fits in one message between members.
 pub(super) const GROUP_BYTES_MAX: usize = 4 << 20;
 
 /// A group's id: a hash of the tenant and the grouping key.
@@ -66,8 +66,8 @@ pub(super) struct Group {
     /// The version of the latest PUT, which replaces all families of the group.
     pub(super) replaced: Version,
     pub(super) deleted: Version,
-    /// The version of the latest series deletion through the admin API, after which not even stale markers may be
-    /// written.
+    /// The version of the latest deletion of the group's series through the admin API. No stale markers are written
+    /// after it, because they would recreate the series.
     pub(super) erased: Version,
     /// The version of the latest push whose credentials were limited to this tenant.
     pub(super) bound: Version,

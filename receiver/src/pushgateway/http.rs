@@ -47,7 +47,8 @@ pub const LIST_PATH: &str = "/api/v1/metrics";
 
 const KEY_LABELS_MAX: usize = 64;
 
-/// Number of copies of a push in memory at once: parsed, stored, as file content and in messages.
+/// Estimated number of copies of a push that are in memory at once: the parsed push, the stored group, its file
+/// content, and messages to other members.
 const COPIES: usize = 6;
 
 impl Pushgateway {

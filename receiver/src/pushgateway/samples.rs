@@ -104,7 +104,8 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds the group's push time and failure time gauges, and each family whose version is at least `since`.
+    /// Adds to the batch the group's push time and failure time gauges, and each metric family whose version is at
+    /// least `since`.
     pub(super) async fn add_group(&mut self, group: &Group, since: Version) -> Result<(), WriteResponse> {
         for family in &group.gauges() {
             self.add_family(family).await?;
@@ -309,7 +310,8 @@ impl Pushgateway {
     }
 }
 
-/// Returns the time of a series deletion that covers all series the group had at that time, including its two gauges.
+/// Returns the time of a series deletion through the admin API that deleted every series the group had at that time,
+/// including its push time and failure time gauges. Returns `None` if there was no such deletion.
 fn erased_at(group: &Group, erasures: &Erasures) -> Option<Timestamp> {
     let of_gauge = |name| erasures(&group.tenant, &group.gauge_labels(name));
     let at = of_gauge(PUSH_TIME)?.min(of_gauge(FAILURE_TIME)?);

@@ -31,10 +31,11 @@ use xxhash_rust::xxh3::xxh3_64;
 /// How long tombstones are kept, in milliseconds.
 const TOMBSTONE_TTL: i64 = 30 * 60_000;
 
-/// A tombstone is dropped when it is this much older than the horizon, which allows for clock skew.
+/// Margin for clock skew, in milliseconds: a tombstone is dropped only when it is this much older than the tombstone
+/// horizon.
 const HORIZON_MARGIN: i64 = 5 * 60_000;
 
-/// A series that was removed from its group more than this many milliseconds ago needs no stale marker.
+/// How long after its removal from a group a series still needs a stale marker, in milliseconds.
 const ENDED_TTL: i64 = 10 * 60_000;
 
 const MAGIC: &[u8] = b"NXPG\x01";
@@ -275,8 +276,8 @@ impl Store {
                 .map_err(|error| error.to_string())?;
         }
         let mut ended = Vec::new();
-        // Write no stale markers after a series deletion, because they would recreate the series. The exception is if a
-        // periodic write during the deletion has already recreated them.
+        // Write no stale markers after a series deletion, because they would recreate the deleted series. Write them
+        // anyway if a periodic write during the deletion has already recreated the series.
         let written = old.as_ref().map_or(0, |old| old.written.load(SeqCst));
         let needs_markers = group.erased == before.erased || written >= group.erased.at;
         if needs_markers && group.newest().at > self.env.clock.now() - ENDED_TTL {
@@ -289,8 +290,8 @@ impl Store {
                 .flat_map(Family::series)
                 .collect();
             let left = before.families.values().chain(&gauges[0]).flat_map(Family::series);
-            // Limit the pending stale markers after many replacements. Dropping some is safe: the node that handled
-            // each replacement has written its markers.
+            // Bound the total size of the series that await stale markers, which would grow with each replacement of
+            // the group. Dropping some is safe: the node that handled each replacement has already written its markers.
             let mut room = 3 * before.bytes() + group.bytes();
             for series in left
                 .chain(earlier.iter().map(|series| &**series))
@@ -322,8 +323,9 @@ impl Store {
         Ok(())
     }
 
-    /// Raises this node's tombstone horizon to `horizon`, which another member reported. If this node last synced
-    /// before that time, it discards the groups that have not changed since, because it may have missed their deletion.
+    /// Raises this node's tombstone horizon (the time before which tombstones may have been dropped) to `horizon`,
+    /// which another member reported. If this node last synced before `horizon`, it discards the groups that have not
+    /// changed after `horizon`, because it may have missed their deletion.
     pub(super) async fn adopt(&self, horizon: Timestamp) -> Result<(), String> {
         if horizon <= self.progress().horizon || horizon > self.env.clock.now() {
             return Ok(());

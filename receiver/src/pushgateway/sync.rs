@@ -19,7 +19,8 @@ const LIST: u64 = 1;
 const FETCH: u64 = 2;
 /// Request kind: merge one group. The response has the id of a group that conflicts with it, if any.
 const STORE: u64 = 3;
-/// Request kinds for a client's change or listing, forwarded by a node that cannot handle it.
+/// Request kinds: apply a client's change (`CHANGE`), or list groups for a client (`DESCRIBE`). A node sends them when
+/// it cannot handle the client's request itself.
 pub(super) const CHANGE: u64 = 4;
 pub(super) const DESCRIBE: u64 = 5;
 

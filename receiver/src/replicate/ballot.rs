@@ -85,8 +85,9 @@ impl Ballot {
         self.open == 0
     }
 
-    /// Returns whether a response without exceptions is certain to leave every series decidable. That holds while no
-    /// replica has reported an exception, provided that rejecting needs at least as many votes as accepting.
+    /// Returns whether every series can still be decided after a replica responds that it wrote all samples. That is
+    /// certain while no replica has reported a rejection or duplicate, provided that rejecting a sample needs at least
+    /// as many votes as accepting it.
     pub(crate) fn clean_write_cannot_fail(&self) -> bool {
         self.diverging.is_empty() && self.rule.reject_at() >= self.rule.accept_at()
     }
@@ -124,8 +125,8 @@ impl Ballot {
             series.iter().for_each(|index| self.settle(*index));
             return;
         }
-        // Without diverging samples, only the counts matter. Most series have the same counts, so reuse the previous
-        // decision.
+        // No replica reported an exception, so a series' decision depends only on its vote counts. Most series have the
+        // same counts, so reuse the decision of the previous series.
         let mut before = (0, 0, false);
         for index in series {
             let SeriesVotes {
@@ -195,9 +196,9 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
-                // Replicas reach a series limit at different moments. If they disagree while another is down, the
-                // sample is reported as refused: a retry would fail in the same way and hold back the sender's other
-                // series.
+                // Replicas reach a series limit at different moments. If one refuses the series and another accepts it
+                // while a third is down, report the sample as rejected instead of unavailable: a retry would fail in
+                // the same way and hold back the sender's other series.
                 Decision::Unavailable if sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn split_vote_is_undecidable_if_the_third_replica_fails() {
+    fn one_acceptance_and_one_rejection_cannot_be_decided_if_the_third_replica_fails() {
         let mut ballot = ballot();
         ballot.add_verdicts(&[0, 1], &outcome(&[exception(1, 0, REFUSED)]));
         ballot.add_verdicts(&[0, 1], &outcome(&[]));
@@ -324,7 +325,7 @@ mod tests {
         assert_eq!(ballot.close(), None);
     }
 
-    /// With two replicas, one rejection decides if the other replica fails, in either order.
+    /// With two replicas, if one rejects a sample and the other fails, the sample is rejected, whichever happens first.
     #[test]
     fn one_rejection_decides_if_the_second_of_two_replicas_fails() {
         let refused = outcome(&[exception(0, 0, REFUSED)]);
@@ -398,7 +399,8 @@ mod tests {
                     reason: (count(Refuses) > 0).then_some(Reason::TooOld),
                     ..Votes::default()
                 };
-                // The series may have other samples, so it needs verdicts from a full quorum.
+                // Even if this sample is decided, the series may have other samples, so the ballot closes only with
+                // verdicts from a full quorum.
                 let judged = count(Writes) + count(Refuses);
                 let expected = match votes.decide(rule, 0) {
                     _ if judged < rule.accept_at() => None,

@@ -29,17 +29,18 @@ use xxhash_rust::xxh3::xxh3_128_with_secret;
 /// The bit that marks the catalog's references. It is zero in those of ingesters.
 const CATALOG_BIT: u64 = 1 << 31;
 
-/// Maximum entries per generation, since an index has 31 bits.
+/// Maximum entries per generation, since a reference has 31 bits for the entry's index.
 const ENTRIES_MAX: usize = (1 << 31) - 1;
 
 /// An empty slot. It cannot be a replica's reference, since those have bit 31 clear.
 const NONE: u64 = u64::MAX;
 
-/// Minimum number of remote reference slots per entry. Three replicas need two or three, and one more serves a
-/// substitute.
+/// Minimum number of remote reference slots per entry. With three replicas, two or three are remote, depending on
+/// whether this node is an owner. One more slot serves a substitute.
 const STRIDE_MIN: usize = 4;
 
-/// How long a generation accepts new series, in milliseconds. Every series is resent with labels within two of these.
+/// How long a generation accepts new series, in milliseconds. A series must be resent with labels at least once in
+/// twice this time.
 const GENERATION_MS: u64 = 2 * 3_600_000;
 
 /// Memory per entry, including its key, its index slot and the references of three replicas.
@@ -74,7 +75,7 @@ pub(crate) struct EntryRef<'a> {
 }
 
 impl EntryRef<'_> {
-    /// Returns an entry without any replica's reference.
+    /// Returns a placeholder entry that holds only the ring hash, and no reference for any replica.
     pub(crate) fn unregistered(hash: u64) -> Self {
         static NO_NUMBER: AtomicU64 = AtomicU64::new(NONE);
         Self {
@@ -91,7 +92,7 @@ impl EntryRef<'_> {
         (number != NONE).then_some(SeriesRef(number))
     }
 
-    /// Returns the reference issued by the remote session with this epoch.
+    /// Returns the series' reference on the remote replica whose push session has this epoch, if one is stored.
     #[inline]
     pub(crate) fn remote(&self, epoch: u32) -> Option<SeriesRef> {
         let references = self.remote.iter().map(|number| number.load(Ordering::Relaxed));
@@ -250,7 +251,7 @@ impl Catalog {
         self.stride.fetch_max(copies + 1, Ordering::Relaxed);
     }
 
-    /// Starts a new generation every [`GENERATION_MS`], so that series that have ended do not accumulate.
+    /// Starts a new generation every [`GENERATION_MS`], so that series that are no longer written do not accumulate.
     pub(crate) fn expire(&self, now: Timestamp) {
         let last = self.expired_at.load(Ordering::Relaxed);
         if now.abs_diff(last) < GENERATION_MS {

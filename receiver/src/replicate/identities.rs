@@ -14,7 +14,7 @@ use model::{
 
 /// A series that came with labels.
 struct Labelled {
-    /// Its position in the batch.
+    /// The series' position in the batch.
     index: u32,
     key: u128,
     hash: u64,
@@ -61,8 +61,8 @@ impl Identities {
         position.ok().map(|position| &self.labelled[position])
     }
 
-    /// Returns a placeholder entry with the ring hash of a series that is not in the catalog, if the series came with
-    /// labels.
+    /// For series `index`, which is not in the catalog, returns a placeholder entry that holds only its ring hash.
+    /// Returns `None` if the series came without labels.
     #[cold]
     pub(super) fn unregistered(&self, index: u32) -> Option<EntryRef<'static>> {
         self.labelled(index).map(|series| EntryRef::unregistered(series.hash))

@@ -105,7 +105,8 @@ impl Votes {
                 Verdict::Written
             });
         }
-        // With nothing pending, a quorum's worth of rejections is final. Otherwise the sender would retry forever.
+        // Once no verdicts are pending, as many rejections as a write quorum has members are final, even if fewer than
+        // `reject_at`. Otherwise the sender would retry forever.
         let is_final = pending == 0 && self.rejected >= rule.accept_at();
         if let Some(reason) = self.reason.filter(|_| self.rejected >= rule.reject_at() || is_final) {
             return Decision::Rejected(reason);

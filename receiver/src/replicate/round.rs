@@ -41,7 +41,7 @@ use std::{
     time::Duration,
 };
 
-/// Number of series per batch that are sampled to count skipped, unreachable owners for the `skipped` metric.
+/// Maximum number of series per batch whose owners are examined to count unreachable ones for the `skipped` metric.
 const SKIP_SAMPLE: usize = 64;
 
 /// One node's response to a part.
@@ -169,8 +169,8 @@ impl<'a> Round<'a> {
                     hedged = true;
                     self.hedge();
                 }
-                // Remote pushes have their own deadlines, so the local disk must be hanging. Its push continues in the
-                // background.
+                // The wait timed out. Remote pushes have their own deadlines, so the local disk must be hanging. The
+                // local push continues in the background.
                 None => {
                     self.last_failure = Some(timeout_message());
                     break;
@@ -265,7 +265,8 @@ impl<'a> Round<'a> {
         };
         let (shared, identities) = (Arc::clone(self.shared), Arc::clone(&self.identities));
         let process = move |shared: &Shared| remote.as_ref().map_or(Some(shared.process), |peer| peer.process());
-        // Read the process id before and after the push, since a session may open or close around it.
+        // Read the replica's process id both before and after the push, since it is known only while a session is open,
+        // and one may open or close during the push.
         let before = process(&shared);
         let pushed = self.push(&part);
         let side = match &self.view.replicas[part.node as usize] {
@@ -277,7 +278,7 @@ impl<'a> Round<'a> {
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
-            // Count the result here, because the round ignores responses that arrive after its quorum.
+            // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;
             if result.is_ok() {
                 &metrics.successes
@@ -303,7 +304,7 @@ impl<'a> Round<'a> {
             Replica::Local => {
                 let shared = Arc::clone(self.shared);
                 let copy = part.copy(self.batch, shared.batch_pool.take());
-                // The copy outlives its request if a quorum is reached without this node.
+                // Charge the copy separately, because it outlives its request if a quorum is reached without this node.
                 let charge = shared.env.memory().charge(Consumer::Writes);
                 charge.grow(proto::push::batch_bytes(&copy));
                 Box::pin(async move {
@@ -380,7 +381,8 @@ impl<'a> Round<'a> {
                 continue;
             }
             match labels_of(self.batch, index) {
-                // Another node could take the series if the caller resends its labels.
+                // A substitute node is available but needs the series' labels, so make the caller resend the series
+                // with them.
                 None if self.has_candidate(index) => self.ballot.set_unknown(index),
                 None | Some(_) => return Err(self.unavailable()),
             }

@@ -11,7 +11,7 @@ use model::tenant::Tenant;
 const HITS: u32 = 4096;
 const HASHES_MAX: u32 = 1 << 19;
 
-/// If this node owns no test hash after this many have been placed, it is assumed to own no series.
+/// Number of test hashes after which placing stops if this node owns none of them. It is then assumed to own no series.
 const HASHES_WITHOUT_HIT: u32 = 1 << 13;
 
 /// Maximum number of tenants whose fraction is cached.

@@ -211,7 +211,7 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
     let node = |number: usize| {
         Arc::new(Node {
             replica: MemorySink::new(),
-            // The local node's references belong to no session.
+            // The local node (number 1) has no push session, so its references carry epoch 0.
             epoch: AtomicU32::new(if number == 1 { 0 } else { number as u32 }),
             up: AtomicBool::new(true),
             hangs: AtomicBool::new(false),
@@ -398,7 +398,7 @@ async fn unreachable_owner_is_replaced_by_a_substitute() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owner_that_fails_mid_write_is_replaced_if_labels_are_available() {
+async fn owner_that_fails_mid_write_is_replaced_if_the_batch_has_labels_for_its_series() {
     let cluster = cluster(5, 3);
     let busy = PushError::Unavailable {
         reason: "disk full".into(),
@@ -409,7 +409,7 @@ async fn owner_that_fails_mid_write_is_replaced_if_labels_are_available() {
     let outcome = cluster.push(&new_series(40, NOW)).await.unwrap();
     assert_eq!(outcome.refs.len(), 40);
     assert!(outcome.unknown.is_empty() && outcome.exceptions.is_empty());
-    // Two copies of each series are guaranteed. A failed third is not replaced once two are on disk.
+    // Two copies of each series are guaranteed. A failed third replica gets no substitute once two copies are on disk.
     assert!((80..=120).contains(&cluster.copies()), "{}", cluster.copies());
 }
 
@@ -497,7 +497,7 @@ async fn two_addresses_of_one_process_count_as_one_vote() {
     // With a distinct third process, two disks hold the samples.
     cluster.remote[1].up.store(true, Ordering::Relaxed);
     cluster.push(&new_series(5, NOW)).await.unwrap();
-    // Two remote nodes that are one process are not a quorum either.
+    // Two remote addresses that lead to the same process do not form a quorum either.
     let remote = cluster.remote[1].process.load(Ordering::Relaxed);
     cluster.remote[0].process.store(remote, Ordering::Relaxed);
     cluster
@@ -508,8 +508,8 @@ async fn two_addresses_of_one_process_count_as_one_vote() {
     assert!(error.contains("write quorum not reached"), "{error}");
 }
 
-/// A node partitioned from both peers acknowledges nothing: not while they hang, not after hedging, not while they
-/// still appear up, and not across a ring change.
+/// A node partitioned from both peers acknowledges no write: not while pushes to them hang, not after the hedge delay,
+/// not while they still appear up, and not across a ring change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_node_of_three_never_acknowledges() {
     let cluster = cluster(3, 3);
@@ -575,7 +575,7 @@ async fn retry_of_a_partly_stored_batch_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn references_become_unknown_when_replication_is_toggled() {
+async fn references_become_unknown_when_a_single_node_changes_its_replication_factor_to_or_from_one() {
     let cluster = cluster(1, 1);
     let numbers = cluster.register(5).await;
     cluster.replicator.follow(placement(1, 2), Some(0));
@@ -607,7 +607,7 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
     cluster.remote[1].panics.store(true, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
-    // A slow member is not replaced, because both it and its substitute might then vote.
+    // A slow member is not replaced, because both it and its substitute in the same zone might then vote.
     cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
     cluster.remote[1].hangs.store(true, Ordering::Relaxed);
     let batch = new_series(40, NOW + 2);

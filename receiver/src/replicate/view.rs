@@ -22,8 +22,8 @@ pub trait Peer: Push {
         false
     }
 
-    /// Returns the current session epoch: the upper 32 bits of every reference that the node now issues, or 0 while
-    /// unknown. Epochs are never reused.
+    /// Returns the epoch of the current push session with the node, or 0 while it is unknown. The epoch forms the upper
+    /// 32 bits of every series reference that the node now issues, and is never reused.
     fn life(&self) -> u32;
 
     /// Returns how long to wait for a response before hedging to another node.

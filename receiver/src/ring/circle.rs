@@ -12,7 +12,8 @@ pub(super) struct Circle {
     tokens: Vec<u64>,
     /// The node of each token.
     nodes: Vec<NodeIndex>,
-    /// For each value of a hash's high bits, the index of the first token that is not below that range.
+    /// A lookup table indexed by a hash's high bits. Each entry is the index of the first token at or above the lowest
+    /// hash with those bits.
     starts: Vec<u32>,
     /// The right shift that extracts a hash's high bits.
     shift: u32,

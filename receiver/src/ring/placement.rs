@@ -197,7 +197,7 @@ impl Hash for Slot {
     }
 }
 
-/// Position 0 on the circle. Hashing it writes no bytes.
+/// A lookup key for position 0 on the token circle. It feeds no bytes to `TokenHasher`, which then returns 0.
 struct Origin;
 
 impl Hash for Origin {
@@ -234,8 +234,9 @@ impl BuildHasher for TokenHash {
     }
 }
 
-/// Builds the circle from the tokens of all active members. `hashring` is used only to sort them, by one walk from the
-/// origin, because its own lookups copy the whole ring and may return a member twice.
+/// Builds the circle from the tokens of all active members. The `hashring` crate is used only to sort the tokens, by
+/// one walk from position 0. It is not used for lookups, because they copy the whole ring and may return a member
+/// twice.
 fn build_circle(document: &Document) -> Circle {
     let mut slots = Vec::new();
     for (node, member) in document.active().enumerate() {

@@ -8,7 +8,7 @@
 use model::label::Labels;
 use xxhash_rust::xxh64::xxh64;
 
-/// Separates the parts of the input.
+/// The byte that separates the tenant, label names and label values in the hashed input.
 const SEPARATOR: u8 = 0xff;
 
 /// Hashes the series of one tenant, reusing its buffer to avoid allocations.

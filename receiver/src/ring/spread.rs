@@ -15,7 +15,7 @@ pub(super) const ZONED_COPIES_MIN: usize = 3;
 /// Whether a substitute may share a zone with another owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Zoning {
-    /// A substitute may share a zone if no other zone has a usable node.
+    /// A substitute may be in the same zone as another owner if no other zone has a usable node.
     Prefer,
     /// A substitute never shares a zone with another owner, which lets readers tolerate the loss of a whole zone.
     Keep,
@@ -91,7 +91,8 @@ impl Zones {
         while chosen.len() < want {
             let Some(lowest) = lowest(&copies, &left) else { break };
             if lowest != level {
-                // Restart the walk: nodes skipped because their zone was full may qualify now.
+                // Restart the walk: nodes that were skipped because their zone had more replicas than others may
+                // qualify now.
                 level = lowest;
                 rest = walk.clone();
             }

@@ -112,7 +112,7 @@ pub enum Fault {
     ShardAboveZone {
         /// Number of nodes needed from each zone.
         want: usize,
-        /// Number of endpoints in the smallest zone.
+        /// Number of endpoints in the zone that has the fewest.
         smallest: usize,
     },
     /// The shard is smaller than the replication factor.

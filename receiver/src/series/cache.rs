@@ -1,11 +1,12 @@
 //! The series cache on the hot path: maps the encoded labels of a series to its reference in the appender.
 //!
 //! The bytes are hashed to 128 bits with a secret key. A hit skips decoding, sorting, validation and placement. Each
-//! encoding of a series has its own entry (metrics and settings call these "routes" and "spellings"). A lost entry
-//! costs one decoding, and a stale one a rejected reference.
+//! encoding of a series has its own entry (metrics and settings call these "routes" and "spellings"). An evicted entry
+//! only costs decoding the labels again. A stale entry costs one rejected reference, after which the series is resent
+//! with labels.
 //!
-//! Each tenant has two generations. Every half hour the young one replaces the old one, and a hit in the old one moves
-//! the entry back. When the cache is full, the tenants with the most entries rotate early.
+//! Each tenant has two generations of entries. Every half hour the young one replaces the old one, and a hit in the old
+//! one moves the entry back to the young one. When the cache is full, the tenants with the most entries rotate early.
 
 mod key;
 mod table;
@@ -31,8 +32,8 @@ use table::Generation;
 pub(crate) use table::{CacheReader, Found, PREFETCH_BATCH, TenantCache};
 use tables::Tables;
 
-/// The rotation interval. An entry unused for one to two intervals is evicted. Reinserting the live ones costs less
-/// than one scrape.
+/// The interval at which the young generation replaces the old one. An entry unused for one to two intervals is
+/// evicted. Reinserting the entries still in use costs less than processing one scrape.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 type Tenants = HashMap<Tenant, Arc<TenantCache>>;
@@ -87,9 +88,9 @@ impl SeriesCache {
         self.tables.was_seen_before(table)
     }
 
-    /// Returns the cache of `tenant`. Beyond `tenants_max`, a new tenant gets a cache that stores nothing, so its
-    /// requests succeed but are slower. Only every `tenants_max` such requests trigger a sweep, so that a flood of
-    /// made-up tenants cannot evict the others' entries.
+    /// Returns the cache of `tenant`. Once `tenants_max` tenants have a cache, a new tenant gets one that stores
+    /// nothing, so its requests succeed but are slower. It takes `tenants_max` such requests to trigger one rotation,
+    /// so that a flood of made-up tenants cannot evict the entries that other tenants are using.
     pub(crate) fn tenant(&self, tenant: &Tenant) -> Arc<TenantCache> {
         if let Some(cache) = self.tenants.read().get(tenant) {
             return Arc::clone(cache);
@@ -132,7 +133,7 @@ impl SeriesCache {
         let all: Vec<&Arc<TenantCache>> = tenants.values().collect();
         let mut largest: BinaryHeap<_> = all.iter().map(|cache| cache.len()).zip(0..).collect();
         let mut entries: usize = largest.iter().map(|(len, _)| len).sum();
-        // Leave slack, so that the next request does not trigger another sweep.
+        // Evict enough to leave an eighth of the cache free, so that the next request does not trigger another sweep.
         let target = self.entries_max
             - if entries > self.entries_max {
                 self.entries_max / 8
@@ -157,8 +158,8 @@ impl SeriesCache {
         }
     }
 
-    /// Periodically evicts unused entries, going by the wall clock `now`, as the head does with its series. A clock
-    /// that is set far back also triggers a sweep.
+    /// Evicts unused entries if a periodic sweep is due. `now` is the wall clock, by which the head also expires its
+    /// series. A clock that is set far back also triggers a sweep.
     pub(crate) fn age(&self, now: Duration) {
         let (now, due) = (now.as_secs(), self.next_sweep.load(Ordering::Relaxed));
         if now < due && due - now <= 2 * ROTATION_INTERVAL.as_secs() {

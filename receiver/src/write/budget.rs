@@ -51,7 +51,8 @@ pub(crate) enum Overload {
 pub(crate) struct Budget {
     pool: Pool,
     by_tenant: Box<[AtomicUsize]>,
-    /// Number of reservations that currently bypass the pool because they are too large for it.
+    /// Number of current reservations that are too large for the write memory pool, and so are charged only to the
+    /// process budget.
     oversized: AtomicUsize,
     charge: Charge,
 }
@@ -139,8 +140,8 @@ impl Reservation<'_> {
         Ok(())
     }
 
-    /// Checks that `more` bytes fit the shares of all writes and of this tenant. Concurrent callers may together exceed
-    /// a share by one step each; only the process budget is exact.
+    /// Checks that `more` bytes fit both the memory pool for all writes and this tenant's share of it. The check is not
+    /// atomic, so concurrent callers may each exceed these limits by one increment; only the process budget is exact.
     fn check_share(&self, more: usize) -> Result<(), Overload> {
         let (used, max) = (self.budget.pool.used(), self.budget.max());
         let (own, wanted) = (self.of_tenant.load(Relaxed), self.bytes.saturating_add(more));
@@ -151,7 +152,7 @@ impl Reservation<'_> {
         if self.is_oversized || used.saturating_add(more) > ceiling {
             return Err(Overload::Requests { used, max, wanted });
         }
-        // The fuller the pool, the less a single tenant may hold.
+        // The fuller the write memory pool, the less of it a single tenant may hold.
         match own + more > SMALL_BYTES.max((max - used - more).saturating_mul(own_per_free)) {
             true => Err(Overload::Tenant { used: own, max }),
             false => Ok(()),

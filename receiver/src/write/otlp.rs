@@ -52,8 +52,8 @@ impl Receiver {
             if let Some(origin) = slice.origins.get(*series as usize)
                 && let Some((resource, is_delta)) = document.resource_of(origin.locator())
             {
-                // Delta totals number their series separately, so flip the bits of their references to keep them
-                // distinct from ordinary ones.
+                // References of delta series come from a separate numbering, so flip their bits to keep them distinct
+                // from those of ordinary series.
                 let series = if is_delta { !reference.0 } else { reference.0 };
                 let describe = || request.describe(origin);
                 self.resources

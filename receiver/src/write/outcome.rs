@@ -16,7 +16,7 @@ pub(crate) struct Written {
     pub(crate) exemplars: u64,
 }
 
-/// The running totals of one request.
+/// The counts and rejections accumulated over one request.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) written: Written,
@@ -64,7 +64,8 @@ impl Tally {
         }
     }
 
-    /// Adds the verdicts on a slice. Series with unknown references are excluded; they are counted when resent.
+    /// Adds the written and rejected samples of a pushed slice to the tally. Series whose references the sink did not
+    /// know are excluded, because they are counted when resent.
     pub(crate) fn settle(&mut self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>) {
         let batch = &slice.batch;
         let last = batch.floats.last().map(|sample| sample.at);

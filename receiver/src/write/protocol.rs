@@ -1,4 +1,4 @@
-//! The protocols of a write, and what differs between them before their samples are read.
+//! The write protocols, and the steps that differ between them before samples are decoded.
 
 use crate::decode::headers::{self, Refusal, Version};
 use formats::{

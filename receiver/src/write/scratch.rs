@@ -4,7 +4,7 @@ use crate::decode::{Slice, symbols::SymbolTable};
 use parking_lot::Mutex;
 use proto::compression::Decompressor;
 
-/// Maximum number of idle buffer sets in the pool, and maximum size of one set in bytes.
+/// Maximum number of idle `Scratch` buffer sets in the pool, and maximum size of one such set in bytes.
 const POOL_MAX: usize = 64;
 const POOLED_BYTES_MAX: usize = 8 << 20;
 

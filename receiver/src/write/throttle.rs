@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 /// How long a tenant stays throttled after one of its writes was refused, in milliseconds.
 const THROTTLED_MS: u64 = 30_000;
 
-/// The time of the last refusal per tenant slot. Tenants are hashed to slots.
+/// The time of each tenant's last refused write. Tenants are hashed to a fixed number of slots, so several may share
+/// one.
 pub(super) struct Throttle(Box<[AtomicI64]>);
 
 impl Default for Throttle {

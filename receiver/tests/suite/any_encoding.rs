@@ -29,7 +29,8 @@ fn check(schema: &MessageDescriptor, seed: u64) {
     let (fixture, mut generator, tenant) = (Fixture::default(), Generator(seed), Tenant::default());
     let context = format!("{}, seed {seed}", schema.name());
     let ids: Vec<_> = (0..SERIES).map(|index| (index / 3).to_string()).collect();
-    // Label sets are prefixes of each other, so a missed label selects another known series.
+    // Some label sets are prefixes of others, so a decoder that overlooked a label would store the sample in another
+    // known series.
     let labels =
         |index: usize| [("__name__", "m"), ("a", &*ids[index]), ("b", "1"), ("c", "2")][..2 + index % 3].to_vec();
     let metadata = Metadata {

@@ -122,7 +122,7 @@ fn truncated_message_gets_400_unless_it_is_still_a_valid_message() {
                 status => panic!("{status} at cut {cut}: {}", response.body),
             }
         }
-        // A cut between top-level fields leaves a valid message: empty, only symbols, or one series.
+        // Truncating between top-level fields leaves a valid message: empty, only symbols, or one series.
         assert!((1..=10).contains(&accepted), "{accepted} cuts of {version} accepted");
     }
 }

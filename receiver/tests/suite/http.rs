@@ -283,7 +283,7 @@ async fn chunked_body_with_trailers_and_expect_continue_is_accepted() {
 }
 
 #[tokio::test]
-async fn oversized_body_gets_a_response_instead_of_a_reset() {
+async fn oversized_body_gets_a_400_instead_of_a_connection_reset() {
     let settings = ReceiverSettings {
         body_bytes_max: 1_000,
         ..ReceiverSettings::default()

@@ -154,7 +154,7 @@ fn samples_resent_after_a_stale_reference_are_counted_once() {
 }
 
 #[test]
-fn stale_references_and_rejected_samples_are_counted_separately() {
+fn series_with_stale_references_are_not_counted_as_rejected_samples() {
     let fixture = Fixture::default();
     assert_eq!(fixture.v1(&scrape(0..3, NOW)).status, 204);
     fixture.sink.restart();
@@ -221,7 +221,7 @@ fn labels_may_be_interleaved_with_samples() {
 }
 
 #[test]
-fn sink_that_reports_labelled_series_as_unknown_gives_503() {
+fn write_gets_503_if_the_sink_reports_series_sent_with_labels_as_unknown() {
     struct AlwaysUnknown;
     impl Push for AlwaysUnknown {
         fn push<'a>(&'a self, batch: &'a WriteBatch, _: Timestamp) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
@@ -341,7 +341,8 @@ fn only_the_first_push_of_a_series_carries_labels() {
     }
     assert_eq!(*sink.1.lock(), [true, true, false, false]);
 
-    // Mix runs in the usual order with jumps, so that prediction repeatedly fails and recovers.
+    // Mix stretches in the usual series order with jumps, so that the cache's prediction of the next series repeatedly
+    // fails and recovers.
     let count = 5_000;
     block_on(receiver.write(request(V1, "snappy", snappy(&scrape(0..count, NOW + 2)))));
     sink.1.lock().clear();

@@ -32,7 +32,8 @@ fn floats(number: usize, at: Timestamp) -> Vec<(Timestamp, f64)> {
     }
 }
 
-/// Encodes a series without samples whose last label ends with the bytes of a float sample.
+/// Encodes a series without samples whose last label value ends with the bytes of an encoded float sample, so that a
+/// decoder that guesses from the last bytes could mistake them for one.
 fn trap(at: Timestamp) -> Vec<u8> {
     let whole = series(0, &[(at, 1.5)]);
     let mut label = Vec::new();

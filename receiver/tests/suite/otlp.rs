@@ -26,8 +26,8 @@ use std::{
 };
 use tower::ServiceExt as _;
 
-/// A fake ring whose nodes share one store. Every node considers itself the coordinator of all totals, as can happen
-/// after a failover.
+/// A fake ring whose nodes share one sample store. Every node considers itself the coordinator of all running totals,
+/// as can happen after a failover.
 struct Shared(Arc<MemorySink>, Weak<Receiver>);
 
 impl DeltaRing for Shared {
@@ -190,7 +190,7 @@ fn equal_delta_from_another_source_is_rejected_but_a_retry_is_accepted() {
 }
 
 #[test]
-fn retries_are_distinguished_from_other_sources_after_several_sources_wrote_the_series() {
+fn retry_is_accepted_and_an_equal_delta_from_a_new_source_is_rejected_on_a_series_with_several_sources() {
     let fixture = fixture();
     let node = member(&fixture);
     let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
@@ -214,7 +214,7 @@ fn late_delta_at_the_timestamp_of_the_initial_zero_sample_is_added_once() {
 }
 
 #[test]
-fn cached_total_expires_after_an_hour_and_can_be_handed_over_only_once() {
+fn total_restarts_after_an_hour_without_deltas_and_is_handed_to_another_coordinator_only_once() {
     let fixture = fixture();
     let node = member(&fixture);
     for (interval, value) in [(-400, 10), (0, 3)] {
@@ -263,7 +263,7 @@ fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
 }
 
 #[test]
-fn resources_sharing_a_series_cause_a_warning_unless_the_host_becomes_the_instance() {
+fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_them() {
     let fixture = fixture();
     let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&fixture, delta(host, at, 1)));
     assert_eq!(responses[1], (200, "{}".to_owned()));

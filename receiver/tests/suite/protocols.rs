@@ -71,7 +71,7 @@ fn known_series_skip_decoding_and_survive_a_restart_of_the_ingester() {
 }
 
 #[test]
-fn body_larger_than_one_slice_is_stored_completely() {
+fn body_too_large_for_one_batch_is_stored_completely_in_two_batches() {
     let teams: Vec<String> = (0..40_000).map(|team| team.to_string()).collect();
     let teams: Vec<&str> = teams.iter().map(String::as_str).collect();
     for protocol in ALL {
@@ -204,7 +204,7 @@ fn otlp_counts_rejected_points_not_samples() {
 }
 
 #[test]
-fn series_with_large_labels_are_pushed_in_parts_and_stored_whole() {
+fn series_with_large_labels_are_split_over_several_pushes_and_all_stored() {
     let fixture = Fixture::default();
     let fields: Vec<String> = (0..300).map(|field| format!("f{field}={field}")).collect();
     let team = "t".repeat(50_000);
@@ -247,7 +247,7 @@ fn decoding_invalid_series_still_yields_to_other_tasks_and_stops_at_the_label_by
 }
 
 #[test]
-fn after_a_refused_write_later_requests_are_pushed_in_small_slices_and_stored_completely() {
+fn after_a_refused_write_later_requests_are_pushed_in_small_batches_and_stored_completely() {
     let fixture = Fixture::default();
     let teams: Vec<String> = (0..4096).map(|team| team.to_string()).collect();
     let teams: Vec<&str> = teams.iter().map(String::as_str).collect();

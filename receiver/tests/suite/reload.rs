@@ -192,7 +192,8 @@ fn new_limits_apply_from_the_next_request() {
         hooked.during_next(move |_| handle.set_limit_source(Arc::new(FixedLimits(narrow))));
         assert_eq!(send(&receiver, NOW).status, 204, "{narrow:?}");
         assert_eq!(hooked.sink.sample_count(), SERIES, "{narrow:?}");
-        // A rate limit admits a request while any tokens remain, and rejects the one after it.
+        // A rate limit admits a request while any tokens remain, even if that overdraws the bucket. Only the request
+        // after that is rejected.
         assert_eq!(send(&receiver, NOW + 1).status, next, "{narrow:?}");
         let then = if next == 204 { 503 } else { next };
         assert_eq!(send(&receiver, NOW + 2).status, then, "{narrow:?}");

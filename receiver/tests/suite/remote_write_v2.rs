@@ -199,7 +199,8 @@ fn last_metadata_of_a_family_wins() {
     for count in 1..=all.len() {
         let mut encoder = V2Encoder::default();
         for (index, metadata) in all[..count].iter().enumerate() {
-            // Send each twice, since a series usually repeats the previous one's metadata.
+            // Send each metadata value on two series in a row, since a series usually repeats the previous one's
+            // metadata.
             for part in ["a", "b"] {
                 let instance = format!("{count}-{index}");
                 let labels = [("__name__", "sent"), ("instance", &*instance), ("part", part)];
@@ -304,7 +305,7 @@ fn series_identity_depends_on_symbol_text_not_numbers() {
         1.0,
         "the second one was known"
     );
-    // The same references with different symbol text are a different series.
+    // The same reference numbers denote a different series if the symbols' text differs.
     let other = ["", "__name__", "down", "job", "a"];
     check(&fixture.v2(&raw(&other, &[raw_series(&[1, 2, 3, 4])])), 204, [1, 0, 0]);
     assert_eq!(fixture.floats(DOWN), [(NOW, 1.0)]);

@@ -69,7 +69,7 @@ fn repeated_symbol_table_adds_cache_entries_keyed_by_raw_reference_bytes() {
     assert_eq!(fixture.metric("narthex_receiver_route_misses_total"), 100.0);
     assert_eq!(fixture.metric("narthex_receiver_route_hits_total"), 400.0);
     assert_eq!(fixture.sink.sample_count(), 500);
-    // With a different table, the same series are found by their symbols.
+    // With a different symbol table, the same series are still found in the cache, by the hashes of their symbols.
     assert_eq!(
         fixture.v2(&scrape("a", 50, MetricType::Gauge, NOW + 9)).status.as_u16(),
         204
@@ -144,7 +144,7 @@ fn invalid_series_are_rejected_each_time_the_symbol_table_repeats() {
             (response.status.as_u16(), written(&response)),
             (400, [Some(1), Some(0), Some(0)])
         );
-        // A series that is cached by its references but has no sample.
+        // Append a series whose label references are cached but which has no sample.
         let mut empty = request_of(&table, &[&[1, 2]], NOW + 100 + round);
         put_bytes(&mut empty, 5, &[0x0a, 2, 1, 2]);
         let response = fixture.v2(&empty);
@@ -157,7 +157,7 @@ fn invalid_series_are_rejected_each_time_the_symbol_table_repeats() {
 }
 
 #[test]
-fn series_cached_by_raw_references_are_resent_with_labels_after_a_sink_restart() {
+fn series_cached_by_their_symbol_reference_bytes_are_resent_with_labels_after_a_sink_restart() {
     let fixture = Fixture::default();
     let send = |at| {
         fixture

@@ -63,7 +63,7 @@ fn stored(sink: &MemorySink, tenant: &str, name: &str) -> usize {
 }
 
 #[tokio::test]
-async fn thanos_router_requests_are_accepted_in_both_formats() {
+async fn thanos_router_requests_are_accepted_in_the_legacy_and_the_multi_tenant_format() {
     let narthex = narthex().await;
     let old = WriteRequest {
         timeseries: vec![series("a", NOW, 1.0), series("b", NOW, 1.0)],
@@ -77,7 +77,7 @@ async fn thanos_router_requests_are_accepted_in_both_formats() {
         tenant: tenant.to_owned(),
     };
     let new = WriteRequest {
-        // With tuples present, the legacy fields are ignored.
+        // When per-tenant `tuples` are present, the legacy single-tenant fields copied from `old` are ignored.
         tuples: vec![
             tuple("one", "a", NOW + 1),
             tuple("two", "a", NOW),
@@ -204,14 +204,16 @@ async fn each_thanos_receiver_gets_exactly_the_series_that_it_owns() {
     assert_eq!((outcome.exceptions.len(), outcome.refs.len()), (0, 200));
     let mut refs = outcome.refs;
     refs.sort_unstable();
-    // The push returns before all replicas are written, and their references are known only afterwards.
+    // The push returns at a quorum. Wait for the remaining replicas, because their references are known only once they
+    // have responded.
     wait_for_copies(&fleet, &names, 1).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // The second push uses references, so the labels come from those stored for the peer.
+    // The second push carries only references, so the labels sent to Thanos come from those stored for that peer.
     let ids = refs.iter().map(|(_, number)| SeriesId::Known(*number));
     let outcome = fleet.replicator.push(&batch(ids, NOW + 1), NOW).await.unwrap();
     assert_eq!(outcome.exceptions.len(), 0);
-    // On a slow machine some references may still be missing. Resend those series with labels, as the receiver does.
+    // On a slow machine the replicator may not have learned some replicas' references yet. Resend those series with
+    // labels, as the receiver does.
     if !outcome.unknown.is_empty() {
         let ids = outcome
             .unknown
@@ -277,7 +279,7 @@ async fn conflict_reported_by_thanos_rejects_only_the_conflicting_series() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replication_factor_mismatch_is_retryable() {
+async fn push_to_thanos_with_a_lower_replication_factor_fails_with_a_retryable_error() {
     let fleet = fleet(1, false).await;
     let ids = [SeriesId::New(labels("bad_replica"))].into_iter();
     let result = fleet.replicator.push(&batch(ids, NOW), NOW).await;
@@ -285,7 +287,7 @@ async fn a_replication_factor_mismatch_is_retryable() {
 }
 
 #[tokio::test]
-async fn every_series_of_a_tenant_tuple_is_stored() {
+async fn every_series_in_a_per_tenant_entry_of_a_thanos_request_is_stored() {
     let narthex = narthex().await;
     let tuple = TenantSeries {
         timeseries: (0..100).map(|index| series(&format!("m{index}"), NOW, 1.0)).collect(),

@@ -487,7 +487,7 @@ fn samples_that_a_member_holds_before_joining_are_marked_under_replicated() {
 }
 
 #[test]
-fn only_removal_with_a_lost_disk_reduces_tolerated_failures() {
+fn removing_a_member_reduces_tolerated_failures_only_if_its_disk_was_lost() {
     let remove = |number: u64, lost_ms: Option<i64>| Command::Remove {
         id: id(number),
         force: false,

@@ -42,10 +42,11 @@ const PEERS_POLLED: usize = 3;
 
 const REPLAY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A deletion is made final this long after its cancellation deadline, to allow for clock skew.
+/// How long after its cancellation deadline a deletion is made final, in milliseconds. The delay allows for clock skew.
 const FINAL_AFTER_MS: i64 = 60_000;
 
-/// Replaces `FINAL_AFTER_MS` while no peer responds, because a peer with another bucket may know of a cancellation.
+/// The delay used instead of `FINAL_AFTER_MS` while no peer responds, in milliseconds. It is long because a peer with
+/// another bucket may know of a cancellation.
 const FINAL_ALONE_AFTER_MS: i64 = 7 * 24 * 3_600_000;
 
 pub(super) struct State {
@@ -253,8 +254,8 @@ impl Deletions {
             let found = records.binary_search_by_key(id, |record| record.request.id());
             found.ok().map(|position| records[position].state)
         };
-        // If a peer reports a new decision, read the bucket too: only the bucket records which newer samples take
-        // precedence over restored ones.
+        // If a peer reports that a deletion was cancelled or made final, read the bucket too: only the bucket records
+        // which newer samples take precedence over the samples that a cancellation restores.
         let is_new = |id: &Ulid| state_of(id) == Some(DeletionState::Undecided);
         if !is_due && news.decisions.keys().any(is_new) {
             from_bucket = self
@@ -276,8 +277,9 @@ impl Deletions {
             news.requests.extend(stored.requests);
             news.active = stored.active;
             for (id, decision) in stored.decisions {
-                // Prefer the decision in this node's bucket, unless it is final and a peer also reported one: a
-                // cancellation in a peer's bucket still applies to this head.
+                // Prefer the decision in this node's bucket. The exception is if the bucket has made the deletion final
+                // and a peer also reported a decision: a cancellation in a peer's bucket still applies to this node's
+                // head.
                 if decision.state == DeletionState::Cancelled || !news.decisions.contains_key(&id) {
                     news.decisions.insert(id, decision);
                 }
@@ -355,8 +357,8 @@ impl Deletions {
                 }
             }
         };
-        // Apply deletions before cancellations, so that a restored sample that another deletion covers is never
-        // visible.
+        // Apply deletions before cancellations. Otherwise a cancellation could briefly restore a sample that another
+        // deletion also deletes.
         for (request, state) in deletions {
             let applied = self.ingester.apply_missed_deletion(request, state).await;
             note(request, "deletion", applied.map_err(text));

@@ -37,7 +37,7 @@ pub(super) enum Message {
 #[serde(default)]
 pub(super) struct Outcome {
     pub(super) series: u64,
-    /// Warnings about data that the operation did not reach.
+    /// Warnings about data that the deletion or cancellation could not be applied to.
     pub(super) unreached: Vec<String>,
     /// Whether the receiving node also deleted from its own bucket.
     pub(super) bucket: bool,

@@ -7,10 +7,11 @@
 use model::time::Timestamp;
 use std::{collections::VecDeque, time::Duration};
 
-/// How long a head may keep series that it no longer receives: 1.5 block windows, plus time for the cut.
+/// How long a head may keep series that it no longer receives: 1.5 times the two-hour block range, plus time for the
+/// cut.
 pub(super) const WINDOW: Duration = Duration::from_secs(3 * 3600 + 600);
 
-/// Maximum size of the history file. Allows more lines than a ring has members.
+/// Maximum size of the history file, in bytes. It has one line per node count, and this is enough for the largest ring.
 pub(super) const TEXT_BYTES_MAX: u64 = 64 << 10;
 
 /// A sliding-window minimum, stored as strictly increasing node counts, each with the time when it was last seen. Times
@@ -29,8 +30,8 @@ impl NodeMinimum {
     /// Restores the history that an earlier process saved. `now` and `wall` are the current monotonic and wall-clock
     /// times.
     ///
-    /// The last count is treated as valid until now, since it is unknown when that process stopped. If the wall clock
-    /// was set back, counts are also kept too long rather than too briefly.
+    /// The last saved node count is treated as valid until now, since it is unknown when that process stopped. If the
+    /// wall clock was set back, old counts expire late, never early.
     pub(super) fn restore(&mut self, text: &str, now: Duration, wall: Timestamp) {
         let line = |line: &str| {
             let (nodes, at) = line.split_once(' ')?;
@@ -88,7 +89,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn node_minimum_drops_immediately_but_rises_only_after_the_window() {
+    fn node_minimum_drops_immediately_but_rises_only_after_the_lower_count_has_expired() {
         let mut fewest = NodeMinimum::default();
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
         assert_eq!(fewest.observe(3, hours(0)), 3);
@@ -128,9 +129,10 @@ mod tests {
         assert_eq!(after.observe(4, minutes(1)), 3);
         assert_eq!(after.observe(4, minutes(170)), 3);
         assert_eq!(after.observe(4, minutes(185)), 4);
-        // After downtime longer than the window, the count from before the join has expired.
+        // After a downtime longer than `WINDOW`, the node count from before the join has expired.
         assert_eq!(restarted(HOUR * 4).observe(4, minutes(1)), 4);
-        // A node joined during the downtime. The stop time is unknown, so the old count lasts a full window.
+        // A node joined while this one was stopped. It is unknown when this one stopped, so the old node count is kept
+        // for a full `WINDOW` after the restart.
         let mut before = NodeMinimum::default();
         before.observe(3, minutes(0));
         let mut after = NodeMinimum::default();

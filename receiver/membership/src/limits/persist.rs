@@ -15,8 +15,8 @@ const FILE: &str = "ring-nodes";
 /// change, the next process assumes that the old count held until the restart.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Restores the saved history, then tracks the ring until `stop` is cancelled. I/O errors are only logged; their effect
-/// is that series limits may be lower for a few hours.
+/// Restores the saved history of the ring's node count, then keeps recording that count until `stop` is cancelled. I/O
+/// errors are only logged, because at worst this node's share of the series limits is lower for a few hours.
 pub(super) fn follow(book: &Arc<LimitBook>, data_dir: &Path, env: &Env, stop: CancellationToken) {
     let path = data_dir.join(FILE);
     match read(env, &path) {

@@ -13,8 +13,8 @@ const DEVIATIONS: f64 = 4.0;
 /// Returns a node's part of a cluster-wide series `limit`, given that it stores `fraction` of the tenant's series.
 /// Includes a margin for uneven hashing.
 pub(super) fn part_of(limit: u64, fraction: f64) -> u64 {
-    // A node outside the tenant's shard stores series only as a substitute for others. Its part is unknown, so it gets
-    // the whole limit.
+    // A node outside the tenant's shard stores its series only as a substitute for other nodes. How many it will store
+    // is unknown, so it gets the whole limit.
     if fraction <= 0.0 || fraction * FRACTION_MARGIN >= 1.0 {
         return limit;
     }
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn peak_fraction_drops_only_after_the_window_but_rises_at_once() {
+    fn peak_fraction_rises_at_once_but_drops_only_after_staying_lower_for_hours() {
         let (mut peaks, tenant) = (PeakFractions::default(), Tenant::default());
         let mut note = |fraction, hours: u64| peaks.note(&tenant, fraction, Duration::from_secs(hours * 3600));
         assert_eq!(

@@ -26,7 +26,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Peers' WAL positions are saved only once per this many heartbeat rounds, since saving takes an fsync.
+/// Number of heartbeat rounds between saves of the peers' WAL positions. They are not saved every round, since saving
+/// takes an fsync.
 const ROUNDS_PER_PROGRESS: u32 = 2;
 
 /// How often to check whether the WAL replay has finished.

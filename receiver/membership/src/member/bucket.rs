@@ -223,7 +223,7 @@ mod tests {
     use parking_lot::Mutex;
     use std::collections::HashMap;
 
-    /// An `Rng` that never repeats a number.
+    /// An `Rng` that counts upwards, so that it never repeats a number.
     #[derive(Default)]
     struct CountingRng(std::sync::atomic::AtomicU64);
 

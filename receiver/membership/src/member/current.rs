@@ -25,8 +25,8 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Name of the file that stores the last polled document without this node as a member, so that a restart does not undo
-/// the removal.
+/// Name of the file that stores the last ring document polled from peers in which this node is no longer a member, so
+/// that the node still knows of its removal after a restart.
 const FILE: &str = "removed.json";
 
 /// Name of the file that stores the ring's query and selector limits.
@@ -82,7 +82,8 @@ impl Current {
     /// Whether this node was a member and no longer is.
     pub(super) fn is_removed(&self) -> bool {
         let (id, document) = (self.group.id(), self.document());
-        // The ring eventually forgets removed members, but this node's own log still names it.
+        // Check both documents: the ring eventually forgets removed members, but the document from this node's own Raft
+        // log still lists this node.
         let was_member = document.member(id).is_some() || self.group.document().member(id).is_some();
         was_member && document.present().all(|member| member.id != id)
     }

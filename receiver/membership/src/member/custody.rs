@@ -22,8 +22,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// How often to check whether the WAL replay has finished.
 const REPLAY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The oldest-sample time in a published disk record is rounded down to a whole hour, so that the saved records rarely
-/// change.
+/// One hour in milliseconds. The oldest-sample time in a published disk record is rounded down to a multiple of it, so
+/// that the saved records rarely change.
 const HOUR_MS: i64 = 3_600_000;
 
 /// Starts the background task that publishes this disk's record, and uploads its samples if the node leaves the ring.
@@ -224,7 +224,8 @@ impl Membership {
                 Shared::Unknown(reason) => return Err(reason),
             }
         }
-        // If the ring changed during the upload, the node may have been a member again and received newer samples.
+        // Do not report the disk as drained if the ring changed during the upload: the node may have been a member
+        // again and received newer samples.
         if self.is_out() && !changes.has_changed().unwrap_or(true) {
             self.report_drained().await;
             tracing::info!("this node is out of the ring; its samples are in the bucket and it can be stopped");
@@ -232,8 +233,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies. The node must
-    /// already be refusing writes.
+    /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies of the uploaded data.
+    /// The node must already be refusing writes.
     pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
         // Cut blocks twice: the second cut catches writes that were already in progress when the node began refusing
         // them.
@@ -259,7 +260,7 @@ impl Membership {
                     ..disk
                 })
                 .await;
-            // The next round of gossip retries and logs a failed save.
+            // Ignore a failed save: the next round of gossip retries it and logs the error.
             let _ = self.share_disks(usize::MAX).await;
         }
     }

@@ -23,11 +23,11 @@ type Replies = BTreeMap<String, Result<Reply, PeerError>>;
 /// How many peers a round contacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// A small random sample of peers.
+    /// Contact a small random sample of peers.
     Some,
-    /// A larger sample of peers, plus the seeds.
+    /// Contact a larger sample of peers, plus the seeds.
     Search,
-    /// All peers, plus the seeds.
+    /// Contact all peers, plus the seeds.
     All,
 }
 
@@ -50,8 +50,8 @@ pub(super) struct Findings {
 }
 
 impl Membership {
-    /// Runs one round of heartbeats and returns what it found about this node. `home` is the address at which this
-    /// directory was last admitted.
+    /// Sends one round of heartbeats and returns what the responses reveal about this node. `home` is the address at
+    /// which this data directory was last admitted to the ring.
     pub(super) async fn discover(&self, reach: Reach, seeds: &[String], home: &str) -> Findings {
         let mut listed = self.listed_by_ring(home);
         let limit = match reach {
@@ -116,8 +116,9 @@ impl Membership {
         join_all(replies).await.into_iter().collect()
     }
 
-    /// Returns the ring's epoch and the address at which it expects this data directory. Returns `None` for a ring of
-    /// one member, whose copy is a separate ring and conflicts with nothing.
+    /// Returns the ring's epoch and the address at which the ring expects this data directory. Returns `None` for a
+    /// consensus ring of one member, because a copy of that member's directory forms a separate ring and conflicts with
+    /// nothing.
     fn listed_by_ring(&self, home: &str) -> Option<(u64, String)> {
         let Some(document) = self.document() else {
             let was_listed = self.admission() == Admission::Pending && self.gossip.disks.read().is_member(home);
@@ -128,7 +129,7 @@ impl Membership {
         (document.present().count() > 1).then(|| (document.epoch, member.address.clone()))
     }
 
-    /// The listed addresses of the other members.
+    /// Returns the addresses under which the ring lists the other members.
     pub(super) fn other_addresses(&self) -> Vec<String> {
         let Some(document) = self.document() else {
             return self.peer_addresses();

@@ -1,5 +1,5 @@
-//! The part of a disk record that says since when each of the disk's samples has had a copy in another zone, and up to
-//! when the disk was drained.
+//! The part of a disk record that holds two times: since when the disk's samples have had a copy in another zone, and,
+//! once the disk is drained, the time of its newest sample.
 
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ pub(super) struct History {
     /// The value of the replica label on the disk's blocks.
     #[serde(default)]
     pub(super) replica: String,
-    /// For samples from this time on, no write quorum that included this disk had another member of the same zone.
+    /// The sample time from which every write quorum that included this disk had its other members in other zones.
     pub(super) zoned_since: Option<Timestamp>,
     /// The time of the disk's newest sample, set once it is drained.
     pub(super) drained_until: Option<Timestamp>,
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zoned_since_moves_past_existing_samples_when_the_zone_changes_or_zoning_resumes() {
+    fn zoned_since_moves_past_existing_samples_when_the_zone_changes_or_the_ring_becomes_zoned_again() {
         let mut before = None;
-        // Each step holds: the zone, whether the ring is zoned, the newest sample's time, the current time, and the
-        // expected `zoned_since`.
+        // Each step holds: the disk's zone, whether the ring places copies in distinct zones, the newest sample's time,
+        // the current time, and the expected `zoned_since`.
         let steps = [
             ("a", false, None, 0, None),
             ("a", true, None, 10, Some(Timestamp::MIN)),

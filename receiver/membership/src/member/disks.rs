@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of disk records. Drained and repaired disks are evicted first, then accepted losses, then the oldest
-/// records.
+/// Maximum number of disk records. Records of drained and repaired disks are evicted first, then those of disks whose
+/// loss an operator accepted, then the oldest ones.
 const DISKS_MAX: usize = 2000;
 
 /// Maximum number of addresses named in one warning.
@@ -31,7 +31,7 @@ pub(super) struct Disk {
     pub(super) oldest: Timestamp,
     /// The write quorum: how many disks hold each acknowledged sample.
     pub(super) quorum: usize,
-    /// Samples up to this time may be on this disk alone.
+    /// The time up to which this disk may hold the only copy of a sample.
     pub(super) sole_until: Option<Timestamp>,
     /// Whether all of the disk's samples are in a bucket that the ring reads.
     pub(super) drained: bool,
@@ -55,9 +55,10 @@ pub(super) struct Disk {
 /// A member's progress in repairs, as published in its disk record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// When the member last noticed that replicas may have missed writes.
+    /// When the member last noticed that some replica may have missed a write.
     pub(super) missed_at: Option<Timestamp>,
-    /// The [damage](Disks::damage) hash at the time when an operator requested an immediate repair.
+    /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
+    /// an immediate repair.
     pub(super) requested: Option<u64>,
     /// The missed writes and lost disks that the member's last completed upload covers, as known when that upload
     /// began.
@@ -66,7 +67,8 @@ pub(super) struct Progress {
     pub(super) has_failed: bool,
 }
 
-/// The missed writes and lost disks that one full upload of a member's samples compensates for.
+/// The reports of missed writes and lost disks that a member knew when it began to upload all its samples. That upload
+/// is the member's part in repairing them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Uploaded {
     /// The hash of all reports of missed writes and lost disks; see [`Disks::damage`].
@@ -78,9 +80,11 @@ pub(super) struct Uploaded {
 /// Disk records, keyed by each disk's random id.
 pub(super) type Records = BTreeMap<u64, Disk>;
 
-/// Whether the samples that [`Document::thin`] describes are all in the bucket, so that it no longer applies.
+/// Returns whether the under-replicated samples recorded in [`Document::thin`] are all in the bucket, so that this
+/// record no longer applies.
 ///
-/// The document itself keeps the record: a command to remove it would stop members of older versions.
+/// The record is never removed from the document, because members of older versions would stop on a new command to
+/// remove it.
 pub(super) fn is_under_replication_repaired(records: &Records, document: &Document) -> bool {
     let (live, missing): (Vec<_>, Vec<_>) = records.values().partition(|disk| disk.missing_since.is_none());
     let has_uploaded = |member: String| {
@@ -125,8 +129,8 @@ impl Disks {
         disks.max_by_key(|(id, disk)| (disk.version, **id)).map(|(id, _)| *id)
     }
 
-    /// Stores a node's record of its own disk. It gets a higher version than all earlier disks of that member, even if
-    /// their clocks were ahead.
+    /// Stores a node's record of its own disk. The record gets a higher version than the records of all earlier disks
+    /// of that member, even if those were written under a clock that was ahead.
     pub(super) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
         let earlier = self
             .records
@@ -146,7 +150,8 @@ impl Disks {
 
     /// Merges the records of the node whose disk is `sender`.
     pub(super) fn merge(&mut self, sender: u64, records: Records, now: Timestamp) {
-        // A router may serve several rings, and must not carry the disks of one into another.
+        // Accept records of former members only from a sender that is a member. A router may serve several rings, and
+        // must not carry the disk records of one ring into another.
         let from_member = records.get(&sender).is_some_and(|disk| self.is_member(&disk.member));
         for (id, disk) in records {
             // Keep the records of former members too: they are part of the `damage` hash, on which all members must
@@ -200,7 +205,7 @@ impl Disks {
         }
     }
 
-    /// The disk that each member runs on; `None` for a member that has not reported one.
+    /// Maps each member's name to the record of the disk that it runs on, or to `None` if it has not reported one.
     fn current(&self) -> BTreeMap<&str, Option<&Disk>> {
         let mut current: BTreeMap<&str, Option<&Disk>> =
             self.members.iter().flatten().map(|name| (&**name, None)).collect();
@@ -276,18 +281,19 @@ impl Disks {
         disks.filter_map(|disk| Some((disk, TimeRange::new(disk.oldest, disk.missing_since?))))
     }
 
-    /// Stops warning about the disks that are missing now. They still count towards the quorum of missing disks if more
-    /// are lost later.
+    /// Stops warning about the disks that are missing now. If more disks are lost later, these still count when
+    /// deciding whether all copies of a sample may be missing.
     pub(super) fn accept_loss(&mut self) {
         for disk in self.records.values_mut() {
             disk.accepted |= disk.missing_since.is_some();
         }
     }
 
-    /// A warning if every copy of some sample in `range` may be missing.
+    /// Returns a warning if every copy of some sample in `range` may be missing.
     pub(super) fn gap(&self, range: TimeRange) -> Option<String> {
         let missing: Vec<_> = self.missing().filter(|(_, span)| span.overlaps(range)).collect();
-        // It is enough to test the start of each span, because the number of overlapping spans rises only there.
+        // Each span is the time range of one missing disk's samples. It is enough to test the start of each span,
+        // because the number of overlapping spans rises only there.
         missing.iter().find_map(|(_, span)| {
             let at = span.min.max(range.min);
             let disks = missing.iter().filter(|(_, span)| span.min <= at && at <= span.max);
@@ -298,8 +304,8 @@ impl Disks {
                 .filter(|disk| !disk.accepted)
                 .map(|disk| copies(disk))
                 .min()?;
-            // Count distinct addresses and zones rather than disks: successive disks at one address, or disks in one
-            // zone, never held two copies of the same write quorum.
+            // Count distinct addresses and zones rather than disks: two successive disks at one address, or two disks
+            // in one zone, were never part of the same write quorum.
             let addresses: BTreeSet<&str> = disks.clone().map(|disk| disk.address.as_str()).collect();
             let zones = disks.map(|disk| disk.history.as_ref()?.zone_at(at));
             let zones = zones
@@ -403,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_is_reported_only_for_times_at_which_a_quorum_of_disks_is_missing() {
+    fn data_loss_is_reported_only_for_times_at_which_a_quorum_of_disks_is_missing() {
         let mut disks = ring(2);
         disks.publish(3, disk("b", 100, 2), 200);
         disks.publish(4, disk("b", 100, 2), 210);
@@ -428,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_disk_stops_counting_towards_gaps_once_every_member_has_uploaded() {
+    fn lost_disk_stops_counting_towards_data_loss_warnings_once_every_member_has_uploaded() {
         for (uploaders, is_repaired) in [(&[0, 2, 3][..], true), (&[0, 3], false)] {
             let mut disks = ring(2);
             assert_eq!(disks.unrepaired(), [""; 0]);
@@ -457,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_warning_ends_when_the_missing_disk_returns_or_is_drained() {
+    fn data_loss_warning_ends_when_the_missing_disk_returns_or_is_drained() {
         let mut disks = ring(1);
         for (members, expected) in [("ab", true), ("abc", false), ("ab", true)] {
             disks.set_members(names(members), 200);
@@ -488,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_from_before_a_quorum_increase_are_reported_lost_with_a_single_disk() {
+    fn samples_written_before_the_quorum_rose_from_one_are_reported_lost_if_one_disk_is_missing() {
         let mut disks = ring(1);
         disks.publish(2, disk("c", 100, 2), 200);
         disks.set_members(names("ab"), 300);
@@ -520,7 +526,7 @@ mod tests {
 
         /// Disks are replaced one at a time, under skewed clocks. Each new disk learns the history from one peer.
         #[test]
-        fn every_node_warns_of_a_gap_once_two_members_have_lost_a_disk(steps in prop::collection::vec((0..3_usize, 1..3_usize, 100..900_i64), 0..8)) {
+        fn every_node_warns_of_data_loss_once_two_members_have_lost_a_disk(steps in prop::collection::vec((0..3_usize, 1..3_usize, 100..900_i64), 0..8)) {
             let (mut nodes, mut ids) = ([ring(2), ring(2), ring(2)], [0, 1, 2]);
             let mut replaced = BTreeSet::new();
             for (id, (node, offset, now)) in (10..).zip(steps) {

@@ -1,8 +1,8 @@
 //! Loads and reloads a static ring file in Thanos's schema.
 //!
-//! An invalid file stops start-up; on reload it is logged and the ring stays unchanged. A hashring that lacks endpoints
-//! keeps those it had, if they sufficed. The file has no history, so each node records when it last saw a change other
-//! than an addition, and treats older samples as under-replicated.
+//! An invalid file stops start-up; on reload it is logged and the ring stays unchanged. If a reload leaves a hashring
+//! with too few endpoints, it keeps its previous ones, provided that those were enough. The file has no history, so
+//! each node records when it last saw a change other than added nodes, and treats older samples as under-replicated.
 
 use super::Membership;
 use crate::settings::RingSettings;
@@ -94,8 +94,8 @@ pub(super) fn check(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if the ring file is invalid or a hashring has too few endpoints. Without this check, a member starts despite
-/// such a hashring.
+/// Fails if the ring file is invalid or a hashring has too few endpoints. This is stricter than normal start-up, which
+/// tolerates such a hashring.
 pub fn require_full_hashrings(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     if let Some(path) = &settings.ring_file {
         let (text, defaults) = (reload::read(env, path).context("ring file")?, Defaults::of(settings)?);
@@ -104,8 +104,9 @@ pub fn require_full_hashrings(settings: &RingSettings, env: &Env) -> anyhow::Res
     Ok(())
 }
 
-/// Returns the hashrings to use after the file has changed to `text`. A hashring that now has too few endpoints stays
-/// as it was, because endpoints that a controller removed for not being ready still hold samples.
+/// Returns the hashrings to use after the file has changed to `text`. A hashring that now has too few endpoints keeps
+/// its previous configuration, because a controller may have removed endpoints that are merely not ready and still hold
+/// samples.
 fn next_configs(text: &str, in_use: &[RingConfig], defaults: Defaults) -> anyhow::Result<Vec<RingConfig>> {
     let is_short = |config: &RingConfig| Rings::is_short(config, defaults.algorithm, defaults.copies);
     let mut configs = match schema::parse(if text.trim().is_empty() { "[]" } else { text }) {
@@ -124,7 +125,8 @@ fn next_configs(text: &str, in_use: &[RingConfig], defaults: Defaults) -> anyhow
         }
     }
     if !kept.is_empty() && configs == in_use {
-        // The too-short hashring is the only change, so fail the reload with the validation error.
+        // The file's only change is a hashring with too few endpoints, so fail the reload with the validation error for
+        // it.
         Rings::from_json(text, defaults.algorithm, defaults.copies)?;
     }
     for hashring in kept {
@@ -187,7 +189,8 @@ fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_p
         );
     }
     let ring = format!("{} {}", config_hash(text), copies);
-    // Samples stay where they are when nodes are added, and the nodes that have them are still read.
+    // A change that only adds nodes leaves no samples under-replicated: they stay on their nodes, which readers still
+    // query.
     let only_adds = membership.replicator.placement().is_some_and(|before| {
         let is_kept = |old: &receiver::ring::Node| rings.nodes().iter().any(|node| node.address == old.address);
         before.nodes().len() >= copies && before.nodes().iter().all(is_kept)
@@ -245,7 +248,8 @@ fn under_replicated_until(env: &Env, marker_path: &Path, ring: &str, unchanged: 
     {
         return until;
     }
-    // Add a margin, since other nodes may see the change later. A new disk has no earlier ring and needs none.
+    // Add a margin to the time, since other nodes may see the change later. A new disk has recorded no earlier ring, so
+    // it needs no margin.
     let margin = if recorded.is_empty() { 0 } else { CLOCK_MARGIN_MS };
     let until = unchanged.unwrap_or_else(|| env.clock.now().saturating_add(margin));
     if let Err(error) = file::replace(&*env.fs, marker_path, format!("{ring} {until}\n").as_bytes()) {

@@ -34,8 +34,8 @@ impl FilePlace {
 /// Returns whether the node at `address` belongs to another ring or to none, judging by its disk id `disk` and its ring
 /// file summary `place`.
 ///
-/// The nodes behind a router may have their own ring. A process that is not a member therefore rejects a node only if
-/// it knows another disk at that address.
+/// If this process is not a member, it treats the node as foreign only if it knows a different disk at that address,
+/// because the nodes behind a router may have a ring of their own.
 pub(super) fn is_foreign(disks: &Disks, is_member: bool, address: &str, disk: u64, place: Option<&FilePlace>) -> bool {
     let known = disks.disk_of(address);
     if known == Some(disk) || (known.is_none() && !is_member) {

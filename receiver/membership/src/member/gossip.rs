@@ -47,14 +47,15 @@ struct Report {
 }
 
 pub(super) struct Gossip {
-    /// Identifies this node's disk.
+    /// The random id of this node's disk.
     id: AtomicU64,
     /// Whether saving to the file is disabled.
     is_detached: AtomicBool,
-    /// The advertised address of a node with a ring file.
+    /// This node's advertised address if it uses a ring file; otherwise `None`.
     file_address: Option<String>,
     pub(super) disks: RwLock<Disks>,
-    /// The records as last saved, without their frequently changing fields; `None` while there is no file.
+    /// The disk records as last saved, without their frequently changing fields; `None` while they have not been saved
+    /// to a file.
     saved: tokio::sync::Mutex<Option<Records>>,
     path: PathBuf,
     peers: Arc<dyn Peers>,
@@ -105,7 +106,8 @@ impl Gossip {
         *saved = None;
     }
 
-    /// Uses the disk id `id` until the process ends, and stops writing the file.
+    /// Switches to the disk id `id` for the rest of this process's life, and stops saving the id and the disk records
+    /// to the file.
     pub(super) async fn detach(&self, id: u64) {
         let _saving = self.saved.lock().await;
         self.is_detached.store(true, Ordering::Release);
@@ -134,8 +136,8 @@ impl Gossip {
         self.disks.read().records.get(&self.id()).cloned()
     }
 
-    /// Updates the record of this node's disk. Does nothing if the disk id cannot be saved first, because a restart
-    /// would draw a new id and the published disk would look lost.
+    /// Updates the record of this node's disk. The disk id is saved first, and nothing is published if that fails: a
+    /// restart would draw a new id, and the disk published under the old one would look lost.
     pub(super) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
@@ -149,8 +151,8 @@ impl Gossip {
         Some(self.encode(founder))
     }
 
-    /// Exchanges disk records with the nodes at `addresses`. Returns an address that turned out to be this node's own,
-    /// if any.
+    /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
+    /// itself, returns that address.
     pub(super) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
         let request = self.encode(founder);
         let exchanges = addresses
@@ -174,7 +176,8 @@ impl Gossip {
         }
     }
 
-    /// Whether the sender claims a member's address, but belongs to the ring of an unrelated file.
+    /// Returns whether the sender of `report` claims the address of one of this ring's members, but uses an unrelated
+    /// ring file.
     fn is_of_another_file(&self, report: &Report) -> bool {
         let (is_member, disks) = (self.file_name().is_some(), self.disks.read());
         let claimed = report.disks.get(&report.disk).map(|disk| &disk.member);
@@ -218,7 +221,7 @@ async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> 
     serde_json::from_slice(&response.ok()?).ok()
 }
 
-/// A member's disk records, for a process outside the ring.
+/// The disk records that a process outside the ring has fetched from a member.
 #[derive(Default)]
 pub(crate) struct Fetched {
     records: Records,

@@ -93,7 +93,7 @@ pub(super) struct Saved {
 pub(super) struct PeerReport {
     pub(super) process: u64,
     pub(super) is_disk_hanging: bool,
-    /// When it was received, on the monotonic clock.
+    /// When the heartbeat was received, on the monotonic clock.
     pub(super) at: Duration,
 }
 
@@ -106,7 +106,7 @@ pub(super) struct State {
     has_advanced: bool,
     /// The id of this directory's latest process run that has been saved to the file.
     saved_run: Option<u64>,
-    /// The id of this process's run.
+    /// The id under which this process's run is recorded in the data directory's history.
     pub(super) run: Option<u64>,
     /// Addresses that members advertise, which may differ from those in the ring document.
     pub(super) leads: BTreeMap<MemberId, String>,
@@ -182,8 +182,8 @@ impl Membership {
 
     fn heartbeat(&self) -> Heartbeat {
         let (durable, state) = (self.ingester.wal_sequences(), self.heartbeats.state.lock());
-        // Report only what is durable: if peers saw more than a restart finds, the directory would look like an
-        // outdated copy.
+        // Report the directory's history only once it is durable. If peers saw a later state than a restart recovers,
+        // the directory would look like an outdated copy.
         let durable = durable.filter(|_| state.run.is_some() && state.run == state.saved_run);
         Heartbeat {
             ring: self.founder(),
@@ -232,8 +232,8 @@ impl Membership {
         }
     }
 
-    /// Records addresses at which members may be found. A member's own report (`is_first_hand`) replaces second-hand
-    /// ones.
+    /// Records addresses at which members may be reachable. An address that a member reports for itself
+    /// (`is_first_hand`) replaces one reported by others.
     fn add_leads(&self, leads: impl IntoIterator<Item = (MemberId, String)>, is_first_hand: bool) {
         let Some(document) = self.document() else { return };
         let known = &mut self.heartbeats.state.lock().leads;

@@ -46,8 +46,9 @@ pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTree
     )
 }
 
-/// The time up to which samples may lack a copy because a current member runs on an older copy of its disk. The ring
-/// document knows only of disks that left with their member.
+/// Returns the time up to which samples may lack a copy because a current member's disk was replaced, for example by an
+/// older copy of itself. The ring document does not record this, since it tracks only disks that left together with
+/// their member.
 pub(super) fn restored_until(records: &Records, document: &Document) -> Option<Timestamp> {
     let is_member = |disk: &&Disk| document.present().any(|member| member.id.to_string() == disk.member);
     let unrepaired = records
@@ -84,7 +85,8 @@ pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timesta
 fn departed_until(records: &Records) -> Option<Timestamp> {
     let until = |disk: &Disk| match disk.missing_since {
         Some(since) if disk.repaired || disk.accepted => Some(since.saturating_add(CLOCK_MARGIN_MS)),
-        // The disk's samples from `oldest` on are either on other members or reported as a gap.
+        // Only samples before `oldest`, which were uploaded, need the bucket. The disk's later samples are either on
+        // other members or reported as possibly lost.
         Some(_) => disk.oldest.checked_sub(1),
         None if disk.drained => {
             let own = disk.history.as_ref().and_then(|history| history.drained_until);
@@ -104,7 +106,8 @@ impl Membership {
         let in_document = document.as_ref().and_then(|document| document.find(member));
         let in_file = || placement.nodes().iter().find(|node| node.address == member);
         let zone = in_document.map(|own| &own.zone).or_else(|| Some(&in_file()?.zone));
-        // A member of an earlier release may send two copies to one zone.
+        // A member that runs an earlier release, and so publishes no history, may send two copies to one zone. The ring
+        // does not count as zoned while there is one.
         let is_released = |disk: &Disk| is_live(disk) && disk.history.is_none() && disk.member != member;
         let is_zoned = placement.is_zoned() && !self.gossip.disks.read().records.values().any(is_released);
         let own = self.gossip.own();
@@ -180,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_has_a_zone_only_if_its_own_record_confirms_it() {
+    fn member_zone_is_reported_only_if_its_disk_record_names_the_same_zone() {
         let disk = |member: &str, zone: Option<&str>| Disk {
             member: member.to_owned(),
             history: zone.map(|zone| History::next(None, zone, true, None, 0)),
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_disks_have_a_zone_only_if_they_share_it() {
+    fn zone_of_missing_disks_is_reported_only_if_all_are_in_the_same_zone() {
         let disk = |zone: &str| Disk {
             missing_since: Some(5),
             history: Some(History::next(None, zone, true, None, 0)),
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn time_up_to_which_the_bucket_is_needed_covers_drained_repaired_and_lost_disks() {
+    fn bucket_is_needed_up_to_the_newest_sample_that_a_drained_repaired_or_lost_disk_may_have_uploaded() {
         let until = |disk: Disk| departed_until(&[(1, disk)].into());
         let drained = |history| Disk {
             version: 9,

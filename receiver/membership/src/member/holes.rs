@@ -26,26 +26,26 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Prefix that marks these requests on the ring's gRPC method. Older versions refuse them.
+/// Prefix that identifies requests for missed writes on the ring's gRPC method. Older versions refuse them.
 pub(super) const PREFIX: &[u8] = b"holes:";
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A hole-filling pass begins once no new missed write has been reported for this long.
+/// How long no new missed write must have been reported before this member fetches missed writes from its peers.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// A pass that failed or filled nothing is followed by a pause of this many times its duration.
+/// Length of the pause after a hole-filling pass that failed or filled nothing, as a multiple of that pass's duration.
 const PAUSE_FACTOR: u32 = 4;
 
 /// Minimum pause between passes while a member is unreachable, because every write then reports a missed replica.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// Delays before retrying a failed pass.
+/// Delays before retrying a failed hole-filling pass.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
-/// Maximum number of repeats after a pass that filled holes. Repeats are needed because a router may still be skipping
-/// this member without reporting it.
+/// Maximum number of extra passes after a pass that fetched missed writes. They are needed because a router may still
+/// be skipping this member without reporting it.
 const REPEATS: u32 = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
@@ -59,11 +59,12 @@ pub(super) async fn respond(gate: Arc<Gate>, process: u64, request: Bytes) -> Re
     Ok([&process.to_le_bytes()[..], &chunks].concat().into())
 }
 
-/// Decides when the next hole-filling pass is due. All times are monotonic.
+/// Decides when this member next fetches the writes that it missed from its peers (a hole-filling pass). All times are
+/// monotonic.
 #[derive(Default)]
 struct Schedule {
-    /// The last observed hash of the reports of missed writes, and number of unreachable members. A change in either
-    /// schedules a pass.
+    /// The last observed values of two things: the hash of the reports of missed writes, and the number of unreachable
+    /// members. A change in either schedules a hole-filling pass.
     seen: Option<(u64, usize)>,
     due: Option<Duration>,
     /// The time at which the last pass ended.
@@ -115,8 +116,8 @@ struct Owners {
 struct Responders {
     /// The peers that were reachable and have not failed since.
     available: BTreeSet<usize>,
-    /// The peer index under which each process first responded. One process at two addresses must count as only one
-    /// copy.
+    /// Maps each responding process id to the index of the peer as which it first responded. One process at two
+    /// addresses must count as only one copy.
     processes: BTreeMap<u64, usize>,
     failure: Option<String>,
 }

@@ -220,8 +220,8 @@ fn missing_disks(shown: &Value) -> String {
 }
 
 async fn accept_loss(membership: &Membership) -> Response {
-    // Fetch the latest disk records first, because accepting a loss applies only to one version of a record. An error
-    // is ignored here, because the second exchange below retries the save.
+    // Fetch the latest disk records first, because accepting the loss of a disk applies only to the current version of
+    // its record. Ignore a failure to save them, because the second exchange below saves again.
     let _ = membership.share_disks(usize::MAX).await;
     membership.gossip.disks.write().accept_loss();
     match membership.share_disks(usize::MAX).await {
@@ -281,7 +281,7 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     if let Command::Join { member } = &mut command
         && member.id == group.id()
     {
-        // The node may have moved since it was removed.
+        // Rejoin under the current address, which may have changed since this node was removed.
         member.address.clone_from(&membership.address);
     }
     if let Err(reason) = check_no_data_loss(&membership, group, &command).await {
@@ -385,7 +385,8 @@ async fn check_no_data_loss(membership: &Membership, group: &Group, command: &Co
     Ok(())
 }
 
-/// The command that adds a GONE member again, if `named` is the id or the last address of one.
+/// Returns the command that adds a GONE member to the ring again, or `None` unless `named` is the id or the last
+/// address of a GONE member.
 fn rejoin(document: &Document, named: &str) -> Option<Command> {
     let at_address = document.members.iter().filter(|member| member.address == named);
     let member = document

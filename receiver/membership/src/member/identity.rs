@@ -132,8 +132,8 @@ pub(super) struct MemberVerifier {
 #[derive(Default)]
 struct Identified {
     addresses: BTreeSet<String>,
-    /// The hash of the ring file that `addresses` refer to. A new file may assign one of the addresses to a Thanos
-    /// receiver, which sends no identity.
+    /// The hash of the ring file that was in use when `addresses` were recorded. They are valid only for that file,
+    /// because a new file may assign one of them to a Thanos receiver, which sends no identity.
     file_hash: i64,
 }
 
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_file_identifies_members_by_disk_and_shared_addresses() {
+    fn ring_file_member_is_recognised_by_its_disk_id_or_by_addresses_common_to_both_files() {
         let mut disks = Disks::default();
         disks.set_members(["a", "b", "c"].map(String::from).into(), 0);
         let member = "b".to_owned();

@@ -43,7 +43,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         discovery: settings.store_sync_interval,
     };
     let task = async move {
-        // The lifecycle ends if this node turns out to occupy the address of another ring's member.
+        // Stop the lifecycle task if this node turns out to occupy the address of another ring's member.
         tokio::select! { () = lifecycle.run() => {}, () = lifecycle.watch_misplaced() => {}, () = stop.cancelled() => {} }
     };
     membership.env.spawn.task("ring-life", Box::pin(task));
@@ -67,7 +67,7 @@ impl Lifecycle {
     async fn run(&self) {
         let mut seeds = self.join_addresses.clone();
         seeds.retain(|seed| *seed != self.membership.address);
-        // The stored document may predate this node's removal.
+        // Poll all peers first, because this node may have been removed since it stored its ring document.
         self.current.poll(&seeds, usize::MAX).await;
         let poll = async {
             loop {
@@ -134,7 +134,7 @@ impl Lifecycle {
             {
                 return;
             }
-            // A new member's newest sample is known only after WAL replay.
+            // A new member announces the time of its newest sample, so wait for the WAL replay to determine it.
             let newest_ms = match known {
                 Some(_) => None,
                 None => self.membership.newest_sample().await,
@@ -160,8 +160,8 @@ impl Lifecycle {
                     self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
                     return;
                 }
-                // This node's ring document is outdated. Retry with a newer one, which shows which spelling of the
-                // address is unused.
+                // The address is taken, so this node's ring document must be outdated. Retry with a newer one, which
+                // shows which equivalent spelling of the address is unused.
                 Err(ProposeError::Refused(DocumentError::AddressTaken { .. })) if known.is_some() => {}
                 // Log each error only once. Retries continue, since an operator may be removing the lost member that
                 // blocks the join.

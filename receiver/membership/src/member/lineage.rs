@@ -24,7 +24,7 @@ pub(super) struct Lineage {
     end: u64,
 }
 
-/// The default has one placeholder run, which represents the time before the directory kept a history.
+/// The default history has one placeholder run, which represents the time before the directory kept a history.
 impl Default for Lineage {
     fn default() -> Self {
         Self {
@@ -45,7 +45,7 @@ impl Lineage {
         }
     }
 
-    /// Returns a copy of this history that ends at WAL record `end`.
+    /// Returns a copy of this history in which `end` is the sequence number of the last WAL record.
     pub(super) fn until(&self, end: u64) -> Self {
         Self { end, ..self.clone() }
     }

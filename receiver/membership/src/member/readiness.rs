@@ -10,7 +10,7 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use receiver::replicate::{Link, quorum::Rule};
 use std::{collections::BTreeSet, time::Duration};
 
-/// How long a node stays ready after losing its quorum, for example while a connection is reopened.
+/// How long a node stays ready after losing its write quorum, for example while a connection is reopened.
 const LOSS_TOLERATED: Duration = Duration::from_secs(2);
 
 /// How long a newly started node is ready without a quorum, so that an orchestrator starts the next one.
@@ -25,7 +25,8 @@ const REPORT_TTL: Duration = Duration::from_secs(5);
 
 const DISK_HANGS: &str = "its disk does not respond";
 
-/// How much of the ring a node can reach at one moment. It counts members, or zones if a quorum must span zones.
+/// How much of the ring a node can reach at one moment. The counts are of members, or of zones if a write quorum must
+/// span zones.
 #[derive(Debug, Clone, Copy)]
 struct Reach {
     needed: usize,
@@ -124,8 +125,8 @@ impl Membership {
         };
         let is_zoned = placement.is_zoned();
         let (mut all, mut connected) = (BTreeSet::new(), BTreeSet::new());
-        // If this node has moved, the others may have too, so finding no process at their listed addresses proves
-        // nothing.
+        // If this node's address has changed, the others' may have too. Finding no process at their listed addresses
+        // then does not show that they are stopped.
         let mut are_others_absent = is_same_address(&self.listed_address(), &self.address);
         for (node, link) in &links {
             let unit = if is_zoned { &node.zone } else { &node.address };

@@ -61,7 +61,8 @@ impl Repair {
 /// Starts the background task that watches for missed copies and uploads the head when a repair is due.
 pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
-    // A member that restarts has missed writes, and may have lost copies that it was still sending.
+    // Report missed copies after a restart: this member missed writes while it was down, and copies that it was still
+    // sending to others may not have arrived.
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
         node.note_missed_copies();
     }
@@ -184,14 +185,16 @@ impl Membership {
         let changing = changing.filter(|member| member.state != State::Active);
         reasons.extend(changing.map(|member| format!("member {} is {}", member.address, member.state)));
         let (copies, nodes) = self.copies_and_nodes();
-        // With fewer than three voters there is only one, and losing it would block all ring changes.
+        // The number of Raft voters is odd, so fewer than three means a single voter. Losing it would block all ring
+        // changes.
         if nodes >= 3 && self.group.as_ref().is_some_and(|group| group.status().voters.len() < 3) {
             reasons.push("the ring has fewer than three voters".to_owned());
         }
         if nodes < copies || after.is_empty() {
             reasons.push(format!("the ring has {nodes} active members for {copies} copies"));
         }
-        // Request a repair only if all members are present; otherwise every new write would need another one.
+        // Request a repair only if all members are present. Otherwise each new write would miss a replica and need
+        // another repair.
         if reasons.is_empty() {
             let damage = self.gossip.disks.read().damage();
             self.repair.progress.lock().requested = Some(damage);

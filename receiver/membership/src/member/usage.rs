@@ -30,13 +30,13 @@ const PREFIX: &[u8] = b"rates:";
 /// Interval between rate requests to an owner, and the timeout of each.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A tenant's rate is no longer polled once it has not written to this node for this long.
+/// How long after a tenant's last write to this node its sample rate is still polled from other nodes.
 const POLLED_FOR: Duration = Duration::from_secs(60);
 
 /// One tenant's sample counts in the current and the previous window.
 #[derive(Debug, Clone, Copy, Default)]
 struct WindowCounts {
-    /// Index of the current window.
+    /// Sequence number of the current rate-counting window.
     window: u64,
     current: u64,
     previous: u64,

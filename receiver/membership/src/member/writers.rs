@@ -66,15 +66,16 @@ type Rivals = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) struct Writers {
     list_every: Duration,
-    /// When the claims were last listed, on the monotonic clock.
+    /// When the claim files in the bucket were last listed, on the monotonic clock.
     listed: Option<Duration>,
-    /// The stream hashes that this node last tried to claim.
+    /// The hashes of the streams (tenant and external labels) that this node last tried to list in its claim file.
     attempted: BTreeSet<u64>,
-    /// The time of this process's first claim.
+    /// The time at which this process first wrote its claim file to the bucket.
     since: Option<Timestamp>,
-    /// This process's current claim; `None` when it must be renewed.
+    /// The name of this process's current claim file and the stream hashes that it lists; `None` when the claim must be
+    /// renewed.
     own: Option<(Name, BTreeSet<u64>)>,
-    /// The claims of other rings. Claims never change, so each is read only once.
+    /// The claim files of other rings, by name. A claim file never changes, so each is read only once.
     foreign: BTreeMap<Name, Claim>,
     rivals: Rivals,
     env: Env,
@@ -142,7 +143,8 @@ impl Writers {
             .ok()
     }
 
-    /// Renews this node's claim as `own` if that is due, and compares it with those of other rings.
+    /// Writes this node's claim file under the name `own` if it is due for renewal, and compares the streams that it
+    /// lists with those in other rings' claim files.
     async fn exchange(
         &mut self,
         bucket: &dyn ObjectStore,
@@ -193,8 +195,8 @@ impl Writers {
                 rivals.entry(claim.address.clone()).or_default().insert(tenant.clone());
             }
         }
-        // Renew the claim in the next round: a ring that started later only notices claims written after its own first
-        // one.
+        // A new rival ring was found, so rewrite this node's claim file in the next round. A ring that started later
+        // ignores claims written before its own first one, and would not notice this ring otherwise.
         if rivals.keys().any(|address| !self.rivals.contains_key(address)) {
             self.own = None;
         }

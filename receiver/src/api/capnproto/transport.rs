@@ -132,7 +132,8 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Link<R> {
             if let Ok(Some(message)) = received {
                 return Ok(Some(Box::new(message) as Box<dyn IncomingMessage>));
             }
-            // This ends the sending future, whose owner disconnects the library.
+            // Queuing the end of the stream or the error stops the future that sends messages. That future's owner then
+            // disconnects the RPC library.
             let _ = queue.unbounded_send(received.map(|_| None));
             pending().await
         })

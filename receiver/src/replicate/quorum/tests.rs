@@ -140,7 +140,7 @@ fn sample_is_accepted_or_rejected_once_all_replicas_voted() {
 }
 
 #[test]
-fn acceptance_requires_a_quorum_of_disks() {
+fn sample_is_accepted_only_once_a_quorum_of_replicas_has_it_on_disk() {
     for copies in 1..=5 {
         for replicas in combinations(copies) {
             if matches!(decide(copies, &replicas), Decision::Accepted(_)) {
@@ -154,7 +154,7 @@ fn acceptance_requires_a_quorum_of_disks() {
 /// Guards against a Thanos bug: there, two failures out of four leave a series without an error cause, so HTTP returns
 /// 500 and gRPC reports success.
 #[test]
-fn two_failed_replicas_of_four_give_unavailable_or_rejected() {
+fn two_of_four_replicas_silent_gives_unavailable_and_two_refusing_gives_rejected() {
     use Replica::*;
     assert_eq!(decide(4, &[Written, Written, Silent, Silent]), Decision::Unavailable);
     assert_eq!(
@@ -163,8 +163,8 @@ fn two_failed_replicas_of_four_give_unavailable_or_rejected() {
     );
 }
 
-/// Differs from Thanos, where a retry of a partly stored request conflicts with itself and gets 503 for as long as one
-/// node is down.
+/// Differs from Thanos, where the retry of a partly stored request conflicts with the samples already stored, and gets
+/// 503 for as long as one node is down.
 #[test]
 fn retry_of_a_partly_stored_sample_is_accepted() {
     use Replica::*;
@@ -180,7 +180,7 @@ fn retry_of_a_partly_stored_sample_is_accepted() {
 
 /// One replica accepts, one rejects and one is down. A substitute for the third casts the deciding vote.
 #[test]
-fn substitute_node_casts_the_deciding_vote_after_a_split() {
+fn substitute_node_casts_the_deciding_vote_after_one_acceptance_and_one_rejection() {
     use Replica::*;
     assert_eq!(decide(3, &[Written, Refused, Silent]), Decision::Unavailable);
     assert_eq!(decide(3, &[Written, Refused, Silent, Pending]), Decision::Open);

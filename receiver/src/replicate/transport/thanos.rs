@@ -1,9 +1,10 @@
 //! Replicates to a Thanos receiver listed in a ring file.
 //!
-//! A node's kind is detected on connection: without push sessions it is treated as Thanos, until a session opens after
-//! all. Thanos needs labels with every series, so this module stores them under the references that it issues. It also
-//! needs each series' replica number, because a routing Thanos node would forward any other replica, so it never acts
-//! as a substitute. Thanos returns one status per message, so conflicting series are found by bisection.
+//! A peer's kind is detected on connection: one that does not support push sessions is treated as Thanos, until a later
+//! attempt opens a session. Thanos needs labels with every series, so this module issues its own references and stores
+//! the labels under them. Thanos also needs each series' replica number, and a routing Thanos node would forward a
+//! replica that it does not own, so a Thanos peer never acts as a substitute. Thanos returns one status per message, so
+//! conflicting series are found by bisection.
 
 use crate::{
     replicate::{Part, Peer, Pushed},
@@ -37,14 +38,15 @@ use std::{
     time::Duration,
 };
 
-/// The labels stored for one peer may use 1/`SHARE_DIVISOR` of the series memory budget. Beyond that, all are dropped
-/// and must be resent.
+/// The labels stored for one Thanos peer may use 1/`SHARE_DIVISOR` of the series memory budget. When they exceed that,
+/// all of them are dropped and each series must be resent with labels.
 const SHARE_DIVISOR: usize = 8;
 
 /// Memory per stored series, excluding its label text, in bytes.
 const SERIES_BYTES: usize = 128;
 
-/// Maximum messages per batch. Bisection stops there, and the unresolved series count as rejected.
+/// Maximum number of messages sent to a Thanos peer for one batch while bisecting it to find the conflicting series.
+/// Series that are still unresolved at this limit count as rejected.
 const MESSAGES_MAX: usize = 64;
 
 /// Timeout for one message.
@@ -71,7 +73,7 @@ impl Push for MixedPeer {
         Box::pin(async move {
             if !self.client.is_foreign() {
                 let result = self.client.push(batch, received).await;
-                // This push may have revealed that the peer is Thanos.
+                // Fall back to the Thanos protocol only if this push failed and revealed that the peer is Thanos.
                 if result.is_ok() || !self.client.is_foreign() {
                     return result;
                 }
@@ -124,7 +126,7 @@ impl Peer for MixedPeer {
     }
 
     fn send(&self, batch: &WriteBatch, part: &Part, received: Timestamp) -> Option<Pushed> {
-        // Succeeds only with an open push session, which implies a Narthex peer.
+        // Sending without a copy succeeds only with an open push session, which implies a Narthex peer.
         self.client.send(batch, part, received)
     }
 }
@@ -241,7 +243,7 @@ impl ThanosPeer {
         found
     }
 
-    /// Groups the series by which replica of them this peer holds.
+    /// Groups the series by this peer's replica index, which is its position in each series' owner list.
     fn copies<'a>(&self, batch: &WriteBatch, labels: &'a [Option<Labels>]) -> Result<Copies<'a>, PushError> {
         let placement = self.placement.read().clone();
         let placement = placement.ok_or_else(|| self.unavailable("the ring is not known yet".to_owned()))?;

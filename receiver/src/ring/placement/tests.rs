@@ -371,7 +371,7 @@ fn shards_are_stable_when_resized_or_when_a_member_joins() {
         assert!(shard(&small).is_subset(&shard(&large)));
         changed += shard(&small).difference(&shard(&newcomer)).count();
     }
-    // 500 tenants with shards of 4 give 2,000 shard slots. An even share for the 31st member is about 65.
+    // 500 tenants with shards of 4 members give 2,000 shard positions. The 31st member should take about 65 of them.
     assert!(changed > 20 && changed < 130, "{changed} of 2000 shard places changed");
 }
 
@@ -452,7 +452,7 @@ proptest! {
 
     /// With equal weights and zone sizes, every load is within 10 % of even, and a join moves about one member's share.
     #[test]
-    fn load_is_even_and_a_join_moves_about_one_share(first in 0..1_000_000_u64, per_zone in 1..12_u64, zone_count in 1..4_usize, factor in 1..4_u32) {
+    fn load_is_even_and_a_join_moves_about_one_members_share_of_the_replicas(first in 0..1_000_000_u64, per_zone in 1..12_u64, zone_count in 1..4_usize, factor in 1..4_u32) {
         let zones = &["a", "b", "c"][..zone_count];
         let count = per_zone * zones.len() as u64;
         prop_assume!(count > u64::from(factor));

@@ -21,9 +21,9 @@ type Words = [u64; LEN];
 /// A generator equivalent to Go's `rand.NewSource`.
 pub(super) struct GoRandom {
     words: Box<Words>,
-    /// Index of the word that was last updated.
+    /// Index in `words` of the word that was last updated.
     feed: usize,
-    /// Index of the other term of the recurrence.
+    /// Index in `words` of the word that was last added to the one at `feed`.
     tap: usize,
 }
 

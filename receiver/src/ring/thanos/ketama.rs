@@ -10,7 +10,7 @@ use crate::ring::{
 };
 use xxhash_rust::xxh64::xxh64;
 
-/// Number of sections per endpoint.
+/// Number of sections (tokens on the hash circle) per endpoint.
 const SECTIONS: usize = 1000;
 
 /// An endpoint as input to a placement algorithm. Two entries with the same address count as two endpoints.

@@ -386,7 +386,8 @@ fn shuffle_shard_members_and_placements_match_thanos() {
     tally.done(248 * 9 + 80);
 }
 
-/// Checks the tenants whose writes all fail in Thanos: Narthex rejects the file, for the corresponding reason.
+/// For each tenant whose writes all fail in Thanos, checks that Narthex rejects the shard settings for the
+/// corresponding reason.
 fn shards_on_which_thanos_fails(line: &Value, entries: &[Entry<'_>], whole: &Ketama, copies: usize, tally: &mut Tally) {
     for tenant in list(&line["tenants"])
         .iter()

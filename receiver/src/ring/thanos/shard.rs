@@ -57,8 +57,8 @@ impl Sharding {
                 copies,
             });
         }
-        // Without zone awareness, a shard may have a single node in all zones but one. Such a layout always holds three
-        // replicas, but not always four.
+        // Without zone awareness, a shard may have one node in each zone but one, and all its other nodes in that zone.
+        // The zone-balancing walk can always place three replicas in such a shard, but not always four.
         let zoned = entries.iter().any(|entry| entry.zone != entries[0].zone);
         if !self.zone_aware && zoned && copies > 3 {
             return Err(Fault::UnevenShards { copies });

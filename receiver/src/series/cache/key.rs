@@ -5,9 +5,9 @@
 //! probability at most 2^-63, even when a known value such as the length is added. Hashes are never exposed, so the
 //! secret cannot be inferred.
 //!
-//! Each product consumes 16 bytes and is independent of the others, which makes a remote write 1.0 series 13 % cheaper
-//! in instructions, up to the commit, than with 128-bit XXH3. The bits are mixed only for index lookups
-//! ([`Key::spread`]); a predicted series skips that.
+//! Each product consumes 16 bytes and is independent of the others. As a result, handling a remote write 1.0 series up
+//! to its commit takes 13 % fewer instructions than with 128-bit XXH3. The key's bits are mixed only for index lookups
+//! ([`Key::spread`]); a series that the cache predicts correctly skips that step.
 
 use model::env::Rng;
 
@@ -18,7 +18,8 @@ pub(crate) struct Key {
     high: u64,
 }
 
-/// Number of products per block. The secrets repeat after that.
+/// Number of 16-byte word pairs (lanes) in one block of hashed input. Each lane has its own secret, and every block
+/// reuses the same secrets.
 const LANES: usize = 64;
 
 /// Input bytes per product.
@@ -40,9 +41,9 @@ pub(crate) struct KeyHasher(Box<Secret>);
 
 #[derive(Clone)]
 struct Secret {
-    /// A pair of secret words for each lane of a block.
+    /// One pair of secret words for each 16-byte position (lane) in a block of input.
     lanes: [(u64, u64); LANES],
-    /// The odd multiplier applied between blocks.
+    /// The odd number by which the running sum is multiplied after each full block of input.
     step: u128,
 }
 
@@ -66,7 +67,8 @@ impl KeyHasher {
         Key::from_wide(sum.wrapping_add(secret.block(rest)))
     }
 
-    /// Returns a hasher for remote write 2.0 series that refer to the symbol table with key `table`.
+    /// Returns a hasher for the raw label references of remote write 2.0 series. `table` is the key of the symbol table
+    /// that they refer to.
     #[inline]
     pub(crate) fn references(&self, table: Key) -> ReferencesHasher<'_> {
         let secret = &*self.0;
@@ -140,15 +142,16 @@ impl Secret {
     }
 }
 
-/// Returns the sum of products of `bytes`, a suffix of `all`, one word pair at a time.
+/// Returns the NH sum of products over `bytes`, computed 16 bytes at a time. `bytes` is a suffix of `all`, whose last
+/// 16 bytes are hashed in place of a shorter remainder.
 #[inline(always)]
 fn pair_by_pair(all: &[u8], mut bytes: &[u8], lanes: &[(u64, u64)]) -> u128 {
     let mut sum = 0u128;
     for lane in lanes {
         let Some((words, remainder)) = bytes.split_first_chunk() else {
             if !bytes.is_empty() {
-                // Hash the last 16 bytes, overlapping earlier ones. The length is part of the sum, so the overlap is
-                // unambiguous.
+                // Fewer than 16 bytes remain, so hash the input's last 16 bytes, some of which were already hashed. The
+                // input's length is part of the sum, so the overlap causes no ambiguity.
                 let words = all.last_chunk().map_or_else(|| pair(bytes), words_of);
                 sum = sum.wrapping_add(product(words, *lane));
             }
@@ -210,7 +213,7 @@ impl Mixer<'_> {
         self.count
     }
 
-    /// Returns the key of the list, which includes its length.
+    /// Returns the key of the list of added keys. The list's length is part of the hash.
     #[inline]
     pub(crate) fn finish(self) -> Key {
         Key::from_wide(self.sum.wrapping_add(self.count as u128))
@@ -230,7 +233,8 @@ impl Key {
     /// bits.
     #[inline]
     pub(super) fn spread(self) -> u64 {
-        // XOR with two arbitrary odd constants, so that few keys produce a small factor.
+        // XOR each half with an arbitrary odd constant first, so that a half that is zero or small does not weaken the
+        // product.
         let wide = u128::from(self.low ^ 0x9e37_79b9_7f4a_7c15) * u128::from(self.high ^ 0xd1b5_4a32_d192_ed03);
         (wide >> 64) as u64 ^ wide as u64
     }
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn reordering_words_changes_the_key() {
+    fn reordering_the_64_bit_words_of_the_input_changes_the_key() {
         let hasher = hasher();
         let mut bytes: Vec<u8> = (0..64).collect();
         let key = hasher.key(&bytes);

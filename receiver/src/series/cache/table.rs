@@ -23,10 +23,10 @@ struct Slot {
     key: Key,
     /// The appender's reference for the series. Updated in place if the appender issues a new one.
     reference: AtomicU64,
-    /// The slot that followed this one when it was last used.
+    /// The slot of the series that followed this one the last time, which is predicted to follow it again.
     next: AtomicU32,
-    /// The offset in the series' message at which its labels end, or 0 if unknown. Determined by the hashed bytes, so
-    /// it never changes.
+    /// The offset in the series' message at which its labels end, or 0 if unknown. It follows from the bytes that the
+    /// key was hashed from, so it never changes once set.
     labels_end: AtomicU32,
 }
 
@@ -58,7 +58,8 @@ impl Generation {
         keys.clone().for_each(|key| self.index.prefetch(hash(key)));
         let mut numbers = [NO_SLOT; PREFETCH_BATCH];
         for (number, key) in numbers.iter_mut().zip(keys) {
-            // Take the first hash match without reading its slot.
+            // Take the first slot whose hash matches, without comparing its key, because reading the slot would wait
+            // for memory.
             *number = self.index.find(hash(key), |_| true).unwrap_or(NO_SLOT);
             if let Some(slot) = self.slots.get(*number as usize) {
                 prefetch(slot);
@@ -158,7 +159,7 @@ impl TenantCache {
 /// The result of a cache lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// A hit in the young generation.
+    /// A hit in the cache's young generation, with the series' reference.
     Known(SeriesRef),
     /// A hit in the old generation. The entry must be reinserted or it will be evicted.
     Expiring(SeriesRef),
@@ -173,9 +174,9 @@ pub(crate) struct CacheReader<'a> {
     last: SlotIndex,
     /// The predicted slot of the next series.
     expected: SlotIndex,
-    /// Whether the previous series was predicted correctly.
+    /// Whether the cache's prediction of the previous series was correct.
     was_predicted: bool,
-    /// Number of recent mispredictions, reduced by correct predictions.
+    /// A counter of recent mispredictions, which correct predictions reduce again.
     mispredictions: u32,
 }
 
@@ -206,7 +207,7 @@ impl PredictionCursor<'_> {
         }
     }
 
-    /// Returns the previous and the predicted slot.
+    /// Returns the slot of the previous series and the predicted slot of the next one.
     #[inline(always)]
     pub(crate) fn position(&self) -> (SlotIndex, SlotIndex) {
         (self.last, self.expected)
@@ -240,7 +241,7 @@ impl CacheReader<'_> {
         self.expected().is_some_and(|slot| slot.key == key)
     }
 
-    /// Records where the labels of the series just found end.
+    /// Records the byte offset at which the labels end in the message of the series that was just looked up.
     #[inline]
     pub(crate) fn note_labels_end(&self, end: usize) {
         if let Some(slot) = self.generations.young.slots.get(self.last as usize)
@@ -271,7 +272,8 @@ impl CacheReader<'_> {
         }
     }
 
-    /// Moves to a cursor's position after at least one correct prediction.
+    /// Continues from the position that a `PredictionCursor` reached, and resets the misprediction count. Call it only
+    /// if the cursor made at least one correct prediction.
     #[inline(always)]
     pub(crate) fn resume_at(&mut self, (last, expected): (SlotIndex, SlotIndex)) {
         (self.last, self.expected) = (last, expected);

@@ -8,10 +8,11 @@ use super::Key;
 use hashbrown::HashSet;
 use parking_lot::Mutex;
 
-/// Minimum capacity of a generation, in symbol tables. Two full generations take about 1 MiB.
+/// Minimum number of symbol table keys that one generation can hold. Two full generations take about 1 MiB.
 const TABLES_MAX: usize = 16_384;
 
-/// For a large series cache, a generation holds one symbol table per this many cache entries.
+/// Number of series cache entries per remembered symbol table. It sets a generation's capacity when the result exceeds
+/// `TABLES_MAX`.
 const ENTRIES_PER_TABLE: usize = 512;
 
 pub(super) struct Tables {
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_remembered_until_two_generations_have_filled() {
+    fn symbol_table_is_remembered_until_two_generations_of_other_tables_have_filled() {
         let tables = Tables::new(0);
         let key = |number: usize| Key::from_number(number as u64);
         assert!(!tables.was_seen_before(key(0)));

@@ -140,7 +140,8 @@ fn flood_of_new_tenants_evicts_only_idle_tenants() {
     for id in ["a", "b", "c"] {
         learn(&series_cache, &series_cache.tenant(&tenant(id)), [1]);
     }
-    // New tenants are served uncached. Every third one causes a rotation, and two rotations evict the idle tenants.
+    // Tenants beyond the limit get no cache. Every third of their requests rotates all generations, and two rotations
+    // evict the idle tenants.
     for flood in 0..5 {
         let cache = series_cache.tenant(&tenant(&format!("flood-{flood}")));
         learn(&series_cache, &cache, 100..600);

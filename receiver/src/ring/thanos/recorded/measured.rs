@@ -131,7 +131,8 @@ fn spread(name: &str, copies: usize, hashes: &[u64]) -> Vec<Vec<usize>> {
             counts[copy][*owner as usize] += 1;
         }
     }
-    // The recording uses ring order: as configured for ketama, sorted by address for hashmod.
+    // The recording lists nodes in the ring's order: the configured order for ketama, and sorted by address for
+    // hashmod.
     let mut order: Vec<String> = (0..count).map(|number| address(kind, number)).collect();
     if algorithm == "hashmod" {
         order.sort();
@@ -162,7 +163,8 @@ fn series_moved_by_joins_and_leaves_match_thanos() {
         let first = usize::from(change.contains("(first)"));
         let rings = [0..before, first..first + after].map(|nodes| ring(kind, algorithm, &plain(nodes), copies));
         let moved = match algorithm {
-            // For hashmod, the recording compares positions in the address list.
+            // For hashmod, the recording counts a series as moved if its owner's position in the sorted address list
+            // changes.
             "hashmod" => [positions_moved(&rings, &hashes); 3],
             _ => moved(&rings, copies, &hashes),
         };
@@ -289,7 +291,7 @@ fn shuffle_shard_balance_and_membership_changes_match_thanos() {
 
 /// Thanos crashes when sharded rings are built a second time, or when two share a name. Narthex must accept both cases.
 #[test]
-fn sharded_rings_can_be_rebuilt_and_share_a_name() {
+fn sharded_hashrings_may_be_built_twice_and_may_have_the_same_name() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("reloads", 0);
     for line in lines(&folder, "shuffle_reload.jsonl") {

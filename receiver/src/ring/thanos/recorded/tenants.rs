@@ -98,7 +98,7 @@ fn external_labels_match_thanos() {
 }
 
 #[test]
-fn tenant_splitting_matches_thanos() {
+fn taking_the_tenant_from_a_label_matches_thanos() {
     let Some(folder) = recordings() else { return };
     let mut tally = Tally("split tenants", 0);
     let endpoints: Vec<String> = (0..5).map(|node| format!("rcv-{node}:10901")).collect();
@@ -109,8 +109,8 @@ fn tenant_splitting_matches_thanos() {
         let mut labels = pairs(&line["labels"]);
         let tenant = match split::split_tenant(text(&line, "split_label"), &mut labels) {
             Some(Err(_)) => {
-                // Narthex rejects tenant names that denote a directory, which Thanos accepts, so count those cases as
-                // matching too.
+                // Narthex rejects the tenant names `.`, `..` and `/`, which Thanos accepts. That difference is
+                // intended, so count those cases as agreement.
                 let theirs = line["error"].is_string() || [".", "..", "/"].contains(&text(&line, "tenant"));
                 tally.same(&what, theirs, true);
                 continue;
@@ -223,8 +223,8 @@ fn ring_config(theirs: &Value) -> RingConfig {
     }
 }
 
-/// Returns whether hashrings that Thanos builds are also valid: enough nodes for all replicas, no duplicate node and no
-/// unknown option value.
+/// Returns whether a recorded configuration that Thanos builds is also valid for Narthex: enough nodes for all
+/// replicas, no duplicate node and no unknown option value.
 fn is_sound(line: &Value, built: &Value, copies: usize) -> bool {
     let enough = |ring: &Value| {
         let mut addresses: Vec<&str> = list(&ring["endpoints"])
