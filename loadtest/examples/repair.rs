@@ -82,7 +82,7 @@ fn cpu_when_idle(servers: &[Server]) -> Result<f64> {
     loop {
         let before = cpu(servers)?;
         thread::sleep(Duration::from_secs(3));
-        // Three idle members use about 0.07 s in this time.
+        // Three idle members use about 0.07 CPU seconds in three seconds, so treat less than twice that as idle.
         if cpu(servers)? - before < 0.15 {
             return Ok(before);
         }
@@ -133,7 +133,7 @@ fn round() -> Result<[f64; 4]> {
     let peaks = take_peaks(&servers)?;
     let most = usize::from(peaks[1] / usual[1] > peaks[0] / usual[0]);
 
-    // The replacement alone must now serve the samples, from the bucket.
+    // Stop the other two members: the node with the replaced disk must now serve all samples, from the bucket.
     servers.drain(..2);
     let end = plan.start + plan.scrapes as i64 * plan.step;
     for (query, expected) in [

@@ -45,7 +45,7 @@ fn client(node: &Server) -> Client {
     Client::new(&node.launch().url, &[], Duration::from_secs(60))
 }
 
-/// Sends one scrape of every host from several threads. Hosts without their own client share one per thread.
+/// Sends one scrape of every host, from several threads. A host without a client of its own uses its thread's client.
 fn scrape(hosts: &mut [(Body, Option<Client>)], node: &Server, threads: usize, at: i64) -> Result<()> {
     let send = |hosts: &mut [(Body, Option<Client>)]| {
         let mut shared = client(node);

@@ -36,7 +36,7 @@ use std::{
 const SERIES: usize = 4_000;
 const LEDGER_SERIES: usize = 200;
 
-/// Scrapes in a cycle, one per second.
+/// The number of scrapes in a cycle. One is sent per second of real time.
 const SCRAPES: u64 = 60;
 const STEP_MS: i64 = 120_000;
 const CYCLE_MS: i64 = SCRAPES as i64 * STEP_MS;
@@ -167,8 +167,8 @@ fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
         let flags = match &*launch.arguments[0] {
             "receive" => [&reader[..], &receiver].concat(),
             "store" => reader.to_vec(),
-            // Disable the consistency delay. The modification times of objects are real and so ahead of the fake clock,
-            // and the delay would never end.
+            // Disable the consistency delay, which would never end: objects get real modification times, which lie in
+            // the future of the fake clock.
             "compact" => vec![
                 &*bucket,
                 RETENTION,
@@ -321,7 +321,8 @@ fn check_growth(servers: &[Server], history: &[Vec<[f64; 3]>]) -> Result<()> {
 
 fn soak(dir: &Path, cycles: usize) -> Result<()> {
     // The servers' clock stays in the past, so that no object in the bucket looks old to them. It starts at a two-day
-    // boundary, so that each compared third includes one round of downsampling.
+    // boundary, so that the second and the last third of the run, which are compared, each include one round of
+    // downsampling.
     let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
     let clock = Clock(dir.join("clock"));
     clock.set(first)?;

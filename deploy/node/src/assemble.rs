@@ -313,7 +313,8 @@ impl Build<'_> {
             true => ui::attach(router, serves, self.default_tenant),
             false => router,
         };
-        // Thanos writes arrive over gRPC, either to be replicated or already addressed to this replica.
+        // Writes from Thanos arrive over gRPC. Some still have to be replicated; others are already addressed to this
+        // node as one replica.
         let write_handler = membership.as_ref().zip(receiver.clone()).map(|(membership, receiver)| {
             let replica_receiver = receiver.for_replicas(membership.replica_sink());
             receiver::api::thanos::write_handler(receiver, replica_receiver)

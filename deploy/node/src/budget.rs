@@ -77,7 +77,8 @@ pub(crate) fn attach(env: Env, settings: &ServerSettings) -> anyhow::Result<Env>
 /// Measures resident memory, purges freed memory and shrinks caches until the budget is dropped. It runs on its own
 /// thread because it matters most when the runtimes are busy.
 fn monitor(budget: &Weak<Budget>) {
-    // Keep the file open so that it is readable when descriptors run out. Without it, only charged memory counts.
+    // Keep the status file open so that it is readable when descriptors run out. If it cannot be opened, the budget
+    // counts only the memory that is charged to it.
     let status = File::open("/proc/self/status").ok();
     let measure = |budget: &Budget| {
         if let Some(bytes) = status.as_ref().and_then(anonymous_bytes) {
@@ -85,7 +86,8 @@ fn monitor(budget: &Weak<Budget>) {
         }
     };
     let (mut purged, mut warnings) = (Instant::now(), Warnings::default());
-    // The peak memory of requests since the last large release, and the number of purges still due for that release.
+    // `requests_peak` is the most memory that requests have held since they last released a large amount. `follow_ups`
+    // is the number of allocator purges still due after that release.
     let (mut requests_peak, mut follow_ups) = (0, 0);
     while let Some(budget) = budget.upgrade() {
         let requests = budget.charged(Consumer::Reads) + budget.charged(Consumer::Writes);

@@ -47,7 +47,7 @@ pub(crate) fn raise(fs: &dyn Fs, dir: &Path) -> std::io::Result<()> {
     storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes())
 }
 
-/// Records version 1 in a directory that has none. Call it with the directory locked.
+/// Records format version 1 in a data directory that has no version file. Call it with the directory locked.
 pub(crate) fn record(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     if read(fs, dir)?.is_some() {
         return Ok(());

@@ -151,7 +151,7 @@ fn lower_priority() {
     }
 }
 
-// Alias that keeps the name from an earlier release working.
+// An alias for callers that use the released name `with_questions`.
 #[doc(hidden)]
 pub use with_query_runtime as with_questions;
 

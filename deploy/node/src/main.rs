@@ -20,8 +20,8 @@ const STORE_PURGE_DELAY_MS: std::ffi::c_long = 0;
 /// How often roles other than the store gateway return freed memory to the system; about mimalloc's default.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The purge delay of roles other than the store gateway: a day, so that in practice only the purge thread returns
-/// memory.
+/// How long the allocator keeps freed memory in roles other than the store gateway. It is a day, so that in practice
+/// only the dedicated purge thread returns memory to the system.
 const LONG_PURGE_DELAY_MS: std::ffi::c_long = 86_400_000;
 
 /// The index of the option `arena_reserve` in mimalloc 3. The option sets how much address space is reserved at a time,

@@ -16,12 +16,12 @@ use std::{
 /// The minimum time between two collections of free pages by the same Tokio thread.
 const RUNTIME_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Replaces `RUNTIME_INTERVAL` while memory is short.
+/// How often a Tokio thread may give up its freed memory while memory is short, instead of `RUNTIME_INTERVAL`.
 const SHORT_INTERVAL: Duration = Duration::from_millis(2);
 
 static IS_SHORT: AtomicBool = AtomicBool::new(false);
 
-/// The time between collections on the compute threads. It is long because each collection wakes them all.
+/// How often the compute threads give up their freed memory. The interval is long because each time wakes them all.
 const COMPUTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an idle thread of Tokio's blocking pool lives. The pool uses its threads in turn, so with the default of
@@ -35,17 +35,18 @@ pub(crate) fn collect(purge: bool) {
     unsafe { libmimalloc_sys::mi_collect(purge) }
 }
 
-/// Records whether memory is short, in which case threads collect more often.
+/// Records whether memory is short, in which case threads give up their freed memory more often.
 pub(crate) fn set_short(is_short: bool) {
     IS_SHORT.store(is_short, Relaxed);
 }
 
-/// Makes the compute threads collect, without waiting for them.
+/// Makes the compute threads give up their freed memory, without waiting for them.
 pub(crate) fn collect_on_compute_threads() {
     rayon::spawn_broadcast(|_| collect(false));
 }
 
-/// Returns the memory that all threads have collected to the system. Works even on a thread that has never allocated.
+/// Returns freed memory to the operating system, once its threads have given it up with `collect`. Works even on a
+/// thread that has never allocated.
 #[expect(unsafe_code, reason = "the allocator has only a C interface")]
 pub(crate) fn purge() {
     // SAFETY: any thread may call this, also repeatedly. The allocator collects only for threads that it knows.
@@ -67,7 +68,7 @@ pub(crate) fn collect_if_due() {
     }
 }
 
-/// Makes the compute threads collect every `COMPUTE_INTERVAL`. Never returns.
+/// Makes the compute threads give up their freed memory every `COMPUTE_INTERVAL`. Never returns.
 pub(crate) async fn collect_compute_threads() {
     loop {
         tokio::time::sleep(COMPUTE_INTERVAL).await;

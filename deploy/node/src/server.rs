@@ -88,7 +88,7 @@ impl Front {
     }
 }
 
-/// Marks a response after which its connection is closed.
+/// A response extension that tells the server to close the connection after sending the response.
 #[derive(Clone, Copy)]
 struct Misdirected;
 
@@ -162,7 +162,7 @@ struct Session {
     front: Front,
     /// The server's shutdown waits until this is dropped.
     watcher: Watcher,
-    /// Closes the connection once its running requests have their responses.
+    /// Cancelling this token closes the connection once its running requests have their responses.
     finish: CancellationToken,
     connection: Arc<Connection>,
 }
@@ -417,7 +417,7 @@ mod tests {
         env.clock.sleep(Duration::from_secs(1)).await;
         for stream in &mut waiting {
             busy.push(send(address, hang).await);
-            // A request whose body was cut off still gets its error.
+            // A request that the server interrupts while waiting for its body must not be answered with 200.
             let mut response = String::new();
             timeout(HEADER_TIME_MAX / 2, stream.read_to_string(&mut response))
                 .await
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn near_connection_limit_responses_close_their_connections() {
+    async fn responses_close_their_connections_when_the_connection_limit_is_near() {
         let (address, _) = limited_server(16, crate::env::real(tokio::runtime::Handle::current())).await;
         let mut senders = Vec::new();
         for sender in 0..100 {

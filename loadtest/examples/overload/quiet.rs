@@ -33,7 +33,7 @@ pub(crate) struct Quiet {
     alertmanager: Server,
     senders: Vec<Server>,
     acks: (Sender<Ack>, Receiver<Ack>),
-    /// When each pair of pods was added. One of them works, and the other is down.
+    /// When each pair of pods was added. In each pair, one pod works and the other is down.
     pods: Vec<Instant>,
     dead_address: String,
 }

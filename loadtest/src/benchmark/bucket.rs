@@ -76,7 +76,8 @@ fn request(kind: Form, expression: &str) -> String {
     }
 }
 
-/// Writes a bucket with one block of a day, unless an earlier run left it. All hosts have the samples of the first.
+/// Writes a bucket with one block that spans a day, unless an earlier run left it. Every host reuses the sample values
+/// of the first host.
 fn generate(dir: &Path, series: usize) -> anyhow::Result<PathBuf> {
     let bucket = dir.join(format!("narthex-bucket-{series}"));
     if bucket.exists() {

@@ -16,7 +16,7 @@ use crate::{
 use anyhow::{Context, ensure};
 use std::path::Path;
 
-/// The queries, by their names in [`QUERIES`].
+/// The names of the queries to measure, as listed in [`QUERIES`].
 const NAMES: [&str; 4] = [
     "rate by mode",
     "quantile of buckets",

@@ -224,8 +224,8 @@ fn resident_after_flush(contestant: Contestant, server: &Server, settle: Duratio
 
 /// Separates the CPU time spent creating series from the time spent appending to existing ones.
 struct SeriesCreation {
-    /// The number of samples after which every series exists. Connections are only roughly in step, so the last few new
-    /// series arrive slightly later and count as existing.
+    /// The number of samples after which every series should exist. The connections do not advance at exactly the same
+    /// pace, so the last few series are created slightly later and their cost counts as appending.
     samples: u64,
     /// Samples in completed requests.
     ended: AtomicU64,
@@ -248,7 +248,7 @@ impl SeriesCreation {
             && ended - samples < self.samples
             && let Ok(usage) = server.usage()
         {
-            // Exactly one request crosses the threshold.
+            // `set` cannot fail, because exactly one request crosses the threshold.
             let _ = self.reached.set((ended, usage.cpu()));
         }
     }
@@ -278,7 +278,7 @@ fn measure_restart_and_flush(
     if contestant == Contestant::Narthex && fleet.tenants() == 1 {
         Contestant::snapshot(&mut client)?;
         block_cpu_seconds = Some(server.usage()?.cpu() - restarted.cpu());
-        // A snapshot defers some work to the next one, so measure the flush in a new process.
+        // A snapshot leaves some work for the next snapshot or flush, so restart the server before measuring the flush.
         contestant.end(server)?;
         server = launch.start()?;
         restarted = server.usage()?;

@@ -69,7 +69,7 @@ fn write_with_rolling_restart(ring: &mut Deployment<'_>, plan: &Plan, fleet: &Fl
     write(ring, next..plan.scrapes)
 }
 
-/// The CPU time of a request on each deployment.
+/// Returns the CPU milliseconds that `request` takes on each deployment, as the median over the rounds.
 fn measure(deployments: &[Deployment<'_>], request: &str) -> anyhow::Result<Vec<f64>> {
     let expected = deployments[1].query(request)?;
     let mut repeats = Vec::new();

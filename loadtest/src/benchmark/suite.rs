@@ -33,7 +33,8 @@ pub struct Part {
     pub series: usize,
     /// Number of scrapes.
     pub scrapes: u64,
-    /// Number of scrapes for Prometheus, which would otherwise take most of the suite's time.
+    /// The number of scrapes sent to Prometheus. It can be lower than `scrapes`, or Prometheus would take most of the
+    /// suite's time.
     pub scrapes_of_prometheus: u64,
     /// Share of the series that is replaced in each scrape.
     pub churn: f64,
@@ -96,7 +97,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "remote write 2.0",
-        // The same length as the steady load, for comparison.
+        // Send as many scrapes as the steady load, so that the two can be compared.
         scrapes: 200,
         scrapes_of_prometheus: 60,
         requests: |plan| Plan {

@@ -112,7 +112,7 @@ pub struct Ledger {
 }
 
 struct Inner {
-    /// Indexed by series, then by scrape.
+    /// The delivery state of each sample, indexed by series, then by scrape.
     fates: Vec<Vec<Fate>>,
     file: Option<File>,
     /// The first error in writing the file, which makes the file unusable for verification.

@@ -31,19 +31,20 @@ pub use QUERIES_PER_SECOND as QUESTIONS_PER_SECOND;
 /// always fall into one phase. Odd, so that there is a median round.
 const ROUNDS: usize = 5;
 
-/// Upper limit of the pause before the first round, which otherwise lasts as long as a phase.
+/// The maximum pause before the first round. The pause lasts as long as one measurement phase, up to this limit.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Time range reserved after the preceding load for the samples written here, which must be neither in the future nor
 /// too old.
 const ROOM_MS: i64 = 3_600_000;
 
-/// Maximum time between scrapes, so that a minute at millions of samples per second fits into `ROOM_MS`.
+/// The maximum interval between scrape timestamps. It is small, so that the scrapes sent in a minute at millions of
+/// samples per second span less than `ROOM_MS`.
 const STEP_MAX_MS: i64 = 1_000;
 
 /// Moves a plan back in time to leave room for the samples that [`mixed`] writes. If the plan spans at most an hour,
-/// all samples fall into one two-hour window: a new window starts a chunk in every series, which would slow down one
-/// phase.
+/// all samples fall into one two-hour block range. Crossing into the next range would start a chunk in every series and
+/// slow down one phase of the measurement.
 pub fn with_room(plan: Plan) -> Plan {
     let step = plan.step.min(STEP_MAX_MS);
     let scrapes = plan.scrapes + (ROOM_MS / step) as u64;

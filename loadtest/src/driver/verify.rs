@@ -139,7 +139,7 @@ pub fn verify_nodes(
 struct GroupCheck<'a> {
     run: &'a Run,
     members: std::ops::Range<usize>,
-    /// Indexed by series within the group, then by scrape.
+    /// The delivery state of each sample, indexed by series within the group, then by scrape.
     fates: Vec<Vec<Fate>>,
     /// For each (series, timestamp) seen: the number of nodes that returned it, and the last of them.
     seen: HashMap<(usize, i64), (usize, usize)>,

@@ -30,9 +30,9 @@ const SAMPLE_BYTES: u64 = 64;
 /// The order in which a connection sends its series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The same in every scrape, as Prometheus does between reshardings.
+    /// The order is the same in every scrape, as with Prometheus between reshardings.
     Steady,
-    /// Different in every scrape: the worst case for a receiver that predicts the next series.
+    /// The order differs in every scrape, which is the worst case for a receiver that predicts the next series.
     Shuffled,
 }
 
@@ -141,7 +141,7 @@ pub fn last_scrapes_start(now: i64, scrapes: u64, step: i64) -> i64 {
     (now / step - scrapes as i64) * step + 7
 }
 
-/// Like [`last_scrapes_start`], but earlier if that keeps all scrapes in one two-hour window, so that a benchmark
+/// Like [`last_scrapes_start`], but earlier if that keeps all scrapes in one two-hour block range, so that a benchmark
 /// always produces one block.
 pub fn one_window_start(now: i64, scrapes: u64, step: i64) -> i64 {
     const WINDOW_MS: i64 = 2 * 60 * 60 * 1000;
@@ -157,7 +157,7 @@ pub fn one_window_start(now: i64, scrapes: u64, step: i64) -> i64 {
 
 /// The contents of a request as reported to an observer: a set of series in consecutive scrapes.
 pub struct Part<'a> {
-    /// Numbers of the series.
+    /// The workload's numbers of the series in the request.
     pub series: &'a [usize],
     /// First scrape in the request.
     pub first_scrape: u64,

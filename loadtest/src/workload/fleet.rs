@@ -129,7 +129,7 @@ impl Workload for Fleet {
     fn labels(&self, series: usize, generation: u64) -> Vec<(String, String)> {
         let mut labels = self.population.labels(self.base(series), generation);
         if generation > 0 {
-            // A replaced host is the same service at another address.
+            // A host that churn has replaced keeps its other labels but gets a new `instance`.
             for (name, value) in &mut labels {
                 if name == "instance" {
                     *value = format!("g{generation}-{value}");
@@ -149,7 +149,7 @@ impl Workload for Fleet {
         self.population.value(self.base(series), scrape, timestamp)
     }
 
-    /// All series of a host are replaced together; hosts are staggered.
+    /// Churn replaces all series of a host together, and different hosts at different times.
     #[inline]
     fn generation(&self, series: usize, scrape: u64) -> u64 {
         if self.host_lifetime == 0 {

@@ -12,7 +12,8 @@ pub struct Late {
 }
 
 impl Late {
-    /// Number of age classes.
+    /// The number of age classes. Each series belongs to one class, which decides how late its out-of-order samples
+    /// are.
     pub(crate) const AGES: u64 = 4;
 
     /// Returns how many scrapes the samples of an age class lag behind.

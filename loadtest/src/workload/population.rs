@@ -11,13 +11,14 @@ pub trait Workload: Sync {
     /// Number of series.
     fn series(&self) -> usize;
 
-    /// Returns the labels of a series in a generation, sorted by name and including `__name__`.
+    /// Returns the labels of a series after churn has replaced it `generation` times, sorted by name and including
+    /// `__name__`.
     fn labels(&self, series: usize, generation: u64) -> Vec<(String, String)>;
 
     /// Returns the value of a series in a scrape that has the given timestamp.
     fn value(&self, series: usize, scrape: u64, timestamp: i64) -> f64;
 
-    /// Returns how many times a series has been replaced by churn up to a scrape.
+    /// Returns the generation of a series at a scrape: how many times churn has replaced it so far.
     fn generation(&self, _series: usize, _scrape: u64) -> u64 {
         0
     }

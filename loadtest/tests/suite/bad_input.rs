@@ -17,7 +17,7 @@ use std::{
 };
 
 const RESIDENT_PEAK_MAX: u64 = 256 << 20;
-/// Responses should take milliseconds; the limit allows for a machine that is busy with other tests.
+/// The time limit for a response. Responses should take milliseconds, but the machine may be busy with other tests.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A server for one test, which must still be healthy at the end.

@@ -94,7 +94,7 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
         ensure!(push(&router, "routed")? == 204);
         Ok(())
     })?;
-    // The router has no disk, so it must refuse writes that the hashring assigns to itself.
+    // The router has no disk, so it must refuse writes that the hashring assigns to the router itself.
     let mut client = loadtest::harness::http::Client::new(&router.launch().url, &[], TIMEOUT);
     assert_eq!(
         client.post("/t/loop/api/v1/import/prometheus", "", b"lost 1")?.status,
@@ -202,7 +202,8 @@ fn capnproto_replication_flags_use_grpc_and_verify_peers_if_a_ca_is_set() -> Res
             .into_iter()
             .fold(launch, |launch, index| launch.with(&flag("client-ca", index, "ca.pem")))
     };
-    // For the ingester and the router: the index of the CA that signed its certificate, and of the CA that it trusts.
+    // Each case gives the TLS setup of the ingester, that of the router, and the expected status. A setup is the index
+    // of the CA that signed the node's certificate, and the index of the CA that the node trusts.
     for (ingester_tls, router_tls, status) in [
         (None, None, 204),
         (Some((0, None)), None, 204),

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 const DAY_MS: i64 = 86_400_000;
 const NO_DELAYS: [&str; 2] = ["--consistency-delay=0s", "--delete-delay=0s"];
 
-/// History that starts on a 14-day boundary, between four and six weeks ago.
+/// Returns a history of `hours` hours that starts on a 14-day boundary, between four and six weeks ago.
 pub(crate) fn history(hours: i64, copies: i64) -> History {
     History {
         start: (now_ms() / (14 * DAY_MS) - 2) * 14 * DAY_MS,
@@ -130,7 +130,7 @@ fn three_replicas_compact_to_about_the_size_of_one() -> Result<()> {
     let progress = ring.run("compact", &NO_DELAYS)?;
     assert!(progress.contains("[1/3] compact 24 blocks"), "{progress}");
     assert!(ring.samples(history(16, 3))? == one.samples(history(16, 1))?);
-    // Compact the single copy too, which makes the comparison stricter.
+    // Compact the bucket with a single copy too, so that its smaller size makes the comparison stricter.
     one.run("compact", &NO_DELAYS)?;
     let [copies, single] = [ring.raw_total("bytes")?, one.raw_total("bytes")?];
     assert!(copies * 10 <= single * 11, "{copies} bytes, one copy has {single}");

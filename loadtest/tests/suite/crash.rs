@@ -21,7 +21,7 @@ use std::{
 };
 
 const SERIES: usize = 4_000;
-/// Small requests, so that many are in flight and share an fsync when the server is killed.
+/// Samples per request. Requests are small, so that many are in flight and share an fsync when the server is killed.
 const BATCH: usize = 200;
 const RATE: f64 = 60_000.0;
 /// Samples that must be acknowledged between a restart and the next kill.

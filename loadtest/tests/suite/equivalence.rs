@@ -72,7 +72,7 @@ fn wait_until_complete(server: &Server) -> anyhow::Result<()> {
 #[test]
 fn head_local_block_bucket_and_store_gateway_return_the_same_responses() -> anyhow::Result<()> {
     let deployment = Deployment::new()?;
-    // This process ignores the bucket's blocks, so that only its local ones can serve.
+    // This process ignores the bucket's blocks, so that its queries can read only the head and local blocks.
     let launch = deployment.process("", 0)?.with("--store.max-time=2000-01-01T00:00:00Z");
     let node = launch.start()?;
     let reference = Reference::record(&node)?;
@@ -119,7 +119,7 @@ fn series_deletion_removes_exactly_the_series_that_its_selector_matches() -> any
     let (single, cluster) = (Deployment::new()?, Deployment::new()?);
     for servers in [vec![single.process("", 0)?.start()?], cluster.ring(|_| Vec::new())?] {
         let mut data = data_set();
-        // Writing through each member ensures that no copy is still in flight during a deletion.
+        // Write the data through every member, so that no replicated copy is still in flight during a deletion.
         for server in &servers {
             data.write(server, false)?;
             data.write(server, true)?;

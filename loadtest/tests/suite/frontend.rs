@@ -19,7 +19,7 @@ use std::cell::Cell;
 const REDIS: &str = "/usr/bin/redis-server";
 const MINUTE: i64 = 60_000;
 
-/// A range query over fifty minutes that ended five minutes ago.
+/// A range query that covers fifty minutes and ends five minutes before now.
 struct Graph {
     start: i64,
 }
@@ -155,7 +155,7 @@ fn writes_and_deletions_on_any_node_invalidate_the_result_cache_immediately() ->
     let slow = data(&querier, "cluster/queries")?;
     ensure!(slow["slow"][0]["query"] == "count_over_time(m_total[3m])", "{slow}");
 
-    // Without a quorum a cached result must not hide the warning.
+    // When the ring has lost its quorum, a cached result must not hide the warning that the response may be incomplete.
     ring.drain(1..).try_for_each(Server::kill)?;
     ensure!(graph.get(&frontend, "")?.text().contains("may be incomplete"));
     Ok(())
@@ -166,7 +166,8 @@ fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let mut ring = deployment.ring(|_| Vec::new())?;
     (0..10).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
-    // With one node missing writes, dividing the totals by the replication factor would be wrong.
+    // Let one node miss writes, so that simply dividing the summed totals by the replication factor would give a wrong
+    // count.
     ring.remove(2).kill()?;
     (10..30).try_for_each(|id| graph.write(&ring[0], &id.to_string(), 50..51))?;
     for server in &ring {

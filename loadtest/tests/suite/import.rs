@@ -21,7 +21,7 @@ use std::{
 
 const MINUTE: i64 = 60_000;
 
-/// A Prometheus that accepts late samples, and a time four hours ago.
+/// Returns the launch settings of a Prometheus that accepts out-of-order samples, and a timestamp four hours ago.
 fn prometheus(dir: &Path) -> Result<(Launch, i64)> {
     let launch = Launch::prometheus(dir, "storage: {tsdb: {out_of_order_time_window: 1h}}")?;
     Ok((launch, (now_ms() - 240 * MINUTE) / MINUTE * MINUTE))
@@ -116,7 +116,7 @@ fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
     );
     server.probe().push(&[twice])?;
     server.terminate(TIMEOUT)?;
-    // As after a compaction and clean_tombstones: the block lacks a series that the WAL still has.
+    // Add a block that lacks a series that the WAL still has, as after a compaction and `clean_tombstones`.
     add_block(&source.data, &["kept", "partly", "late"], minute(10))?;
     let server = source.start()?;
     delete(&server, "erased", minute(0), minute(200))?;

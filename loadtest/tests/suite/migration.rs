@@ -111,8 +111,8 @@ fn thanos_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
     let _server = launch.start()?;
     assert_eq!(total(&launch)?, "1110");
 
-    // An embedded bucket lacks the blocks that Thanos uploaded, so all are imported. The directory is detected without
-    // any Thanos flag.
+    // An embedded bucket lacks the blocks that Thanos uploaded, so all local blocks are imported. The Thanos data
+    // directory is recognised even without any Thanos flag.
     let mut native = Launch::narthex(dir.path())?.with("--label=site=eu");
     native.arguments[0] = format!("--data.dir={}", tenant.launch.data.display());
     assert!(refusal(&native).contains("--import.thanos-dir"));
@@ -211,7 +211,7 @@ fn the_tls_flags_of_thanos_protect_every_path_to_the_data() -> Result<()> {
 }
 
 #[test]
-fn routes_move_below_the_prefix_and_keep_their_access_control() -> Result<()> {
+fn routes_are_served_below_the_external_url_prefix_and_keep_their_access_control() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let launch = Launch::narthex(dir.path())?.with("--web.external-url=https://example.org/mon/");
     let server = launch.start()?;

@@ -111,7 +111,7 @@ fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Writes a sample, cuts the head, and checks routes and metrics.
+/// Writes a sample and cuts the head, then checks that every route and metric of `release` still exists.
 fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
     let (now, started) = (now_ms(), Instant::now());
     while server.probe().push_one("upgraded", now, 1.0)?.status != 204 {
@@ -124,7 +124,8 @@ fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
     assert_eq!(server.api().get("/api/v1/no_such_route")?.status, 404);
     for route in surface(release, "route") {
         let response = server.api().get(&route.replace(['{', '}'], ""))?;
-        // These routes exist, but the rule namespace or group does not.
+        // A 404 from the rule routes is accepted if it is about the missing namespace or group rather than an unknown
+        // route.
         let lacks_rules =
             route.starts_with("/config/v1/rules") && response.status == 404 && response.text() != unknown.text();
         assert!(

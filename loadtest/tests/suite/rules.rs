@@ -84,7 +84,8 @@ pub(crate) fn wait(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Resul
     Ok(())
 }
 
-/// Whether a recording of one-second intervals has at least `count` samples and no gap.
+/// Returns whether the recorded series `name` has at least `count` samples, exactly one second apart and reaching the
+/// present.
 fn is_gapless(server: &Server, name: &str, count: usize) -> bool {
     let response = call(server, "GET", &format!("/api/v1/query?query={name}[10m]"), "", "");
     let json: Value = serde_json::from_slice(&response.body).unwrap();

@@ -34,12 +34,12 @@ const KILL: i64 = 7;
 const RESTART: i64 = 9;
 const DELIVERY: i64 = 11;
 
-/// Slots in which alerting rules may miss evaluations, which are not made up later. The kill may interrupt the first of
-/// them.
+/// The slots (evaluation intervals) in which alerting rules may miss evaluations, which are not made up later. The
+/// range starts one slot before the kill, which may interrupt that slot's evaluation.
 const OUTAGE: RangeInclusive<i64> = KILL - 1..=12;
 
-/// Slots in which the input of alerts is constant, because an alert that ends during an outage is never sent as
-/// resolved.
+/// The slots (evaluation intervals) in which the series that alerts read stay constant. This is needed because an alert
+/// that ends during an outage is never sent as resolved.
 const STEADY: RangeInclusive<i64> = 5..=12;
 
 const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -146,7 +146,8 @@ fn wait(limit: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
     }
 }
 
-/// Each series that has a value at the end of a slot, without the slots in which servers may differ.
+/// Returns the rule results at the end of each slot (evaluation interval), except in the slots where the servers may
+/// legitimately differ.
 fn recorded(server: &Server, start: i64) -> Result<BTreeSet<String>> {
     let end_of = |slot: i64| format!("{:.3}", (start + (slot + 1) * SLOT_MS - 1) as f64 / 1000.0);
     let (first, last, query) = (end_of(0), end_of(SLOTS - 1), r#"{__name__=~"r[0-9].*|ALERTS.*"}"#);
@@ -188,7 +189,8 @@ fn alertmanager(runtime: &tokio::runtime::Runtime) -> Result<(String, Posted)> {
     Ok((address, posted))
 }
 
-/// When each alert began to fire, with its annotations, and when it was resolved.
+/// Returns the alert events that `sender` posted: the slot (evaluation interval) in which each alert began to fire,
+/// with its summary, and the slot in which it was resolved.
 fn notifications(posted: &Posted, sender: &str, start: i64) -> BTreeSet<String> {
     let slot = |time: &Value| {
         let parts = time.as_str().unwrap()[11..19]

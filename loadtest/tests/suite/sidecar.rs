@@ -71,7 +71,7 @@ impl Prometheus {
             .unwrap())
     }
 
-    /// The flags that point a sidecar of either program at it.
+    /// Returns the flags that connect a Narthex or Thanos sidecar to this Prometheus.
     pub(crate) fn flags(&self) -> [String; 2] {
         [
             format!("--prometheus.url=http://{}", self.launch.url.authority),
@@ -116,7 +116,8 @@ pub(crate) fn column(list: &Value, pointer: &str) -> String {
     values.join(" ")
 }
 
-/// Waits until a querier shows the rules, alerts and targets of these sites, once each.
+/// Waits until a querier lists rules and alerts for exactly the `site` labels in `rule_sites`, and targets for those in
+/// `target_sites`, without duplicates.
 pub(crate) fn check_inventory(querier: &Node, rule_sites: &str, target_sites: &str) -> Result<()> {
     eventually(|| {
         let rules = get(&querier.launch, "/api/v1/rules", &[("type", "alert")])?;
@@ -148,7 +149,8 @@ pub(crate) fn check_inventory(querier: &Node, rule_sites: &str, target_sites: &s
     })
 }
 
-/// Makes a CA and one certificate for both directions. Returns the flags of a server and of a client.
+/// Creates a CA and one certificate that serves as both server and client certificate. Returns the TLS flags for a
+/// server and for a client.
 pub(crate) fn certificates(dir: &Path) -> Result<(String, [String; 4])> {
     let new = "req -x509 -days 2 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     let leaf = "-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
@@ -264,7 +266,7 @@ fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
         "error"
     );
 
-    // A sidecar that outlives its Prometheus reports that, instead of an empty result.
+    // A sidecar whose Prometheus has died must cause a warning, instead of silently returning nothing.
     let (_sidecar, process, _) = eu.1.remove(0);
     process.kill()?;
     let response = query(&eu.0, "up", &[])?;

@@ -77,7 +77,7 @@ fn split_deployment_fed_by_an_ha_pair_returns_the_same_results_as_one_prometheus
     }
     deployment.raw_samples_are_all_there(begun + 5_000, on_seam)?;
 
-    // With two receivers or the store down, results may be incomplete and must be marked.
+    // With two receivers or the store gateway down, results may be incomplete and must carry a warning.
     deployment.kill(0)?;
     deployment.kill(1)?;
     deployment.assert_marked("two receivers are gone", on_seam)?;
@@ -87,7 +87,7 @@ fn split_deployment_fed_by_an_ha_pair_returns_the_same_results_as_one_prometheus
     deployment.store = None;
     deployment.assert_marked("the store is gone", on_seam)?;
 
-    // A new process with an empty head has only the bucket.
+    // A new process with an empty head must answer from the bucket alone.
     deployment.receivers.clear();
     let alone = Launch::narthex(&folder(dir.path(), "alone")?)?.with("--query.replica-label=replica");
     deployment.querier = alone
@@ -135,7 +135,8 @@ impl Deployment {
             receivers.push((launch, Some(server)));
         }
         let (store, store_address) = narthex(dir, "store", "store")?;
-        // The time filter keeps the receivers' own gateways from substituting for this store.
+        // Give this store gateway a time filter, so that the querier cannot read the bucket through the receivers'
+        // built-in gateways instead.
         let store = store.with("--store.min-time=2000-01-01T00:00:00Z");
         let store = store.with(&objstore).with("--store.sync-interval=1s").start()?;
         let (querier, _) = narthex(dir, "query", "query")?;
@@ -175,8 +176,8 @@ impl Deployment {
         Ok(())
     }
 
-    /// Waits until the querier has rediscovered all sources. An undiscovered source causes no warning, hence the fixed
-    /// delay.
+    /// Waits until the querier has rediscovered all sources. It starts with a fixed delay, because an undiscovered
+    /// source causes no warning that could be polled.
     fn settle(&self, at: i64) -> anyhow::Result<()> {
         thread::sleep(Duration::from_secs(3));
         let deadline = Instant::now() + TIMEOUT;
@@ -219,7 +220,7 @@ impl Deployment {
             cases.len()
         );
         for (case, reply) in cases.iter().zip(&got) {
-            // PromQL annotations are unrelated to missing data.
+            // Ignore PromQL annotations, because they do not indicate missing data.
             let of_sources = |warning: &&String| !warning.starts_with("PromQL");
             let warnings = reply.iter().flat_map(|result| &result.warnings);
             let warnings: Vec<&String> = warnings.filter(of_sources).collect();
@@ -233,7 +234,8 @@ impl Deployment {
         Ok(cases.len())
     }
 
-    /// Results of selectors on `replica`, each checked against the Prometheus that it selects.
+    /// Runs queries that select one replica by its `replica` label, checks each result against that replica's
+    /// Prometheus, and returns the results.
     fn query_by_replica(&self, at: i64) -> anyhow::Result<Vec<QueryResult>> {
         let mut results = Vec::new();
         for (matcher, number) in [

@@ -199,7 +199,8 @@ fn query_without_a_tenant_header_reads_all_tenants_that_its_credentials_allow() 
     let tenants = |node: &Node| data(&node.launch.url, &[two], "label/tenant_id/values", &[]);
     assert_eq!(tenants(&querier)?, json!(["north", "south"]));
 
-    // A cached range is neither shared between tenants nor kept after a write. The frontend looks back one day.
+    // Cached range query results are neither shared between tenants nor kept after a write. Series lookups through the
+    // frontend cover only the last day by default.
     let (start, end) = (seconds(now - 6 * HOUR_MS), seconds(now - 4 * HOUR_MS));
     let range = [
         ("query", "sum(last_over_time(orders[1d]))"),
@@ -277,7 +278,8 @@ fn rulers_and_compactors_with_a_thanos_command_line_keep_thanos_external_labels(
     };
     keeps_labels(&["compact", &format!("--data-dir={work}"), "--consistency-delay=0s"])?;
 
-    // Command lines that are valid for both programs take their label conventions from the blocks in the bucket.
+    // With a command line that is valid for both Narthex and Thanos, the blocks in the bucket decide whose label
+    // conventions apply.
     let blocks = || {
         anyhow::Ok(Vec::from_iter(
             std::fs::read_dir(dir.path())?.flatten().map(|entry| entry.path()),

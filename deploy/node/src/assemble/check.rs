@@ -103,7 +103,7 @@ fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()
     let Err(error) = bucket::open_document(&text, env) else {
         return Ok(());
     };
-    // Roles that upload create a missing bucket directory.
+    // A missing bucket directory is no error for roles that upload, because they create it.
     let is_missing = error
         .downcast_ref::<io::Error>()
         .is_some_and(|error| error.kind() == io::ErrorKind::NotFound);

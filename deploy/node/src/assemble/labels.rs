@@ -58,8 +58,8 @@ impl SelectTenants for Head {
     }
 }
 
-/// Presents series to a Thanos querier. It can add the tenant label, because Thanos components expose that label and
-/// replicas are merged only if their labels are equal.
+/// Presents series to a Thanos querier, optionally with the tenant label added. Thanos components expose that label,
+/// and the querier merges replicas only if their labels are equal.
 pub(super) struct ThanosView {
     pub(super) inner: Arc<dyn SelectTenants>,
     /// Whether to add the tenant label. With `None`, it is added while one of `members` is a Thanos receiver.
@@ -67,7 +67,7 @@ pub(super) struct ThanosView {
     pub(super) members: Arc<EndpointSet>,
     /// Requests made as this tenant read the series of all tenants.
     pub(super) sees_all: Option<Tenant>,
-    /// Lists the tenants if `inner` reads from other processes.
+    /// Used to list the tenants if `inner` reads from other processes.
     pub(super) cluster: Option<Arc<Cluster>>,
 }
 
@@ -103,8 +103,8 @@ impl SelectTenants for ThanosView {
     }
 }
 
-/// Warns once for each visible label that differs between this receiver and another ring member, unless queries
-/// deduplicate by it.
+/// Warns once for each external label that queries show and whose value differs between this receiver and another ring
+/// member, unless it is a replica label.
 pub(super) fn watch_members(
     (ingester, own): (Arc<Ingester>, Labels),
     members: Arc<EndpointSet>,

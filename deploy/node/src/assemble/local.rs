@@ -61,7 +61,8 @@ impl Build<'_> {
         if !self.role.reads_bucket(configured) {
             return Ok(local);
         }
-        // Each receiver has its own default bucket, even if the paths are equal.
+        // An embedded bucket is private to its receiver, even if another receiver's has the same path, so it gets a
+        // unique name below.
         let is_embedded = given.is_none() && !configured && self.role.ingests();
         let bucket = match given {
             Some(bucket) => bucket,
@@ -114,8 +115,8 @@ impl Build<'_> {
                     // Every block needs an external label, so a ruler that has none uploads its blocks with the tenant
                     // label.
                     let unlabelled = Labels::empty().with(model::external::TENANT_LABEL, default.as_str());
-                    // Blocks in the embedded bucket are treated like Thanos's local blocks: they get the current
-                    // labels.
+                    // Blocks in the embedded bucket are shown with the process's current external labels, as Thanos
+                    // shows its local blocks.
                     own.find(|own| is_embedded || own == stored || (own.is_empty() && *stored == unlabelled))
                 });
                 ingester

@@ -34,7 +34,7 @@ pub(super) struct ReadPath {
     pub(super) fanout: Arc<Fanout>,
     /// The labels of `--compat.selector-label`.
     pub(super) selector: Labels,
-    /// The fan-out with the `selector` labels applied.
+    /// Reads from `fanout`, with the labels of `--compat.selector-label` applied.
     pub(super) selected: Arc<dyn SelectTenants>,
     pub(super) scans: Arc<Scans>,
     /// The memory quota shared by HTTP and gRPC reads.
@@ -54,7 +54,7 @@ impl Build<'_> {
             true => Policy::Partial,
             false => Policy::Strict,
         };
-        // Scans are only an optimisation, so they may hold half as many samples as all queries together.
+        // Scans are only an optimisation, so limit the samples they hold to half of the limit for all queries together.
         let samples_max = translate::samples_together_max(self.settings, &self.env) / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
         let mut fanout = Fanout::new(Vec::new())

@@ -41,7 +41,7 @@ pub(super) async fn handle(State(env): State<Env>, request: Request, next: Next)
 pub(super) async fn stream(State(env): State<Env>, request: Request, next: Next) -> Response {
     let response = handle(State(env.clone()), request, next).await;
     if response.body().is_end_stream() {
-        // A gRPC error is a headers-only response, so no body frame may follow.
+        // Return an empty response unchanged: a gRPC error consists only of headers, so no body frame may follow.
         return response;
     }
     response.map(|mut body| {

@@ -29,7 +29,8 @@ use rules::{
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Evaluation slots beyond the default `--rule.concurrency`, so that this many slow tenants do not delay the others.
+/// The number of concurrent rule evaluations allowed beyond the default `--rule.concurrency`, so that this many slow
+/// tenants do not delay the others.
 const SPARE_SLOTS: usize = 64;
 
 /// The rule files, endpoints and relabelling that the ruler's settings refer to, loaded and validated.
@@ -254,7 +255,8 @@ impl Build<'_> {
     }
 }
 
-/// Writes rule output like any other request: with the tenant's limits, and replicated.
+/// A sink that sends rule results through the receiver like any other write, so that they are replicated and subject to
+/// the tenant's limits.
 struct ReceiverSink(Arc<Receiver>);
 
 impl Sink for ReceiverSink {

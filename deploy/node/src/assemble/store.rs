@@ -28,8 +28,8 @@ impl Build<'_> {
         membership: Option<&Arc<Membership>>,
         is_ready: IsReady,
     ) -> StoreService {
-        // A process with data of its own does not proxy its endpoints: two such processes that name each other would
-        // query each other in a loop.
+        // A process with data of its own serves only that data, not that of its endpoints. Otherwise two such processes
+        // that list each other as endpoints would query each other in a loop.
         let shared: Arc<dyn SelectTenants> = match self.role {
             Role::Query => reading.selected.clone(),
             _ => {
@@ -138,7 +138,7 @@ fn describe(
             sets.extend(tenants.iter().map(|tenant| ingester.labels_among_all(tenant)));
             head = Some(ingester.labels_among_all(tenants.first().unwrap_or(default)));
         }
-        // The head's time range is unknown without scanning every series.
+        // With a head, announce all times, because finding its real time range would mean scanning every series.
         let mut range = head.as_ref().map_or(EMPTY_RANGE, |_| TimeRange::ALL);
         if let Some((labels, blocks)) = gateway.as_ref().map(|gateway| gateway.holds()) {
             sets.extend(labels);
@@ -165,7 +165,7 @@ fn describe(
             sets = sets.iter().map(|set| set.overridden_by(&selector)).collect();
             sets.extend(sets.is_empty().then(|| selector.clone()));
         }
-        // The head comes first: ring members compare its labels with their own.
+        // List the head's label set first, because other ring members compare the first set with their own labels.
         sets.retain(|set| Some(set) != head.as_ref());
         Some(Description {
             component,

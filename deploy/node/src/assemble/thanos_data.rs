@@ -23,7 +23,7 @@ use ulid::Ulid;
 /// The subdirectory of the data directory that has one file per tenant, listing the files that were imported.
 const STATE_DIR: &str = "imported-from-thanos";
 
-/// Names that Narthex writes to, or clears, in its data directory.
+/// The names of the entries in the data directory that Narthex writes to or clears.
 const OWN_NAMES: [&str; 11] = [
     "rule-groups",
     "wal",
@@ -175,7 +175,8 @@ impl Build<'_> {
             fs.remove_dir(&work)?;
         }
         fs.create_dir(&work)?;
-        // Skip uploaded blocks only with a configured bucket; the embedded bucket does not have what Thanos uploaded.
+        // Skip the blocks that Thanos has uploaded only if a bucket is configured; the embedded bucket does not have
+        // them.
         let uploaded = match self.settings.objstore_config.is_some() || self.settings.objstore_config_file.is_some() {
             true => sidecar::shipper::uploaded_blocks(&self.env, &dir.join("thanos.shipper.json")),
             false => BTreeSet::new(),

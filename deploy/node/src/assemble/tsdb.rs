@@ -18,7 +18,8 @@ const RECORD_BYTES_MAX: usize = 256 << 20;
 pub(crate) const DELETED_AFTER_UPLOAD: &str =
     "it was uploaded before samples were deleted from it; repeat the deletion in Narthex";
 
-/// Writes the samples of the head as blocks, and copies of the blocks that `select` asks for.
+/// Converts a Prometheus data directory: writes the samples of its head as new blocks, and writes copies of the
+/// existing blocks that `select` asks for.
 pub(crate) fn convert(
     job: &Import<'_>,
     mut select: impl FnMut(&Block) -> Result<bool, String>,
@@ -65,8 +66,8 @@ pub(crate) fn lock_data_dir(fs: &dyn Fs, data: &Path, program: &str) -> anyhow::
     }
 }
 
-/// Derives the ID of the block for one head window from its content, so that importing the same data again gives the
-/// same ID.
+/// Derives the ID of a block made from one time range of the head from its content, so that importing the same data
+/// again gives the same ID.
 fn block_id(labels: &BTreeMap<String, String>, window: Timestamp, series: &[(Labels, Vec<Chunk>)]) -> Ulid {
     let mut hasher = Sha256::new();
     let mut add = |bytes: &[u8]| {

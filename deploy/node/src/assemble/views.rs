@@ -1,4 +1,5 @@
-//! What this process reports about its own data to queriers: data versions, head totals and tenants.
+//! What this process reports about its own data to queriers: hashes that change with the data (data versions), head
+//! totals and tenants.
 
 use super::{Build, local::Local, query::ReadPath};
 use crate::ops::views::Views;

@@ -62,7 +62,8 @@ impl<'a> Backup<'a> {
         })
     }
 
-    /// Copies the source and records the backup. The blocks in `uploaded` must have reached the source.
+    /// Copies the source bucket and records the backup. Fails if a block in `uploaded`, which the server has just
+    /// uploaded, is not in the source.
     pub(crate) async fn run(&mut self, uploaded: &[Ulid], staged: &Undo) -> Result<()> {
         let mut listing = Inventory::read(self.source, &Inventory::default()).await?;
         let removed = removed_blocks(self.source).await?;
@@ -150,7 +151,8 @@ impl<'a> Backup<'a> {
                         }
                         return Ok((entry, false, is_same.then(|| reason.clone())));
                     }
-                    // The original was restored or released from quarantine, so copy it again.
+                    // The backup's copy is damaged, but the original has been restored or released from quarantine, so
+                    // copy it again.
                     (Some(_), None) if block.whole().is_ok() => {}
                     (damage, _) => return Ok((entry, false, damage.clone())),
                 }
@@ -255,7 +257,7 @@ fn is_settled(before: &Inventory, after: &Inventory) -> bool {
     before.live().all(|block| is_kept(block))
 }
 
-/// The blocks that backups have copied.
+/// Returns the IDs of the blocks that backups have copied into `target`, found by their checksum files.
 async fn recorded_blocks(target: &dyn ObjectStore) -> Result<BTreeSet<Ulid>> {
     let paths = objects::list(target, CHECKSUMS_DIR).await?;
     Ok(paths.iter().filter_map(manifest::id_of).collect())

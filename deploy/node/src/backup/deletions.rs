@@ -43,8 +43,8 @@ pub(crate) fn describe(request: &DeletionRequest) -> String {
     format!("deletion request {id} of tenant {} ({selectors})", request.tenant())
 }
 
-/// Returns a warning if `request`, which is new to the target bucket, deletes from the `present` blocks and is
-/// cancellable: it may have been cancelled in that bucket earlier.
+/// Returns a warning if `request` is new to the target bucket, deletes samples from the `present` blocks, and is
+/// cancellable. Such a request may have been cancelled in the target earlier.
 pub(crate) fn hides_present(request: &DeletionRequest, present: &Inventory) -> Option<String> {
     request.cancellable_until()?;
     let count = present.metas().filter(|meta| request.is_pending_for(meta)).count();
@@ -67,7 +67,7 @@ pub(crate) struct Target<'a> {
     pub(crate) default_tenant: &'a str,
 }
 
-/// A plan for extending a deletion to more blocks.
+/// A plan for extending a deletion, so that it also applies to blocks that it does not cover yet.
 #[derive(Default)]
 pub(crate) struct Extension {
     part: Option<DeletionRequest>,
@@ -84,7 +84,8 @@ impl Extension {
 }
 
 impl Target<'_> {
-    /// Plans to extend the deletion that consists of `parts` to `blocks`, which hold only samples from before it.
+    /// Plans how to extend a deletion, which consists of the requests `parts`, so that it also applies to `blocks`.
+    /// These blocks hold only samples written before the deletion.
     pub(crate) fn plan(&self, parts: &[&DeletionRequest], blocks: &[&BlockMeta]) -> Result<Extension> {
         if blocks.is_empty() {
             return Ok(Extension::default());
@@ -107,14 +108,15 @@ impl Target<'_> {
         let Some(all) = plan(blocks)? else {
             return Ok(Extension::default());
         };
-        // Covering a block also covers the blocks compacted from it, which may have samples written after the deletion.
+        // A deletion that applies to a block also applies to the blocks compacted from it, and those may hold samples
+        // written after the deletion.
         let newer = Vec::from_iter(self.present.metas().filter(|meta| !is_older(meta, &all)));
         let is_shared = |meta: &BlockMeta| {
             let first = meta.compaction.sources.first().unwrap_or(&meta.ulid);
             newer.iter().any(|newer| newer.compaction.sources.contains(first))
         };
-        // A request without terms (such as a cancellation deadline) may have been stored by a cancellation, to hide an
-        // old value that it replaced. Extending that request could hide the replacement too.
+        // A request that lacks a user deletion's terms, such as a cancellation deadline, may have been written by a
+        // cancellation to hide an old value that it replaced. Extending that request could hide the replacement too.
         let is_safe = |meta: &&BlockMeta| parts.iter().all(|part| part.has_terms()) && !is_shared(meta);
         let wanted = blocks.iter().copied().filter(|meta| all.covers(meta));
         let (safe, others): (Vec<_>, Vec<_>) = wanted.partition(is_safe);

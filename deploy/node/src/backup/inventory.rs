@@ -111,7 +111,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// The blocks that are not marked for deletion, and the orphans.
+    /// Returns the blocks that are not marked for deletion, and the marked blocks whose replacement is lost.
     pub(crate) fn live(&self) -> impl Iterator<Item = &Arc<Block>> {
         let blocks = self.blocks.values();
         blocks.filter(|block| !block.listing.is_marked_for_deletion() || self.orphans.contains(&block.listing.ulid))

@@ -30,7 +30,7 @@ const VERSION: u32 = 1;
 pub(crate) struct Limits {
     /// The default limits stored in the ring, for tenants without limits of their own.
     pub(crate) default: Option<Value>,
-    /// The ring's limits by tenant.
+    /// The per-tenant limits stored in the ring.
     pub(crate) tenants: BTreeMap<String, Value>,
     /// The content of `--limits.file`.
     pub(crate) file: Option<String>,
@@ -39,7 +39,7 @@ pub(crate) struct Limits {
 /// A block of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
-    /// `None` if the block has no tenant label; it then belongs to the default tenant of the process that reads it.
+    /// The block's tenant label. A block without one belongs to the default tenant of the process that reads it.
     pub(crate) tenant: Option<String>,
     pub(crate) resolution: i64,
     pub(crate) min_time: Timestamp,

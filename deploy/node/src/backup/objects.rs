@@ -20,11 +20,11 @@ const MARKS: [&str; 3] = [NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUER
 pub(crate) enum Kind {
     /// The tenant, namespace and name of a rule group.
     RuleGroup([String; 3]),
-    /// Another object of the rule store.
+    /// An object of the rule store that is not a rule group.
     RuleStore,
     /// The deletion request with this id.
     Deletion(Ulid),
-    /// A record about the deletion request with this id.
+    /// An object that records the state of the deletion request with this id, such as its cancellation.
     DeletionState(Ulid),
     /// A mark of this block.
     Mark(Ulid),
@@ -55,14 +55,15 @@ pub(crate) async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<Path>
     paths.try_collect().await.with_context(|| format!("list {dir}"))
 }
 
-/// The paths of the deletion requests and their records.
+/// Returns the paths of the deletion requests and of the objects that record their state.
 pub(crate) async fn deletions(store: &dyn ObjectStore) -> Result<Vec<Path>> {
     let mut paths = list(store, DELETIONS_DIR).await?;
     paths.retain(|path| Kind::of(path.as_ref()).is_some());
     Ok(paths)
 }
 
-/// Returns the paths of a block's marks, except a quarantine mark, which applies only to the copy in this bucket.
+/// Returns the paths of a block's marker files. A quarantine mark is left out, because it applies only to the copy in
+/// this bucket.
 pub(crate) fn marks(block: &Block) -> impl Iterator<Item = Path> {
     let is_set = |name: &&str| {
         block.listing.files.contains_key(*name) && (*name != NO_COMPACT_MARK_FILE || block.quarantine.is_none())
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_objects_belong_to_a_backup() {
+    fn object_paths_are_classified_and_unknown_ones_are_not_backed_up() {
         let id = Ulid::from_parts(5, 7);
         let group = ["a", "b", "c"].map(str::to_owned);
         for (path, kind) in [

@@ -144,7 +144,8 @@ impl Restore<'_> {
         let is_selected = |request: &DeletionRequest| {
             is_everything || tenants.contains(request.tenant()) || blocks.iter().any(|meta| request.covers(meta))
         };
-        // The top level of the backup bucket holds the deletion requests of its newest backup.
+        // Also read the deletion requests of the newest backup, which are at the top level of the backup bucket, to
+        // learn of later cancellations.
         let (newest, current) = (
             list_deletion_states(self.backup).await?,
             list_deletion_states(self.target).await?,
@@ -181,7 +182,8 @@ impl Restore<'_> {
             }
             objects.push((is_request, id, path, digest));
         }
-        // Sort requests last, so that a reader never sees a request without its decision record.
+        // Sort requests last, so that a reader never sees a request without the record of whether it was cancelled or
+        // made final.
         objects.sort();
         let mut added = BTreeSet::new();
         for (is_request, id, path, digest) in objects {
@@ -216,8 +218,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Extends the `added` requests to target blocks that were restored from older backups and that no block of this
-    /// backup replaces.
+    /// Extends the deletion requests in `added` so that they also apply to leftovers in the target: blocks that were
+    /// restored from older backups and that no block of this backup replaces.
     async fn cover_leftovers(
         &self,
         added: &BTreeSet<Ulid>,
@@ -236,7 +238,8 @@ impl Restore<'_> {
         }
         let mut earlier = BTreeSet::new();
         for id in Manifest::ids(self.backup).await? {
-            // An unreadable manifest is skipped; its blocks then get a warning instead of being covered.
+            // Skip an unreadable manifest. The deletions are then not extended to its blocks, and a warning is reported
+            // instead.
             if id < self.manifest.id
                 && let Ok(manifest) = Manifest::read(self.backup, id).await
             {

@@ -26,7 +26,8 @@ use ulid::Ulid;
 /// Undo blocks by deletion ID.
 pub(crate) type Undo = BTreeMap<Ulid, UndoBlocks>;
 
-/// Adds the `staged` blocks of the deletions in `manifest` to the backup.
+/// Copies the `staged` undo blocks of each deletion in `manifest` into the backup. Undo blocks hold the deleted samples
+/// that a cancellation would bring back.
 pub(super) async fn back_up(
     (source, target): (&Arc<dyn ObjectStore>, &dyn ObjectStore),
     staged: &Undo,
@@ -72,8 +73,8 @@ async fn copy_staged(stores: (&dyn ObjectStore, &dyn ObjectStore), listed: &Inve
     Ok(Entry::new(meta, bytes))
 }
 
-/// Returns the undo blocks of the selected tenants that the target needs. A target that already has the deletion, other
-/// than from an earlier restore, needs none: its own receivers still hold them.
+/// Returns the undo blocks of the selected tenants that the target needs. If the target already has a deletion, and did
+/// not get it from an earlier restore, it needs no undo blocks for it, because its own receivers still hold them.
 pub(super) async fn needed(
     target: &dyn ObjectStore,
     manifest: &Manifest,
@@ -93,7 +94,8 @@ pub(super) async fn needed(
     Ok(needed)
 }
 
-/// Records that a restore is about to add these blocks, so that it can be resumed.
+/// Records in the target that a restore is about to add these undo blocks, so that an interrupted restore can be
+/// resumed.
 pub(super) async fn begin(target: &dyn ObjectStore, needed: &Undo) -> Result<()> {
     for (id, undo) in needed {
         if read_deletion(target, *id).await?.is_none() {
@@ -105,9 +107,9 @@ pub(super) async fn begin(target: &dyn ObjectStore, needed: &Undo) -> Result<()>
     Ok(())
 }
 
-/// Extends each deletion in the target to cover the undo blocks that belong to it or to an earlier deletion. This
-/// includes both `copies`, which are about to be restored, and undo blocks added by earlier restores. Returns the IDs
-/// of the `copies` that would still show deleted samples.
+/// Extends each deletion in the target so that it applies to its own undo blocks and to those of earlier deletions.
+/// These are the `copies` about to be restored and the undo blocks that earlier restores added. Returns the IDs of the
+/// `copies` that would still show deleted samples.
 pub(super) async fn cover(
     target: &Target<'_>,
     copies: &[&BlockMeta],
@@ -132,8 +134,8 @@ pub(super) async fn cover(
     let mut blocks = Vec::from_iter(copies.iter().copied().chain(target.present.metas()));
     blocks.retain(|meta| owner(meta).is_some());
     let mut stored = list_deletion_states(target.store).await?;
-    // Skip requests without terms (such as a cancellation deadline). A cancellation stores them only to hide values
-    // that it has replaced in other blocks.
+    // Skip requests that lack a user deletion's terms, such as a cancellation deadline. Those are written by a
+    // cancellation, only to hide old values that it has replaced in other blocks.
     stored.retain(|stored| stored.request.has_terms());
     for (id, parts) in in_force(&stored) {
         let is_earlier = |meta: &&BlockMeta| owner(meta).is_some_and(|own| own.timestamp_ms() <= id.timestamp_ms());
@@ -151,7 +153,7 @@ pub(super) async fn cover(
     Ok(exposed)
 }
 
-/// Records the deletions whose undo blocks are all in the target.
+/// Writes the list of undo blocks to the target for each deletion whose undo blocks have all arrived there.
 pub(super) async fn finish(target: &dyn ObjectStore, needed: &Undo, arrived: &BTreeSet<Ulid>) -> Result<()> {
     for (id, undo) in needed.iter().filter(|(_, undo)| undo.blocks.is_subset(arrived)) {
         undo.write(target, *id).await?;

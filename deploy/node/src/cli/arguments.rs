@@ -122,7 +122,7 @@ fn prepare(mut command: Command, server: &Command) -> Command {
     let is_foreign = |flag: &str| match role {
         Some(Role::Rule) => for_ring_or_queries(flag) && !settings::rules::is_rule_flag(flag),
         Some(role @ (Role::Receive | Role::Store | Role::Query)) => settings::unused_by_role(role, flag).is_some(),
-        // `ignores` covers the other roles.
+        // For the other roles, `ignores` decides which flags are hidden.
         _ => false,
     };
     let adjust = |arg: Arg| {

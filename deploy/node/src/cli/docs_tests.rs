@@ -29,7 +29,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--query-frontend.vertical-shards",
 ];
 
-/// A line that starts with one of these runs another program.
+/// Words that mark a line or code span of the docs as a command of another program, whose flags are not checked.
 const FOREIGN_PROGRAMS: &[&str] = &[
     "cargo ",
     "curl ",
@@ -174,7 +174,7 @@ fn the_flag_reference_is_current() {
 }
 
 #[test]
-fn a_role_lists_only_its_own_flags_and_accepts_the_others() {
+fn role_help_lists_only_its_own_flags_but_flags_of_other_roles_are_accepted() {
     let mut command = arguments::prepared(CommandLine::command());
     for (role, own, foreign) in [
         ("store", "--store.min-time", "--query.timeout"),

@@ -10,7 +10,7 @@ use model::env::Env;
 use rustix::fs::{Access, access};
 use std::{path::Path, sync::Arc};
 
-/// How much of [`scratch::CAPACITY`] index headers may use.
+/// The number of bytes of the in-memory data directory ([`scratch::CAPACITY`]) that index headers may use.
 const HEADER_BYTES: u64 = 64 << 20;
 
 /// Returns whether files can be created in `dir` or, if `dir` does not exist, whether it can be created.

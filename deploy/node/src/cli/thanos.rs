@@ -43,10 +43,11 @@ const SHORT_FLAGS: [(&str, &str); 5] = [
     ("-l", "--selector"),
 ];
 
-/// Native flags that also have a row in the table. The row applies only on a Thanos command line.
+/// Native flags that also have a row in the table of Thanos flag translations. The row applies only on a Thanos command
+/// line.
 const SHARED_FLAGS: [&str; 2] = ["label", "query.lookback-delta"];
 
-/// A native command line.
+/// The result of translating a command line: the native arguments, and what else the translation found.
 #[derive(Default)]
 pub(super) struct Translated {
     pub(super) arguments: Vec<OsString>,
@@ -272,7 +273,8 @@ fn keep_meaning(name: &str, line: &mut Line) {
             }
         }
     }
-    // A marked block's replacement may be served by a Thanos store gateway, which syncs only every 15 minutes.
+    // Keep serving a block long after it is marked for deletion, because its replacement may be served by a Thanos
+    // store gateway, which syncs only every 15 minutes.
     if name == "store" && !line.is_set("config.file") && !line.is_set("store.ignore-deletion-marks-delay") {
         line.set("store.ignore-deletion-marks-delay", "24h");
     }

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 /// The state of the operator routes.
 pub struct Admin {
-    /// Selects the help texts of [`routes`].
+    /// The role of the process, which selects the help texts of [`routes`].
     pub role: config::role::Role,
     /// Whether the process is ready to serve.
     pub ready: watch::Receiver<bool>,
@@ -38,7 +38,7 @@ pub struct Admin {
     pub membership: Option<Arc<Membership>>,
     /// The HTTP address, for the URLs on the index page.
     pub address: SocketAddr,
-    /// The web configuration, for the scheme of those URLs.
+    /// The web configuration, which decides whether the URLs on the index page use HTTP or HTTPS.
     pub web: Arc<Web>,
     /// Whether the admin API, which can change data, is enabled.
     pub admin_api: bool,

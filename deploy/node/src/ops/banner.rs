@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_write_block_uses_a_placeholder_for_wildcard_addresses() {
+    fn remote_write_config_snippet_uses_a_placeholder_for_wildcard_addresses() {
         let block = |address: &str| remote_write_block(address.parse().unwrap(), &Web::open());
         assert!(block("127.0.0.1:10902").contains("http://127.0.0.1:10902/api/v1/write"));
         for all in ["0.0.0.0:10902", "[::]:10902"] {

@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// How long a computed status is cached, which bounds the CPU time that status requests can use.
 const REUSE: Duration = Duration::from_millis(200);
 
-/// The conditions of a cluster are evaluated only once its processes have run for this long.
+/// How long a process must have run before its metrics are used to evaluate the cluster-wide conditions.
 const WARM_UP: Duration = Duration::from_secs(180);
 
 /// The health of one process, as evaluated on its own metrics.

@@ -194,7 +194,7 @@ fn usage() -> Usage {
     }
 }
 
-// Alias that keeps the name from an earlier release working.
+// An alias for callers that use the released name `Shown`.
 #[doc(hidden)]
 pub use MetricsHandle as Shown;
 

@@ -20,7 +20,7 @@ pub struct Status {
     flags: Vec<(String, String)>,
     started: Timestamp,
     env: Env,
-    /// `None` in a process without a head.
+    /// The ingester; `None` in a process without a head.
     ingester: Option<Arc<Ingester>>,
     metrics: MetricsHandle,
     /// The admin operations; `None` unless the admin API is enabled.

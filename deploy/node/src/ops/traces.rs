@@ -245,7 +245,7 @@ async fn trace_request(request: Request, next: Next) -> Response {
     let host = request.uri().authority().map(|authority| authority.as_str()).or(host);
     let span =
         tracing::trace_span!(target: TARGET, "request", otel.name = name, otel.kind = "server", server.address = host);
-    // Fails only for a span that has started, and this one has not been entered.
+    // `set_parent` fails only for a span that has started, and this span has not been entered yet.
     let _ = span.set_parent(TraceContextPropagator::new().extract(&caller));
     let response = next.run(request).instrument(span.clone()).await;
     span.set_attribute("http.response.status_code", i64::from(response.status().as_u16()));

@@ -27,9 +27,9 @@ const WITHOUT_UI: &str = "<!doctype html><html lang=en><title>Narthex</title><h1
 /// The features of this process that decide which pages the UI offers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Serves {
-    /// The Prometheus query API.
+    /// Whether the process serves the Prometheus query API.
     pub(crate) queries: bool,
-    /// The routes of [`super::views`].
+    /// Whether the process serves the routes of [`super::views`].
     pub(crate) views: bool,
     pub(crate) ring: bool,
     pub(crate) bucket: bool,

@@ -28,20 +28,21 @@ use tokio_util::sync::CancellationToken;
 /// The memory charged for an ordinary connection: its buffers and its task.
 const CONNECTION_BYTES: usize = 32 << 10;
 
-/// Reads up to this size are part of [`CONNECTION_BYTES`].
+/// The size of a read buffer that needs no extra memory charge, because [`CONNECTION_BYTES`] includes it.
 const READ_BYTES: usize = 8 << 10;
 
-/// Request headers up to this size are part of [`CONNECTION_BYTES`].
+/// The size of request headers that needs no extra memory charge, because [`CONNECTION_BYTES`] includes it.
 const HEADER_BYTES: usize = 16 << 10;
 
 /// A connection must have waited this long for its client before it may be closed to make room. Before that, its
 /// request is probably on the way.
 const WAIT_MIN: Duration = Duration::from_millis(500);
 
-/// The maximum number of connections over the limit. Beyond it, the oldest of them is closed.
+/// The maximum number of connections kept open beyond the connection limit. If there are more, the oldest of them is
+/// closed.
 const OVER_LIMIT_MAX: usize = 64;
 
-/// The number of open connections above which responses close their connection while memory is short.
+/// If memory is short and more than this many connections are open, each connection is closed after its response.
 const MANY: usize = 256;
 
 /// The kernel's default maximum number of open files. Used when the hard limit is higher or unlimited.
@@ -86,7 +87,7 @@ pub(crate) fn raise_file_limit() {
 pub(super) struct Connections {
     by_files: usize,
     table: Mutex<Table>,
-    /// The size of the table, for readers that take no lock.
+    /// The number of entries in `table`, readable without its lock.
     open: AtomicUsize,
     closed: AtomicU64,
     refused: AtomicU64,
@@ -100,10 +101,10 @@ struct Table {
     next_search: Duration,
 }
 
-/// What the table knows of a connection.
+/// The state of one connection, shared with the table of open connections.
 #[derive(Debug, Default)]
 struct State {
-    /// Requests in progress, minus those that wait for their body.
+    /// The number of requests in progress, not counting those that wait for the client to send their body.
     working: AtomicIsize,
     /// When the connection was last active, in milliseconds of the monotonic clock.
     active_at: AtomicU64,
@@ -163,7 +164,8 @@ impl Connections {
         })
     }
 
-    /// Closes the connections that have waited longest, several at once because the search is linear.
+    /// Closes the connections that have waited longest for their client. It closes several at once, because finding
+    /// them takes a scan of the whole table.
     fn make_room(&self, table: &mut Table, now: Duration) -> bool {
         if now < table.next_search {
             return false;
@@ -200,7 +202,7 @@ pub(super) struct Connection {
     clock: Arc<dyn Clock>,
     charge: Charge,
     requests: AtomicUsize,
-    /// Bytes read since the last request, while none was in progress.
+    /// The bytes read while no request was in progress, which are the headers of the next request.
     header_bytes: AtomicUsize,
 }
 
@@ -223,8 +225,9 @@ impl Connection {
         })
     }
 
-    /// How many bytes may be read at once into a buffer with room for `wanted`. The HTTP library enlarges its buffer
-    /// whenever a read fills it, and keeps it, so large reads are charged, and allowed only while memory is plentiful.
+    /// Returns how many bytes may be read at once into a buffer with room for `wanted`. The HTTP library permanently
+    /// enlarges its buffer whenever a read fills it, so large reads are charged to the memory budget and allowed only
+    /// while memory is plentiful.
     pub(super) fn read_limit(&self, wanted: usize) -> usize {
         let paid = self.charge.bytes() - CONNECTION_BYTES + READ_BYTES;
         let (more, budget) = (wanted.saturating_sub(paid), self.charge.budget());
@@ -258,7 +261,7 @@ impl Connection {
             return Ok(());
         }
         let total = self.header_bytes.fetch_add(bytes, Relaxed) + bytes;
-        // Buffers grow by doubling.
+        // Charge twice the excess, because the buffer grows by doubling.
         let needed = CONNECTION_BYTES + 2 * total.saturating_sub(HEADER_BYTES);
         match needed.saturating_sub(self.charge.bytes()) {
             0 => Ok(()),

@@ -48,28 +48,31 @@ pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-/// The number of request line bytes passed to the HTTP library; the tail of a longer URL bypasses it.
+/// The maximum number of bytes of a request line that are passed to the HTTP library. The rest of a longer URL, its
+/// tail, is stored separately.
 const LINE_BYTES: usize = 60_000;
 
 /// The maximum size of a URL's tail, the part beyond `LINE_BYTES`. A longer tail is discarded, and [`check_length`]
 /// rejects the request.
 const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number and total size of tails waiting for their requests. Both exceed what the library reads ahead from
-/// a pipelining client.
+/// The maximum number and total size of cut-off URL tails that wait for their requests to be handled. Both limits
+/// exceed what the HTTP library reads ahead from a pipelining client.
 const TAILS_MAX: usize = 16;
 const TAILS_BYTES_MAX: usize = 2 * TAIL_BYTES_MAX;
 
 /// The length of the HTTP/2 preface; after this many bytes the HTTP version is known.
 const PREFACE_BYTES: usize = 24;
 
-/// Marks where a URL was cut, followed by the number of its tail. Real text never contains a NUL.
+/// The marker for the place where a long URL was cut. The number of the cut-off tail follows it. It encodes a NUL,
+/// which real URLs do not contain.
 const CUT: &str = "%00cut";
 
-/// Replaces a tail that exceeds [`TAIL_BYTES_MAX`]. It ends up in the query even if the cut is in the path.
+/// The marker that replaces the cut-off end of a URL if that end exceeds [`TAIL_BYTES_MAX`]. Its `?` puts it in the
+/// query string even if the URL was cut within the path.
 const TOO_LONG: &str = "?%00long";
 
-/// Fails for a request whose URL exceeded the limit.
+/// Fails if the request's URL was too long even with its cut-off tail stored separately.
 pub(crate) fn check_length(uri: &Uri) -> std::result::Result<(), String> {
     match uri
         .path_and_query()
@@ -83,25 +86,25 @@ pub(crate) fn check_length(uri: &Uri) -> std::result::Result<(), String> {
     }
 }
 
-/// The tails cut from the long URLs of one connection.
+/// The tails of one connection's long URLs: the parts that were cut off so that the HTTP library accepts the URLs.
 #[derive(Clone, Default)]
 pub(crate) struct Tails(Arc<Mutex<VecDeque<Tail>>>);
 
 struct Tail {
-    /// The number that replaces this tail in the URL.
+    /// The number that stands in the shortened URL for this tail, the part that was cut off.
     number: u64,
     bytes: Vec<u8>,
 }
 
 impl Tails {
-    /// Returns the complete query string of a URL that was cut, and consumes its tail.
+    /// Returns the complete query string of a URL that was shortened for the HTTP library, and removes its stored tail.
     pub(crate) fn query_of(&self, uri: &Uri) -> Option<String> {
         let query = uri.query().filter(|query| query.len() > LINE_BYTES / 2)?;
         let (begin, number) = query.rsplit_once(CUT)?;
         let number: u64 = number.parse().ok()?;
         let mut tails = self.0.lock();
         let index = tails.iter().position(|tail| tail.number == number)?;
-        // Requests are handled in order, so no request will claim the earlier tails. Drop them too.
+        // Requests are handled in order, so the tails of earlier URLs are no longer needed. Drop them too.
         let tail = tails.drain(..=index).next_back()?;
         Some([begin, std::str::from_utf8(&tail.bytes).ok()?].concat())
     }
@@ -137,7 +140,7 @@ pub(crate) struct Escaping<S> {
 }
 
 impl<S> Escaping<S> {
-    /// Wraps `stream`, which ends after `silence_timeout` if the client sends nothing.
+    /// Wraps `stream`. If the client sends nothing within `silence_timeout`, the wrapper reports the end of the stream.
     pub(crate) fn new(stream: S, silence_timeout: Duration) -> Self {
         Self {
             preface_missing: PREFACE_BYTES,
@@ -161,7 +164,8 @@ impl<S> Escaping<S> {
     /// Rewrites the request lines among the newly read bytes, which start at `from`.
     fn rewrite_new_bytes(&mut self, buffer: &mut ReadBuf<'_>, from: usize) {
         let fresh = &buffer.filled()[from..];
-        // `fresh[..copied]` is in `self.pending`, rewritten. Nothing is copied unless a request line changes.
+        // `self.pending` holds the rewritten form of `fresh[..copied]`. Nothing is copied unless a request line
+        // changes.
         let (mut position, mut copied) = (0, 0);
         while position < fresh.len() {
             let (start, is_request_line) = (position, self.framing.in_request_line());
@@ -222,7 +226,8 @@ impl<S> Escaping<S> {
                 self.tail.push(byte);
             }
         }
-        // No space followed, so these bytes were not part of a URL.
+        // The line ended without the space that ends a URL, so the bytes in the tail were not part of one. Pass them
+        // on.
         if is_last && !self.has_ended {
             self.has_ended = true;
             passes.append(&mut self.tail);
@@ -272,7 +277,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
             }
             let is_end = buffer.filled().len() == from;
             self.rewrite_new_bytes(buffer, from);
-            // If all new bytes went into the tail, read again: returning none would signal end of stream.
+            // If all new bytes belong to the cut-off end of a long URL, read again: returning no bytes would signal end
+            // of stream.
             if is_end || buffer.filled().len() > from {
                 return Poll::Ready(Ok(()));
             }
@@ -394,7 +400,8 @@ mod tests {
             arrived(&[bare, plain, bare], at_once).await,
             [escaped, plain, escaped].concat()
         );
-        // Bytes that look like a request may be the body of the previous one.
+        // After these inputs nothing may be escaped, because the bytes that look like a request may be a body or HTTP/2
+        // data.
         for before in [
             "GET / HTTP/1.1\r\nContent-Length: 99\r\n\r\n",
             "GET / HTTP/1.1\r\nContent-Length: 0\r\nContent-Length: 9\r\n\r\n",

@@ -55,7 +55,8 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
     Ok(Router::new().fallback_service(MapRequest::new(guarded, strip_path_tenant)))
 }
 
-/// Applies the settings for Thanos's compatibility to the guarded `router` of a querier or a query frontend.
+/// Applies the Thanos compatibility settings for reads (tenant selection, default step and default time range) to
+/// `router`, which belongs to a querier or a query frontend and already has access control.
 pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_frontend: bool, env: &Env) -> Router {
     let (flags, clock) = (settings.thanos.clone(), env.clock.clone());
     if !flags.is_thanos && flags.lookup_range.is_zero() {
@@ -127,6 +128,6 @@ pub(crate) fn follow_rewrite_rules(
     files.follow("relabelling", read, apply)
 }
 
-// Alias that keeps the name from an earlier release working.
+// An alias for callers that use the released name `shape`.
 #[doc(hidden)]
 pub use install_rewrite_rules as shape;

@@ -83,7 +83,7 @@ pub struct ClientTls {
     pub(crate) server_name: Option<String>,
     min_version: Option<Version>,
     max_version: Option<Version>,
-    /// Whether the system's authorities are trusted when none is given.
+    /// Whether the system's certificate authorities are trusted when no CA is configured.
     system_roots: bool,
     insecure_skip_verify: bool,
     /// If set, the server's certificate must be signed by a trusted CA, but the names in it are not checked.
@@ -111,7 +111,7 @@ impl ServerTls {
         given([&self.cert_file, &self.key_file, &self.client_ca_file])
     }
 
-    /// `None` for a section without settings, which means plain text as in Prometheus.
+    /// Returns `None` if the section has no settings, which means plain text as in Prometheus.
     pub(crate) fn if_configured(self) -> Option<Self> {
         Some(self).filter(|tls| *tls != Self::default())
     }
@@ -127,7 +127,8 @@ impl ServerTls {
         }
     }
 
-    /// Client settings with the same certificate and authority; `None` without an authority.
+    /// Returns client TLS settings that use this server's certificate and trust its client CA; `None` if it has no
+    /// client CA.
     pub(crate) fn as_client(&self) -> Option<ClientTls> {
         let Self {
             cert,
@@ -261,7 +262,7 @@ type InlineOrFile<'a> = (&'a Secret, &'a Path);
 
 type Chain = Vec<CertificateDer<'static>>;
 
-/// Reads the PEM values of the configuration file at `path`. Errors never quote them.
+/// Reads the certificates and keys named in the configuration file at `path`. Errors never quote their content.
 struct Pem<'a> {
     path: &'a Path,
     env: &'a Env,

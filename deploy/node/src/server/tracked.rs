@@ -11,7 +11,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-/// A stream that fails once its connection must make room for another.
+/// A stream that returns an error once its connection has been told to close to make room for a new one.
 pub(super) struct TrackedStream<S> {
     stream: S,
     connection: Arc<Connection>,
@@ -20,7 +20,7 @@ pub(super) struct TrackedStream<S> {
 }
 
 impl<S: Unpin> TrackedStream<S> {
-    /// Wraps a stream of the HTTP server, which reports each request to `connection`.
+    /// Wraps a stream of the HTTP server. That server itself reports each request to `connection`.
     pub(super) fn http(stream: S, connection: Arc<Connection>) -> Self {
         Self {
             stream,
@@ -30,8 +30,8 @@ impl<S: Unpin> TrackedStream<S> {
         }
     }
 
-    /// Wraps a stream of the gRPC server, which does not report requests, so every read counts as activity. Ring
-    /// members send a ping every few seconds.
+    /// Wraps a stream of the gRPC server. That server does not report its requests, so every read counts as activity.
+    /// Connections of ring members stay active because they send a ping every few seconds.
     pub(super) fn grpc(stream: S, connection: Arc<Connection>) -> Self {
         Self {
             is_http: false,
@@ -105,7 +105,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     }
 }
 
-/// A request body. While it waits for the client, its request does not keep the connection from being closed.
+/// A request body that tracks when it is waiting for the client. During that time the request does not count as work,
+/// so its connection may be closed to make room.
 pub(super) struct TrackedBody<B> {
     body: B,
     connection: Arc<Connection>,

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_periods_of_minutes_are_detected() {
+    fn retention_periods_of_a_few_minutes_are_flagged_as_too_short() {
         let retention = parse("tenants: {a: {1h: 6m}, b: {raw: 0, 5m: 3h}}\nseries: [{selector: up, retention: 18m}]");
         let minutes = |subject: &str, minutes: u64| (subject.to_owned(), Duration::from_secs(minutes * 60));
         assert_eq!(

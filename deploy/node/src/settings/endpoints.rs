@@ -31,7 +31,7 @@ impl ToTargets for Settings {
     }
 }
 
-/// [`discovery::follow`], with the TLS settings of endpoint files.
+/// Calls [`discovery::follow`], with a loader for the TLS settings that endpoint files contain.
 pub fn follow(
     discovery: Discovery,
     set: Arc<EndpointSet>,
@@ -80,7 +80,7 @@ mod tests {
     use membership::ToRingSettings;
 
     #[test]
-    fn settings_conversion_traits_also_apply_through_arc_and_box() {
+    fn to_targets_and_to_ring_settings_work_on_settings_inside_arc_and_box() {
         fn read(settings: &(impl ToTargets + ToRingSettings)) -> (Vec<String>, PathBuf) {
             (settings.to_targets().endpoints, settings.to_ring_settings().data_dir)
         }

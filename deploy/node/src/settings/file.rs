@@ -59,7 +59,8 @@ pub(crate) fn merge(
     let mut flags = Vec::new();
     for (key, values) in read.with_context(|| format!("settings file {}", path.display()))? {
         let Some(arg) = flag(command, &key) else { continue };
-        // `X` and `X-file` are two forms of one setting.
+        // The keys `X` and `X-file` are two forms of one setting, so an override of either form also overrides the
+        // other.
         let twin = key
             .strip_suffix("-file")
             .map_or_else(|| format!("{key}-file"), str::to_owned);

@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 
-/// The maximum number of parts into which `narthex query-frontend` splits one query. The downstream server may evaluate
-/// each part on a single core.
+/// The maximum number of parts into which `narthex query-frontend` splits one query. Many parts help because the
+/// downstream server may use only one core for each.
 const PROXY_PARTS_MAX: usize = 64;
 
 /// How long `narthex query-frontend` reuses results of a server that cannot report changes.
@@ -157,8 +157,8 @@ impl FrontendFlags {
         settings
     }
 
-    /// Adds the TLS configuration and the namespace for Redis. `source` identifies this deployment's data in the
-    /// default namespace.
+    /// Adds the Redis TLS configuration and key namespace to `settings`. If no namespace is configured, one is derived
+    /// from `source`, which identifies the data being cached.
     fn with_redis(&self, mut settings: FrontendSettings, source: &str, env: &Env) -> anyhow::Result<FrontendSettings> {
         let uses_tls = self.redis_url.as_ref().is_some_and(RedisUrl::uses_tls);
         ensure!(
@@ -265,7 +265,8 @@ fn system_file(path: &str, env: &Env) -> String {
     String::from_utf8_lossy(&env.fs.read(Path::new(path)).unwrap_or_default()).into_owned()
 }
 
-/// The client configuration in a file with the keys of `tls_config`; without a file, the system's authorities.
+/// Loads the TLS client configuration from `file`, which has the keys of `tls_config`. Without a file, the system's
+/// certificate authorities are trusted.
 fn load_tls(file: Option<&Path>, env: &Env) -> anyhow::Result<rustls::ClientConfig> {
     let tls: TlsConfig = match file {
         Some(path) => config::parse(&config::read(&*env.fs, path)?).with_context(|| path.display().to_string())?,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 pub use membership::{Membership, deletion, member::http};
 
-/// Replication from Thanos receivers.
+/// Settings for Cap'n Proto replication with Thanos receivers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Cluster")]
 #[non_exhaustive]

@@ -125,7 +125,7 @@ fn readable(value: &str) -> String {
 }
 
 impl ServerSettings {
-    /// Whether the process has a Thanos command line.
+    /// Whether the process was started with a Thanos command line, and so follows Thanos's conventions.
     pub fn is_thanos(&self) -> bool {
         self.thanos.is_thanos
     }
@@ -193,7 +193,7 @@ impl Deref for ServerSettings {
     }
 }
 
-/// Gives every flag outside `base` its default.
+/// Gives its default value to every flag that is not part of `Settings`.
 impl From<Settings> for ServerSettings {
     fn from(base: Settings) -> Self {
         let command = Self::augment_args(Command::new("narthex")).mut_args(|arg| arg.env(None));

@@ -44,7 +44,7 @@ impl TracingSettings {
         self.tracing_endpoint.is_some()
     }
 
-    /// Takes the settings from `--tracing.file`. Returns warnings.
+    /// Loads the tracing settings from `--tracing.file`, and returns any warnings.
     pub(crate) fn load(&mut self) -> anyhow::Result<Vec<String>> {
         let Some(path) = &self.tracing_file else {
             return Ok(Vec::new());

@@ -78,7 +78,8 @@ pub(crate) fn unknown_variables(command: &Command) -> Vec<String> {
         commands.extend(command.get_subcommands());
     }
     let names = std::env::vars_os().filter_map(|(name, _)| Some(name.to_str()?.strip_prefix(PREFIX)?.to_owned()));
-    // Kubernetes sets these for every service whose name starts with "narthex".
+    // Ignore the `*_PORT*` and `*_SERVICE_*` variables that Kubernetes sets for every service whose name starts with
+    // "narthex".
     let is_service_link = |name: &str| name.split('_').any(|word| word == "PORT" || word == "SERVICE");
     names
         .filter(|name| !known.contains(&name.as_str()) && !is_service_link(name))

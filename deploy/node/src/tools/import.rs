@@ -200,8 +200,8 @@ impl Present {
                 let stored = Arc::new(Stored {
                     id: ulid,
                     samples: stats.num_samples,
-                    // Compaction overwrites `source`, so also treat a block without a tenant label as a sidecar's:
-                    // receivers and imports always add one.
+                    // Compaction overwrites `source`, so also treat a block without a tenant label as a sidecar's.
+                    // Receivers and imports always add that label.
                     is_of_sidecar: thanos.source == "sidecar" || !thanos.labels.contains_key(TENANT_LABEL),
                     labels: thanos.labels,
                 });

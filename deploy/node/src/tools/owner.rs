@@ -19,7 +19,8 @@ pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<Str
     let (dir, user, group) = directories(command, matches).into_iter().find_map(|dir| {
         let dir = std::path::absolute(dir).ok()?;
         let found = dir.ancestors().find_map(|dir| dir.metadata().ok())?;
-        // Kubernetes volumes are owned by root, and the service writes to them through the group.
+        // Also use a root-owned directory if its group may write to it: Kubernetes volumes are owned by root, and the
+        // service writes to them through the group.
         let is_shared = found.mode() & 0o022 == 0o020;
         (found.uid() != 0 || is_shared).then(|| (dir, found.uid(), found.gid()))
     })?;
@@ -33,7 +34,8 @@ pub(crate) fn adopt(command: &clap::Command, matches: &ArgMatches) -> Option<Str
     ))
 }
 
-/// The local directories that the tool may write to, the destination of a copy first.
+/// Returns the local directories that the tool may write to. If the tool copies between buckets, the destination comes
+/// first.
 fn directories(mut command: &clap::Command, mut matches: &ArgMatches) -> Vec<PathBuf> {
     while let Some((name, inner)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)

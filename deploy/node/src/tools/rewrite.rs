@@ -166,8 +166,9 @@ impl Rewrite {
     }
 }
 
-/// Expands `$(NAME)` under Thanos's semantics, and rejects it if no semantics were chosen. A selector such as
-/// `{job!="$(KEEP)"}` would otherwise match every series.
+/// Handles `$(NAME)` variables in a rewrite configuration: expands them under Thanos's semantics, and keeps them as
+/// text under query semantics. If no semantics were chosen they are an error, because an unexpanded `{job!="$(KEEP)"}`
+/// would match every series.
 fn read_as(semantics: Option<Reading>, text: String) -> anyhow::Result<String> {
     match semantics {
         Some(Reading::Query) => Ok(text),
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_may_lack_its_start_but_not_be_reversed() {
+    fn deletion_interval_may_omit_mint_but_is_rejected_if_mint_is_after_maxt() {
         assert_eq!(
             deletions("[{matchers: up, intervals: [{maxt: 1}]}]").unwrap()[0].1,
             TimeRange::new(0, 1)

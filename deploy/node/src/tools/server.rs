@@ -96,7 +96,8 @@ impl Credentials {
         self.builder(timeout)?.build().context("build an HTTP client")
     }
 
-    /// A client for probes. It verifies the server only if it has an authority or sends a token.
+    /// Returns a client for health probes. It verifies the server's certificate only if a CA is configured or a token
+    /// is sent.
     pub(super) fn probe_client(&self, timeout: Duration) -> anyhow::Result<Client> {
         let verifies = self.ca.is_some() || self.token.is_some() || self.token_file.is_some();
         self.builder(timeout)?

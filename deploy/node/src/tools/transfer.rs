@@ -177,8 +177,9 @@ impl Replicate {
     }
 }
 
-/// Extends the target's final deletions to cover copies of blocks that a deletion has emptied in either bucket. Warns
-/// about deletions that exist only in the target and do not cover the blocks about to be copied.
+/// Extends the target's deletions that can no longer be cancelled to the copies of blocks that either bucket has
+/// removed because all their samples were deleted. Warns about deletions that exist only in the target and do not apply
+/// to the blocks about to be copied.
 async fn extend_deletions(
     source: &dyn ObjectStore,
     target: &Target<'_>,
@@ -194,8 +195,8 @@ async fn extend_deletions(
     let is_removed = |meta: &&BlockMeta| removed.contains(meta.compaction.sources.first().unwrap_or(&meta.ulid));
     let missing = Vec::from_iter(selected.iter().copied().filter(|meta| !target.present.holds(meta)));
     let copies = Vec::from_iter(missing.iter().copied().chain(target.present.metas()).filter(is_removed));
-    // Extend only final deletions: no block is emptied before that, and a cancellation in the source would not reach a
-    // request that only the target has.
+    // Extend only deletions that can no longer be cancelled. Before that, no block is removed for having lost all its
+    // samples, and a cancellation in the source would not reach a request that exists only in the target.
     let finals = stored.iter().filter(|stored| stored.state == DeletionState::Final);
     let finals = BTreeSet::from_iter(finals.map(|stored| stored.request.deletion_id()));
     for (id, parts) in in_force(&stored) {
@@ -231,7 +232,8 @@ async fn replicate_block(
 ) -> anyhow::Result<()> {
     let id = block.listing.ulid;
     if let Some(reason) = &block.quarantine {
-        // A quarantined block must not replace a copy in the target that may be intact.
+        // Refuse a block that is quarantined in the source if the target already has a copy, because that copy may be
+        // intact.
         ensure!(!present.blocks.contains_key(&id), "it is quarantined: {reason}");
     }
     if present.unmark(target, id).await? {

@@ -190,7 +190,8 @@ async fn ring_over_tls_works_and_rejects_untrusted_peers() {
     }
     assert_eq!(first.write("a").await, 204);
     eventually("the second got its copy", || async { first.sent().await > 0.0 }).await;
-    // The second node also queries the first, and fails if it cannot reach it.
+    // A query on the second node must also read from the first; without partial responses it fails if the first is
+    // unreachable.
     let query_path = "/api/v1/query?query=a&partial_response=false";
     eventually("the answer is whole", || async {
         second
@@ -253,7 +254,8 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
         response.contains("\"a\"") && !response.contains("warnings")
     })
     .await;
-    // No client certificate, one from another CA, and an untrusted endpoint: each error names its cause.
+    // Three queriers must fail with an error that names the cause: one has no client certificate, one has a certificate
+    // from another CA, and one does not trust the endpoint.
     for (name, own, trusts) in [
         ("nameless", None, "ours"),
         ("stranger", Some("theirs"), "ours"),
@@ -295,8 +297,8 @@ async fn certificates_are_reloaded_without_a_restart() {
     for node in [&first, &second] {
         node.until_log_says(": reloaded").await;
     }
-    // Existing connections survive, so restart a node: new connections need the new CA on both sides, in both
-    // directions.
+    // Existing connections survive the reload, so restart a node to force new ones. They work only if both nodes use
+    // the new CA, as client and as server.
     let second = Node::start(dir, "second", Some(second), &[&secure, &join]);
     eventually("the first is reached", || async { second.reached().await == 2 }).await;
     let sent = first.sent().await;

@@ -28,7 +28,7 @@ const CLIENTS: usize = 12;
 const SERIES: usize = 100_000;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A little below the default limit of a write's body.
+/// The size of the largest test bodies: slightly below the default size limit of a write request.
 const BODY_BYTES: usize = 30 << 20;
 
 const ALL: &str = r#"{__name__=~".+"}"#;
@@ -138,7 +138,8 @@ fn remote_read(accepted: u64) -> Request {
     post(Protocol::V1.headers(), compress(&request.encode()))
 }
 
-/// The most expensive requests of a route. A route that is not listed fails the test.
+/// Returns the most expensive requests for `route`. Panics if the route is not listed here, so that no route goes
+/// untested.
 fn requests(route: &str) -> Vec<Request> {
     let now = now_ms();
     let (start, end) = ((now / 1000 - 10_000).to_string(), (now / 1000).to_string());
@@ -236,7 +237,7 @@ fn requests(route: &str) -> Vec<Request> {
         | "/-/reload" => {
             vec![post("", "")]
         }
-        // No parameter makes these more expensive.
+        // These routes have no parameter that would make a request more expensive.
         "/"
         | "/graph"
         | "/ui/{file}"
@@ -424,7 +425,8 @@ fn no_route_takes_a_process_beyond_its_memory_limit() {
     for (permission, routes) in rows {
         for route in routes {
             flood(&node, &[&node], route);
-            // Only receivers have Pushgateway groups.
+            // Also flood the read routes through the querier, except the list of Pushgateway groups, which only
+            // receivers serve.
             if permission == Permission::Read && *route != receiver::pushgateway::LIST_PATH {
                 flood(&querier, &[&querier, &node], route);
             }

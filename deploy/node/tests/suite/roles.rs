@@ -97,7 +97,7 @@ fn field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Writes 50 series of one hour at 15 s intervals, as remote write 1.0 in literal-only snappy.
+/// Writes one hour of samples at 15 s intervals for 50 series, as remote write 1.0. The snappy body uses only literals.
 fn write(server: &Server, now_ms: i64) {
     let mut message = Vec::new();
     for index in 0..50 {
@@ -189,7 +189,7 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     let now = now_ms();
     write(&all, now);
 
-    // Read from the head, through one querier and through two.
+    // Read from the head, through one querier and through two stacked queriers.
     let endpoint = all.grpc.to_string();
     let querier = start(&["query"], &dir.path().join("query"), &["--endpoint", &endpoint]);
     assert_equal_results(&all, &querier, now);
@@ -224,7 +224,8 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     let historian = start(&["query"], &dir.path().join("historian"), &flags);
     assert_equal_results(&all, &historian, now);
 
-    // Read from both; samples in both head and bucket appear once.
+    // Read from both the store gateway and the all-in-one process. Samples that are in the head and in the bucket must
+    // appear once.
     std::fs::write(&list, format!("['{}', '{}']", store.grpc, all.grpc)).unwrap();
     std::thread::sleep(Duration::from_millis(900));
     assert_equal_results(&all, &historian, now);
@@ -253,7 +254,7 @@ fn deletion_is_applied_on_all_replicas() {
     );
     let now = now_ms();
     let until = Instant::now() + Duration::from_secs(20);
-    // Series written before the second member joined are only on the first.
+    // Repeat the write until the second member has copies: series written before it joined are only on the first.
     while get_json(&second, "/api/v1/status/tsdb")["data"]["headStats"]["numSeries"] != 50 {
         assert!(Instant::now() < until, "the second member has no copies");
         write(&first, now);

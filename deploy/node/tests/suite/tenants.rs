@@ -177,7 +177,8 @@ async fn tenant_is_accepted_from_user_token_path_or_header_and_conflicts_are_rej
         assert!(server.series("one", name, one).await.contains(name), "{name}");
     }
 
-    // The placeholders of Thanos's query frontend name no tenant, and give no access to another one.
+    // The placeholder header values that Thanos's query frontend sends are not read as a tenant name, and give no
+    // access to another tenant.
     for (tenant, expected) in [("default-tenant", 200), ("one", 200), ("two", 400), ("anonymous", 400)] {
         let read = one(server.client.get(server.url("/api/v1/label/__name__/values")));
         let read = read
@@ -256,7 +257,7 @@ async fn malformed_tenant_ids_are_rejected() {
         );
     }
     for id in ["a\0b", "tеam", "team\u{200b}", "ＴＥＡＭ"] {
-        // Our client refuses to put these bytes in a header, but user names and labels can carry them.
+        // The HTTP client refuses to put these bytes in a header, so send them as a user name and as a label value.
         assert_eq!(
             status(server.write("a").basic_auth(id, Some("x"))).await,
             400,

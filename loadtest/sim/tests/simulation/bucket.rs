@@ -57,8 +57,8 @@ impl Bucket {
         blocks
     }
 
-    /// Asserts that deleting this block loses no data. Runs have no retention, so other blocks must contain its
-    /// sources, unless all its samples were deleted.
+    /// Asserts that deleting this block loses no data. The simulation uses no retention, so other blocks must contain
+    /// this block's sources, unless all its samples were deleted.
     async fn check_block_deletion(&self, meta: &Path) {
         let mut blocks = self.blocks().await;
         let Some(deleted) = blocks.remove(meta) else { return };

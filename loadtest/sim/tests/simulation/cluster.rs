@@ -23,8 +23,8 @@ const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: record
 const ALERTS: &str =
     "groups: [{name: hot, interval: 4s, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
 
-/// Flags of all processes. Delays measured by the wall clock pass [`world::WALL_SPEED`] times faster than timer
-/// intervals.
+/// The flags common to all processes. The simulated wall clock runs [`world::WALL_SPEED`] times faster than timers, so
+/// delays based on it (such as `--delete-delay`) are shorter than they look.
 const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
     --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
 

@@ -43,12 +43,13 @@ enum ZoneFault {
 /// Runs drills until `end`.
 pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Duration) -> Result<()> {
     let cluster = operator.cluster;
-    // Wait for all receivers, because the ring already reports full redundancy with three members.
+    // Wait until all receivers are active, because the ring already reports full redundancy once three of them have
+    // joined.
     while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
         operator.wait_for_redundancy().await;
     }
-    // Upload a block first: a store gateway that has only seen an empty bucket cannot tell that the members use the
-    // same bucket.
+    // Upload a block first: while the bucket is empty, a store gateway cannot tell that the ring members use the same
+    // bucket as it does.
     while cluster.bucket.blocks().await.is_empty() {
         operator.cut(world::pick(&cluster.receivers).as_ref()).await;
         world::sleep_ms(500..501).await;
@@ -76,7 +77,8 @@ fn links(cluster: &Cluster, zone: &str, change: impl Fn(&Machine, &Machine)) {
     }
 }
 
-/// Kills all other zones for a while. Any write that `zone` acknowledged alone would be missing when it fails later.
+/// Kills the receivers of all zones except `zone` for a while. If `zone` wrongly acknowledged a write on its own, that
+/// write would be missing when `zone` fails later.
 async fn isolate(cluster: &Cluster, zone: &str) {
     world::trace("zone_alone", zone);
     let others = Vec::from_iter(cluster.receivers.iter().filter(|machine| machine.zone != zone));

@@ -61,8 +61,8 @@ async fn reuse_address(cluster: &Cluster, machine: &Rc<Machine>) {
 pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     cluster.crash(machine, Crash::Kill);
     let role = world::pick(&[Role::Receive, Role::All, Role::All]);
-    // A receiver with an empty disk cannot tell its own ring from another. Only drills have no empty receivers, so
-    // other runs use a standalone node.
+    // Outside drills, use a standalone node as the intruder: those runs have receivers with empty disks, which cannot
+    // tell their own ring from another.
     let role = if cluster.is_drilled { role } else { Role::All };
     world::trace("address_reused", format_args!("{} {role:?}", machine.ip));
     let flags = vec!["--objstore.config=other".to_owned()];
@@ -75,8 +75,8 @@ pub(crate) async fn intrude(cluster: &Cluster, machine: &Rc<Machine>) {
     }
 }
 
-/// Cuts the power in the middle of a disk write. The disk itself must stop, because simulated blocking work cannot be
-/// interrupted otherwise.
+/// Cuts the power in the middle of a disk write. It does so by stopping the simulated disk, because simulated blocking
+/// work cannot be interrupted otherwise.
 async fn lose_power_in_a_write(cluster: &Cluster, machine: &Rc<Machine>) {
     if !machine.is_on.get() {
         return;

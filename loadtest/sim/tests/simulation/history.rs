@@ -1,4 +1,4 @@
-//! One tenant's backfill: old samples that the compactor downsamples, and that soon are in the bucket only.
+//! One tenant's backfill: old samples that the compactor downsamples, and that soon exist only in the bucket.
 
 use crate::{
     cluster::{Cluster, TENANTS},

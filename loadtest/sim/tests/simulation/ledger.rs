@@ -140,7 +140,8 @@ impl Ledger {
         Ok(recorded)
     }
 
-    /// Checks the number of samples in each `step` after [`EPOCH`], up to `end`.
+    /// Checks the result of a query that counts samples per `step`, from [`EPOCH`] up to `end`, against the bounds that
+    /// the ledger allows.
     pub(crate) fn check_counts(
         &self,
         matrix: &[Value],

@@ -143,7 +143,8 @@ impl Machine {
         }
         stop();
         if ring.exists() {
-            // Replace the files with copies, which also gets rid of the file lock of a leaked database.
+            // Remove the directory; its files are rewritten below. That also drops the file lock that the crashed
+            // process's leaked database still holds.
             std::fs::remove_dir_all(&ring)?;
         }
         for (path, bytes) in files {

@@ -70,7 +70,7 @@ impl Operator<'_> {
     /// The equivalent of `narthex tools ring wait`.
     pub(crate) async fn wait_for_redundancy(&self) {
         let is_whole = |ring: &Value| {
-            // After a data loss, its warning stays in the list of reasons permanently.
+            // After a data loss, one warning stays in `under_replicated` permanently, so tolerate it.
             let lasting = usize::from(self.is_reckless && ring["incomplete"] == true);
             ring["under_replicated"].as_array().unwrap().len() <= lasting
         };
@@ -103,7 +103,7 @@ impl Operator<'_> {
             world::sleep_ms(0..2000).await;
             self.cluster.configure(machine);
         }
-        // Machines check the file every 2 s.
+        // Wait until every machine has read the new ring file; they check it every 2 s.
         world::sleep_ms(3000..3001).await;
     }
 
@@ -144,8 +144,8 @@ impl Operator<'_> {
     async fn take_out(&self, member: &Machine, change: &str, force: bool) {
         let body = json!({"member": grpc_address(member.ip), "force": force});
         let is_gone = |ring: &Value| !is_listed(ring, member, &["JOINING", "ACTIVE", "LEAVING"]);
-        // A lagging node may not know the member yet and report it as gone. Committing a no-op change first rules that
-        // out.
+        // A lagging node may not know the member yet and so report it as gone. To rule that out, first commit a ring
+        // change that has no effect.
         let barrier = json!({"replication_factor": 3});
         self.until("replication-factor", barrier.clone(), |_| true).await;
         tokio::select! {

@@ -154,8 +154,8 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     let is_downsampled = |block: &Value| block["thanos"]["downsample"]["resolution"] == 3_600_000;
     loop {
         let blocks = cluster.bucket.blocks().await;
-        // A reckless operator's two lost disks may have held the only copies of the backfill, so do not wait for it to
-        // be downsampled.
+        // In a reckless run the operator may lose two disks, which may have held the only copies of the backfill, so do
+        // not wait for it to be downsampled.
         let has_history = is_reckless || blocks.values().any(is_downsampled);
         if has_history && blocks.values().any(is_compacted) && world::count("block_deleted") > 0 {
             break;

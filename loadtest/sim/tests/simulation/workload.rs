@@ -22,7 +22,8 @@ const CHURN: i64 = 15 * MINUTE;
 /// A write is given up after this time, and may then be stored or not.
 const RETRY_TIME: Duration = Duration::from_secs(15);
 
-/// Only samples older than this are deleted, because a write that arrives after a deletion survives it.
+/// The minimum age of the samples that a deletion targets. Newer ones might still be in flight, and a write that
+/// arrives after a deletion is not deleted.
 const DELETION_AGE: i64 = 60 * MINUTE;
 
 /// Step of the count queries. It is short, so that a run spans many time slices of the result cache.
@@ -33,17 +34,17 @@ const RECENT: i64 = 10 * MINUTE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Query {
-    /// All raw samples of the run.
+    /// Queries all raw samples of the run.
     Samples,
-    /// The number of samples per step, from a range query that the result cache may serve.
+    /// Counts the samples per step, with a range query that the result cache may serve.
     Counts,
-    /// The newest samples, without partial responses.
+    /// Queries the newest samples, with partial responses disabled.
     Recent,
-    /// The [`History`], at a random resolution.
+    /// Queries the backfilled samples ([`History`]) at a random resolution.
     History,
 }
 
-/// The result of a query that is consistent with the ledger.
+/// The outcome of a query whose result has been checked against the ledger.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Complete { recorded: usize },
@@ -201,7 +202,8 @@ impl<'a> Tenant<'a> {
                 return Ok(Outcome::Incomplete(format!("{response:?}")));
             }
         };
-        // A querier that lists the receivers as endpoints cannot know which process belongs at an address.
+        // A querier that lists the receivers as plain endpoints cannot detect that another process has taken one's
+        // address, so its result is not checked then.
         let lists_endpoints = self.cluster.has_ring_file && machine.role == Some(Role::Query);
         if lists_endpoints && self.cluster.last_intrusion.get().is_some_and(|when| when >= started) {
             return Ok(Outcome::Incomplete(

@@ -14,7 +14,7 @@ pub(crate) const WALL_SPEED: i64 = 60;
 
 pub(crate) const MINUTE: i64 = 60_000;
 
-/// The wall time at the start: 40 minutes before the end of a block range.
+/// The simulated wall time at the start of a run: 40 minutes before the end of a block range.
 pub(crate) const EPOCH: i64 = 1_800_000_000_000 - 40 * MINUTE;
 
 thread_local! {

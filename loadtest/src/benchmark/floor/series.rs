@@ -66,7 +66,7 @@ impl Table {
         Some(&self.labels[begin..*self.ends.get(number)?])
     }
 
-    /// Returns the bytes after the labels if the labels match the predicted series.
+    /// If `message` starts with the labels of the series that is expected next, returns the bytes after those labels.
     #[inline]
     fn expected<'m>(&self, message: &'m [u8]) -> Option<&'m [u8]> {
         let samples = message.strip_prefix(self.labels_of(self.next)?)?;

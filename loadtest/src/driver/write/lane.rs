@@ -68,7 +68,8 @@ impl Request {
     }
 }
 
-/// A reusable request body, with its series and the sum of their generations when it was built.
+/// A reusable request body, with its series and the sum of their generations (how often churn has replaced each) when
+/// it was built.
 struct CachedBody {
     series: Arc<[usize]>,
     body: Body,
@@ -246,7 +247,7 @@ impl<'a, W: Workload> Connection<'a, W> {
     /// Sends the out-of-order samples that accompany a scrape. Returns `false` if the run is stopped.
     fn send_late(&mut self, scrape: u64) -> bool {
         let Some(late) = self.plan.late else { return true };
-        // One pass per age, so that each request holds samples of one scrape.
+        // Send each age class separately, so that each request holds samples of one scrape.
         for age in 0..Late::AGES {
             let Some(old) = scrape.checked_sub(late.lag(age, self.plan.step)) else {
                 continue;

@@ -216,7 +216,7 @@ fn benchmark_start_time_keeps_all_scrapes_in_one_two_hour_window() {
         assert!(last < now && now - last < window, "{minutes} minutes");
         assert_eq!(start.rem_euclid(15_000), 7);
     }
-    // A run longer than a window is not moved.
+    // A run longer than two hours cannot fit into one block range, so its start is not moved.
     assert_eq!(
         one_window_start(1_700_000_000_000, 1_000, 15_000),
         last_scrapes_start(1_700_000_000_000, 1_000, 15_000)

@@ -19,7 +19,7 @@ fn store(rig: &Rig, bucket: &Bucket, flag: &str) -> Result<Server> {
     rig.node("store", &[&bucket.flag, NO_CACHES[0], NO_CACHES[1], flag])
 }
 
-/// Sends instant and range queries for the first hour of [`history`], `shift` seconds later.
+/// Keeps sending instant and range queries for one hour of [`history`], which begins `shift` seconds after its start.
 pub(super) fn keep_querying(rig: &Rig, querier: &Server, shift: i64) {
     let start = history(2).start / 1000 + shift;
     let (query, end) = ("query=temperature&partial_response=false", start + 3600);

@@ -63,8 +63,8 @@ pub(super) fn healthy_cluster(rig: &Rig) -> Result<()> {
     eventually(|| check_dashboard(rig))?;
     eventually(|| {
         let mut active = &rig.alerts(false)? | &rig.problems();
-        // This alert is expected: in production, only its `for` of three hours keeps it from firing before the first
-        // upload.
+        // Ignore this alert: it is active until the first upload, and in production only its `for` of three hours keeps
+        // it from firing.
         active.remove("ThanosReceiveNoUpload");
         ensure!(active.is_empty(), "active without a fault: {active:?}");
         Ok(())

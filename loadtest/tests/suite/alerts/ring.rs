@@ -68,7 +68,7 @@ pub(super) fn member_with_full_disk(rig: &Rig) -> Result<()> {
             .inspect(|()| rig.repeat(move || write(&url, "large", 0..500)))
     })?;
     rig.fires("NarthexConsensusStopped", || {
-        // Make many changes, because the last page of the consensus log still has room on the full disk.
+        // Make many ring changes, because the first few still fit into the last disk page of the consensus log.
         (101..140).try_for_each(|weight| {
             disk.fill()?;
             run(Command::new(narthex_binary()?)

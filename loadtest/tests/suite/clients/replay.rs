@@ -177,7 +177,8 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     let grafana = "Grafana";
     let mut rows = Vec::new();
 
-    // query_range: panels and alerting; times are decimal seconds, the step has no unit.
+    // query_range: Grafana calls this route for panels and alerting. Times are decimal seconds, and the step has no
+    // unit.
     let range = [("query", "up"), times[0], times[1], ("step", "15")];
     let on_grid = data(|data| {
         let first = &data["result"][0]["values"];
@@ -216,7 +217,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     });
     rows.push(post(grafana, "panel too fine", "/api/v1/query_range", &fine, advice));
 
-    // query: instant panels, variables, alert rules, and the health check.
+    // query: Grafana calls this route for instant panels, variables, alert rules and its health check.
     let health = is(json!({"resultType": "scalar", "result": [4, "2"]}));
     rows.push(post(
         grafana,
@@ -255,7 +256,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     });
     rows.push(post(grafana, "numbers that JSON lacks", "/api/v1/query", &odd, special));
 
-    // query_exemplars: the startup probe sends milliseconds instead of seconds.
+    // query_exemplars: at startup, Grafana probes this route with times in milliseconds instead of seconds.
     let probe = [
         ("query", "test"),
         ("start", millis[0].as_str()),
@@ -277,7 +278,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
     });
     rows.push(get(grafana, "exemplars", "/api/v1/query_exemplars", &exemplars, found));
 
-    // labels: the editor and ad-hoc filters.
+    // labels: Grafana calls this route for the query editor and ad-hoc filters.
     let labels = [("limit", "40000"), ("match[]", "{__name__=\"up\"}"), times[0], times[1]];
     let names = is(json!(["__name__", "instance", "job"]));
     rows.push(post(grafana, "label names", "/api/v1/labels", &labels, names));
@@ -300,7 +301,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         cut,
     ));
 
-    // label values: the metric list and variables. UTF-8 names are escaped.
+    // label values: Grafana calls this route for the metric list and variables, and escapes UTF-8 names.
     let metrics = is(json!(["dotted.name", "http_requests_total", "latency_seconds", "up"]));
     let recent = [times[0], times[1], ("limit", "40000")];
     rows.push(get(
@@ -327,11 +328,11 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         is(json!(["200", "500"])),
     ));
 
-    // series: older data sources and classic variables.
+    // series: Grafana calls this route for older data sources and classic variables.
     let all = [("match[]", "{__name__!=\"\"}"), ("limit", "40000"), times[0], times[1]];
     rows.push(post(grafana, "series", "/api/v1/series", &all, list_of(6)));
 
-    // metadata: at startup, and per metric.
+    // metadata: Grafana calls this route at startup, and for single metrics.
     let has_metadata = data(|data| data["up"] == json!([{"type": "gauge", "unit": "", "help": "Whether it is up"}]));
     rows.push(get(
         grafana,
@@ -349,7 +350,7 @@ fn grafana(fleet: &Fleet) -> Vec<Row> {
         one,
     ));
 
-    // rules and alerts: at startup and in the alert list.
+    // rules and alerts: Grafana calls these routes at startup and for the alert list.
     rows.push(get(grafana, "rules", "/api/v1/rules", &[], is(json!({"groups": []}))));
     rows.push(get(grafana, "alerts", "/api/v1/alerts", &[], is(json!({"alerts": []}))));
 
@@ -608,7 +609,7 @@ fn others(fleet: &Fleet) -> Vec<Row> {
     foreign.headers = "X-Scope-OrgID: somebody-else\r\n";
     rows.push(foreign);
 
-    // Scripts and assistants use POST for every call.
+    // Some scripts and assistants use POST for every call, including lookups.
     for path in ["/api/v1/labels", "/api/v1/series"] {
         let some = data(|data| data.as_array().is_some_and(|list| !list.is_empty()));
         rows.push(post("scripts", "lookup by POST", path, &[("match[]", "up")], some));

@@ -1,4 +1,4 @@
-//! A ring accepts history of any age beside live writes, unless a window is set.
+//! Tests that a ring accepts backfill of any age alongside live writes, unless an out-of-order window is configured.
 
 use crate::cluster::ring::{Cluster, TIMEOUT};
 use anyhow::{Result, ensure};

@@ -92,7 +92,7 @@ fn queries_warn_about_a_dead_node_only_if_older_data_is_under_replicated() -> an
         let result = server.api().instant("count({__name__=~\".+\"})", now_ms())?;
         Ok(result.warnings)
     };
-    // If the replication factor was always three, one member may be down without a warning.
+    // In a ring whose replication factor has been three from the start, queries do not warn when one member is down.
     let mut whole = Cluster::start(3, 3)?;
     whole.kill(2)?;
     assert_eq!(warnings(&whole)?, Vec::<String>::new());

@@ -84,7 +84,7 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
             hashes[0] == hashes[1] && hashes[2] == hashes[3] && hashes[0] != hashes[2],
             "{hashes:?}"
         );
-        // An invalid file is ignored; a valid one is loaded.
+        // First write an invalid ring file, which must be ignored, and then a valid one, which must be loaded.
         let file = |number: usize| cluster.dir.path().join(format!("node{number}/ring.json"));
         std::fs::write(file(0), r#"[{"endpoints": ["a:1"], "algorithm": "ketama"}]"#)?;
         thread::sleep(Duration::from_secs(3));
@@ -110,7 +110,8 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
     let copies = stored / written.outcome.samples as f64;
     let scenario = format!("two versions of a ring for {length:?}, {copies:.2} copies each");
     cluster.check(&scenario, &written, 2)?;
-    // Forwarding twice would store more copies than the replication factor. Substitutes for slow nodes add a few.
+    // Forwarding a write twice would store more copies than the replication factor. The margin allows for the extra
+    // copies that other nodes store in place of a slow one.
     assert!(copies <= COPIES as f64 + 0.5, "{copies}");
     Ok(())
 }

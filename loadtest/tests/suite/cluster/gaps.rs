@@ -140,7 +140,7 @@ pub(super) fn wait_for_voters(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Waits until the first node has recorded the disks of all nodes.
+/// Waits until the first node's `ring-disks.json` lists every node.
 pub(super) fn wait_for_records(cluster: &Cluster) -> Result<()> {
     eventually(|| {
         let records = std::fs::read_to_string(cluster.nodes[0].launch.data.join("ring-disks.json"))?;
@@ -255,12 +255,12 @@ fn replace_two_disks(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
 }
 
 #[test]
-fn replaced_disks_of_a_consensus_ring_warn_until_the_loss_is_accepted() -> Result<()> {
+fn two_replaced_disks_in_a_consensus_ring_cause_query_warnings_until_the_loss_is_accepted() -> Result<()> {
     replace_two_disks(Cluster::start(3, 3)?, true)
 }
 
 #[test]
-fn replaced_disks_under_a_ring_file_warn_until_the_loss_is_accepted() -> Result<()> {
+fn two_replaced_disks_under_a_ring_file_cause_query_warnings_until_the_loss_is_accepted() -> Result<()> {
     replace_two_disks(file_ring(3, 3)?, false)
 }
 
@@ -284,7 +284,7 @@ fn node_removed_from_the_ring_file_uploads_its_data_and_stores_no_more_writes() 
         Ok(())
     })?;
 
-    // A router whose file still lists the node gets no acknowledgement from it.
+    // A router whose outdated ring file still lists the removed node gets no acknowledgement from that node.
     let stale = cluster.dir.path().join("stale.json");
     std::fs::write(&stale, json!([{"endpoints": [cluster.nodes[1].grpc]}]).to_string())?;
     let router = launch(cluster.dir.path(), "router", "receive")?;

@@ -1,4 +1,5 @@
-//! A member that missed writes copies them from the others, so that queries read one copy of each series again.
+//! Tests that a member that missed writes copies them from the other members, so that queries again need to read only
+//! one copy of each series.
 
 use crate::cluster::ring::{Cluster, Load, Node, TIMEOUT, under_load};
 use anyhow::{Context as _, ensure};

@@ -124,7 +124,8 @@ fn member_replaced_by_a_copy_of_its_directory_uploads_the_samples_that_the_copy_
     cluster.kill(0)?;
     cluster.kill(1)?;
     let copy = copy_of(&cluster, 1)?;
-    // The only peer is down, so it never learns that the original ran again.
+    // Run the original member again while its only peer is down, so that the peer does not learn that the copy is
+    // outdated.
     cluster.restart(1)?;
     write(server(&cluster, 1), "m")?;
     cluster.kill(1)?;

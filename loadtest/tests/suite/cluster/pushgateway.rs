@@ -16,7 +16,7 @@ fn post(node: &Node, path: &str, body: &str) -> u16 {
     client.post(path, "", body.as_bytes()).unwrap().status
 }
 
-/// Waits until `count` series of the selector have been written again.
+/// Waits until `count` series of the selector have a sample that is newer than this call.
 fn expect_written(node: &Node, selector: &str, count: u32) -> Result<()> {
     let since = now_ms() as f64 / 1000.0 + 0.3;
     expect(node, &format!("count(timestamp({selector}) > {since})"), count)

@@ -169,7 +169,8 @@ fn a_repair_does_not_upload_deleted_series() -> Result<()> {
     wait_for_records(&cluster)?;
     write(server(&cluster, 0), "deleted")?;
     write(server(&cluster, 0), "kept")?;
-    // Copies beyond the quorum may still be under way, and a deletion covers only what has arrived.
+    // Wait until every member has all series: copies beyond the quorum may still be in flight, and a deletion applies
+    // only to what has arrived.
     eventually(|| {
         for number in 0..3 {
             let metrics = server(&cluster, number).api().get("/metrics")?.text();

@@ -313,7 +313,7 @@ impl Load {
     }
 }
 
-/// The outcome and ledger of a write run.
+/// The result of a write run, and the ledger that records which samples were acknowledged.
 pub(crate) struct Written {
     pub(crate) outcome: Outcome,
     pub(crate) ledger: Ledger,

@@ -28,7 +28,7 @@ const RETURN_MAX: Duration = Duration::from_secs(10);
 enum Entry {
     /// Only the running nodes.
     Running,
-    /// Also the paused node, until the balancer evicts it.
+    /// All nodes, including the paused one until the balancer evicts it.
     All,
 }
 

@@ -58,7 +58,8 @@ fn send(server: &Server, tenant: &str, rate: f64, batch: usize, stop: &AtomicBoo
     write(&plan, &LedgerWorkload(run), &ledger, stop, &|_| ())
 }
 
-/// Runs the bystander for `length`, with a noisy tenant at rate `noise` if given. Returns the outcomes of both.
+/// Writes as a well-behaved tenant (the bystander) for `length`, beside a noisy tenant at rate `noise` if given.
+/// Returns the outcomes of both.
 fn run_bystander(server: &Server, noise: Option<f64>, length: Duration) -> anyhow::Result<(Outcome, Option<Outcome>)> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -78,8 +79,9 @@ fn run_bystander(server: &Server, noise: Option<f64>, length: Duration) -> anyho
     })
 }
 
-/// Alternates between a neighbour at its limit and at ten times its limit. In the median round, the bystander's p99
-/// latency may grow to `slack` times the baseline plus `more` milliseconds.
+/// Checks that a noisy tenant does not slow down another one, the bystander. The noisy tenant alternates between its
+/// rate limit (the baseline) and ten times that. In the median round, the bystander's p99 latency may grow to `slack`
+/// times the baseline plus `more` milliseconds.
 fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let limits = dir.path().join("limits.yml");
@@ -156,7 +158,7 @@ fn rate_limit_is_ring_wide_and_usable_through_one_node() -> anyhow::Result<()> {
     let all = send_to(&cluster, &[0, 1, 2], LIMIT, length)?;
     let taken: u64 = all.iter().map(|outcome| outcome.samples).sum();
     // The bound allows for requests in flight, and for the first 5 s, in which the three nodes have not yet seen each
-    // other's usage and accept twice the limit in excess.
+    // other's usage and each accepts the full limit.
     let most = LIMIT * (length.as_secs_f64() + 2.0 * 5.0) + 3.0 * 2_000.0;
     println!("through three nodes at three times the limit: {taken} samples in {length:?}, at most {most}");
     assert!((taken as f64) < most, "{taken} of {most}");
@@ -183,7 +185,8 @@ fn remaining_nodes_take_over_a_dead_nodes_rate_share() -> anyhow::Result<()> {
         &format!(r#"{{"samples_per_second_max":{LIMIT},"samples_burst_max":{LIMIT}}}"#),
     )?;
     cluster.kill(2)?;
-    // One node may use more than two thirds of the limit, since no other node uses any.
+    // A single node may accept 80 % of the ring-wide limit, more than its own share, since no other node receives
+    // writes.
     let alone = send_to(&cluster, &[0], LIMIT * 0.8, Duration::from_secs(5))?;
     println!(
         "one away, through one: {} samples, {:?}",
@@ -244,7 +247,7 @@ fn node_share_of_the_series_limit_stays_raised_after_an_outage() -> anyhow::Resu
     assert_eq!((taken.refused, taken.unknown), (0, 0), "{:?}", taken.errors);
     assert_eq!((share(&cluster, 0)?, share(&cluster, 1)?), (3000.0, 3000.0));
     cluster.restart(2)?;
-    // The history of ring sizes, which starts with one node, is persisted a few seconds later.
+    // Wait until the node has persisted its history of ring sizes, from one node to three, which takes a few seconds.
     let noted = cluster.nodes[0].launch.data.join("ring-nodes");
     let deadline = Instant::now() + Duration::from_secs(30);
     while !std::fs::read_to_string(&noted).is_ok_and(|text| text.starts_with("1 ") && text.contains("\n3 ")) {

@@ -8,7 +8,7 @@ use loadtest::harness::{
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
-/// When a query is evaluated, in milliseconds.
+/// The evaluation times of a query, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Times {
     Instant(i64),

@@ -60,7 +60,8 @@ impl Sides {
         if !case.part.contains(':') {
             return Ok(Some(case));
         }
-        // Expressions in a subquery are evaluated at other times than the query, so try them over all the data.
+        // Expressions inside a subquery are evaluated at other times than the outer query, so compare them over the
+        // whole time range of the data.
         let within = |part: &&String| case.part.contains(part.as_str()) && **part != case.part;
         let inside: Vec<String> = query.parts.iter().filter(within).cloned().collect();
         let deeper = self.first_part(&inside, data::everywhere(), difference)?;
@@ -137,8 +138,8 @@ impl Sides {
     }
 }
 
-/// Returns whether `inner` can cause `outer`. A differing annotation explains only the same annotation; any other
-/// difference can explain anything.
+/// Returns whether the difference `inner`, found in a subexpression, can cause the difference `outer`. A differing
+/// annotation explains only the same annotation; any other difference can explain anything.
 fn can_cause(inner: &Difference, outer: &Difference) -> bool {
     // Ignore annotation positions, which differ between a subexpression and the whole query.
     !matches!(inner.aspect, Aspect::Warnings | Aspect::Infos) || words(&inner.detail) == words(&outer.detail)

@@ -19,9 +19,9 @@ pub(crate) enum Aspect {
     ErrorText,
     /// The result type.
     Kind,
-    /// The label sets or the values.
+    /// The label sets or the values differ.
     Value,
-    /// The order of series in a sorted result.
+    /// The order of the series in a sorted result differs.
     Order,
     /// Warnings.
     Warnings,
@@ -144,7 +144,8 @@ fn between_results(query: &str, ours: &Outcome, theirs: &Outcome, compare_messag
     found
 }
 
-/// Returns whether the order matches. Series with equal values may be swapped; `sort_by_label` is not checked.
+/// Returns whether both results list their series in the same order. Series with equal values may be swapped. Always
+/// true for `sort_by_label` queries.
 fn same_order(query: &str, ours: &[(String, Points)], theirs: &[(String, Points)]) -> bool {
     if query.starts_with("sort_by_label") {
         return true;

@@ -56,7 +56,7 @@ pub(crate) struct NativeHistogram {
     sum: f64,
     zero_threshold: f64,
     zero: u64,
-    /// Offset of the first bucket, and counts.
+    /// The positive buckets: the offset of the first one, and the count of each.
     positive: (i32, Vec<u64>),
     negative: (i32, Vec<u64>),
     /// Custom bucket bounds, for schema -53.

@@ -87,7 +87,8 @@ impl Case {
         &self.difference.detail
     }
 
-    /// Returns whether both sides have the differing annotation once `normalize` is applied to it.
+    /// Returns whether the annotation in which the two results differ is present in both once `normalize` is applied to
+    /// all annotations.
     pub(crate) fn same_annotation(&self, normalize: fn(&str) -> Option<String>) -> bool {
         let note = self.detail().split_once(": ").and_then(|(_, note)| normalize(note));
         let has_note = |outcome: &Outcome| match outcome {

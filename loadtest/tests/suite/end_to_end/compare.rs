@@ -15,7 +15,7 @@ const DETAILS_MAX: usize = 3;
 pub(crate) enum Expected {
     /// At least one series.
     Something,
-    /// A success without series.
+    /// The query succeeds and returns no series.
     Nothing,
     /// An error.
     Refusal,

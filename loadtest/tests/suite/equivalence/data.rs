@@ -21,7 +21,8 @@ pub(crate) type Selector = &'static [(&'static str, MatchOp, &'static str)];
 
 const ANY: (&str, MatchOp, &str) = ("job", MatchOp::Equal, "test");
 
-/// Selectors on every name that is both a series label and an external label. The first selects everything.
+/// Selectors that test each label name that occurs both as a series label and as an external label. The first selects
+/// everything.
 pub(crate) const SELECTORS: &[Selector] = &[
     &[ANY],
     &[ANY, ("env", MatchOp::NotEqual, "prod")],
@@ -188,8 +189,9 @@ impl DataSet {
         selected
     }
 
-    /// Splits the data set into the series that become equal to another once external labels are applied, and the rest.
-    /// The former conflict, so their values depend on how many copies each has.
+    /// Splits the data set in two: the series that have the same labels as another series once external labels are
+    /// applied, and the rest. Series of the first kind conflict, so their query results depend on how many copies each
+    /// has.
     pub(crate) fn split_by_collision(&self) -> [Self; 2] {
         let collides = |series: &Written| {
             let is_same =

@@ -81,7 +81,8 @@ impl Deployment {
         Ok(ring)
     }
 
-    /// A query frontend that splits the short ranges of the tests.
+    /// Returns the launch settings of a query frontend whose split interval is short enough to split the tests'
+    /// queries.
     pub(crate) fn frontend(&self, number: usize, downstream: &Server) -> anyhow::Result<Launch> {
         let mut launch = Launch::narthex(&self.dir(&format!("frontend{number}"))?)?;
         launch.arguments = vec![

@@ -92,7 +92,8 @@ fn push_down_matches_a_single_node_with_missed_samples_and_during_a_join() -> an
         Ok(())
     })?;
     ring.push(newcomer);
-    // Writing the samples again under the new placement fills some gaps and gives the new member copies.
+    // Write the samples again after the join, so that some missing copies are filled in and the new member gets copies
+    // too.
     for late in [false, true] {
         others.write(&ring[3], late)?;
     }
@@ -107,8 +108,8 @@ fn push_down_matches_a_single_node_with_missed_samples_and_during_a_join() -> an
     check_explanation(&querier, reference.data.end)?;
     reference.check("two gateways", &querier)?;
     let shares = [total(&stores[..1], AGGREGATED)?, total(&stores[1..], AGGREGATED)?];
-    // Expect a push-down only if the data lies in one two-hour window. The blocks of two windows may go to different
-    // gateways, and then neither holds a whole series.
+    // Expect a push-down only if the data lies in one two-hour block range. The blocks of two ranges may go to
+    // different gateways, and then neither holds a whole series.
     let is_one_window = reference.data.start / WINDOW_MS == reference.data.end / WINDOW_MS;
     ensure!(
         !is_one_window || shares[0] + shares[1] > 0.0,

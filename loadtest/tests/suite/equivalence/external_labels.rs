@@ -49,7 +49,7 @@ fn hashring_labels_apply_to_their_tenants_in_head_and_bucket() -> anyhow::Result
 }
 
 #[test]
-fn a_head_without_labels_is_queried_beside_labelled_blocks() -> anyhow::Result<()> {
+fn head_without_external_labels_is_queried_together_with_blocks_that_have_them() -> anyhow::Result<()> {
     let deployment = Deployment::new()?;
     let labelled = deployment.process("", 0)?.start()?;
     data_set().write(&labelled, false)?;

@@ -103,8 +103,8 @@ pub(crate) fn read_everything(server: &Server, data: &DataSet) -> anyhow::Result
             }
             let federated = client.get(&format!("/federate?{}", form(&[("match[]", &text), ("dedup", dedup)])))?;
             ensure!(federated.status == 200, "{}", federated.text());
-            // Compare federation only without deduplication. It reads up to the current time, where the end of a
-            // replica's data would count as a gap.
+            // Compare federation only without deduplication. Federation reads up to the current time, so deduplication
+            // would treat the end of a replica's data as a gap.
             if dedup == "false" {
                 record(format!("federate {text}"), federated.text());
             }

@@ -46,7 +46,7 @@ impl Bucket {
         (0..2).try_for_each(|_| Node::thanos("compact")?.run(&[&[&*flag], &NO_DELAYS[..]].concat()))
     }
 
-    /// The flags that name all raw blocks.
+    /// Returns an `--id` flag for each raw block.
     fn raw_blocks(&self) -> Result<Vec<String>> {
         let blocks = self.site.live_blocks()?.into_iter().map(|(_, meta)| meta);
         let raw = blocks.filter(|meta| meta["thanos"]["downsample"]["resolution"] == 0);

@@ -1,4 +1,4 @@
-//! One small data set, and the results that every path must return for it.
+//! One small data set, and the results that every read path must return for it.
 
 use crate::interop::fleet::{Node, TIMEOUT, eventually};
 use anyhow::{Result, ensure};
@@ -118,7 +118,8 @@ impl Data {
         Ok(values)
     }
 
-    /// The `data` of an API call over the time of the data set. `path` ends with `?` or `&`.
+    /// Calls an API route for the time range of the data set, and returns the response's `data`. `path` ends with `?`
+    /// or `&`.
     pub(crate) fn get(self, node: &Node, path: &str) -> Result<Value> {
         let (start, end) = (seconds(self.end - 2 * STEP_MS), seconds(self.end));
         let response = self.api(node).get(&format!("/api/v1/{path}start={start}&end={end}"))?;

@@ -48,7 +48,7 @@ fn requests_of_thanos_router_querier_and_frontend_can_be_recorded_and_replayed()
         let querier = Node::thanos("query")?.start(&[&format!("--endpoint={grpc}"), flag])?;
         RECORDED.check(&querier)?;
         RECORDED.check_exemplars(&querier)?;
-        // A router forwards no metadata.
+        // Expect no metadata, because the Thanos router does not forward it.
         assert_eq!(RECORDED.get(&querier, "metadata?")?, json!({}));
     }
     RECORDED.check(&frontend(&http, &[])?)?;
@@ -150,7 +150,7 @@ fn narthex_reads_thanos_receiver_querier_store_and_bucket() -> Result<()> {
         data.check(&reader)?;
         data.check_exemplars(&reader)?;
     }
-    // Thanos leaves the newest timestamp out of the block that it uploads on shutdown.
+    // Write one more scrape, because Thanos leaves the newest timestamp out of the block that it uploads on shutdown.
     data.write_scrapes(&receiver, &[4])?;
     receiver.stop()?;
     let store = Node::thanos("store")?.start(&[&bucket])?;
@@ -252,7 +252,8 @@ fn ring_file_places_series_as_thanos_does() -> Result<()> {
 #[ignore = "needs Thanos: make interop"]
 fn thanos_store_and_compactor_work_on_a_narthex_bucket() -> Result<()> {
     let (dir, bucket) = bucket()?;
-    // Blocks that span two days are compacted and downsampled. The compactor leaves the newest ones alone.
+    // Write data over more than two days, because Thanos downsamples only blocks that span about two days and leaves
+    // the newest blocks alone.
     let start = (RECORDED.end / (48 * HOUR_MS)) * 48 * HOUR_MS;
     let sets = [1, 3, 25, 47, 49, 59, 61].map(|hour| Data {
         end: start + hour * HOUR_MS,

@@ -122,7 +122,7 @@ fn grpc_messages(mut body: &[u8]) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// The strings of the data set that a response contains.
+/// Returns which of the data set's known names and label values occur in `response`.
 fn word_summary(response: &[u8]) -> String {
     let text = String::from_utf8_lossy(response);
     let mut words = vec!["requests_total", "latency", "job", "api", "web", "4bf92f"];

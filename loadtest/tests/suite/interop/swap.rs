@@ -1,5 +1,5 @@
-//! Records the results of a Thanos installation, replaces its components one at a time and puts them back. Only the
-//! program changes, and no result may.
+//! Records the query results of a Thanos installation, replaces its components with Narthex one at a time, and then
+//! puts them back. Only the binaries change, and all results must stay the same.
 
 use crate::{
     interop::fleet::{Node, TIMEOUT, bucket, eventually},
@@ -228,7 +228,8 @@ impl Installation {
         installation.filled()
     }
 
-    /// Starts everything, with history in the bucket that is not yet compacted and recent samples in the heads.
+    /// Starts all components, after putting uncompacted history into the bucket, and writes recent samples into the
+    /// heads.
     fn filled(mut self) -> Result<Self> {
         for window in 0..5 {
             self.start("receiver 0")?;
@@ -312,7 +313,8 @@ impl Installation {
         Ok(())
     }
 
-    /// The results about fixed times, and about what was written or evaluated since `since`.
+    /// Returns the results of all test requests: those for fixed times, and those for what was written or evaluated
+    /// since `since`.
     fn results(&self, since: i64) -> Results {
         let mut results = Results::new();
         let user = [("X-Grafana-User", "kim@example.org")];
@@ -382,8 +384,8 @@ impl Installation {
             ("label/tenant_id/values", everything.clone()),
             ("label/__name__/values", everything.clone()),
         ];
-        // Skip these for the native querier: it hides the replica labels of Narthex components once no Thanos component
-        // has them.
+        // Skip the requests that show replica labels for the native querier: it hides those labels of Narthex
+        // components once no Thanos component has them.
         if server != "native querier" {
             let copies = requests
                 .iter()
@@ -409,9 +411,9 @@ impl Installation {
             .collect())
     }
 
-    /// Writes new samples and waits until the results equal the `recorded` ones. Meanwhile a request may fail or warn,
-    /// but a single wrong result for a fixed time fails the test. The exception is a Thanos querier that has not probed
-    /// its endpoints again, because it silently skips those that were down at its last probe.
+    /// Writes new samples and waits until the query results equal the `recorded` ones. Meanwhile a request may fail or
+    /// warn, but a single wrong result for old data fails the test. A Thanos querier is exempt until it has probed its
+    /// endpoints again, because it silently skips those that were down at its last probe.
     fn check(&self, recorded: &Results) -> Result<()> {
         let mut excused = BTreeMap::new();
         for name in ["querier", "enforcing querier"] {
@@ -471,7 +473,8 @@ fn minutes(first: i64, count: i64) -> Vec<i64> {
     (0..count).map(|minute| first + minute * MINUTE_MS).collect()
 }
 
-/// The labels and values of the samples since `since`, from a sender and from the ruler.
+/// Returns the labels and values of the directly written series and the recorded one, if they have samples at or after
+/// `since`.
 fn fresh(launch: &Launch, headers: &[(&str, &str)], since: i64) -> Result<Value> {
     let mut found = Vec::new();
     for name in ["live", "orders:sum"] {

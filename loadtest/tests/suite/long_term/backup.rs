@@ -152,7 +152,7 @@ fn deletion_restored_from_a_backup_can_be_cancelled_without_restoring_purged_sam
     let (first, second) = (delete(&node, "")?, delete(&node, &only(0))?);
     back_up(&site, &node, &to)?;
     assert!(!has_files(&site.bucket.join("narthex-undo")));
-    // The original site still has its own undo blocks, so it lacks nothing.
+    // Restoring into the original bucket finds nothing to do, because its node still has its own undo blocks.
     assert_fails(site.run("tools restore", &[&to]), "nothing to restore");
     standby.run("tools restore", &[&to])?;
     delete(&node, &format!("{}&purge=true", only(1)))?;

@@ -209,7 +209,7 @@ fn member_that_was_down_applies_missed_deletions_before_serving_queries() -> Res
     cancel(&ring[0], &early, 200)?;
     write(&ring[0], "a", at + 1000, 8.0)?;
 
-    // If the restarted node cannot read the requests from the bucket, it gets them from its peers.
+    // If the restarted node cannot read the deletion requests from the bucket, it gets them from its peers.
     let (requests, moved) = (
         deployment.dir("bucket")?.join("narthex-deletions"),
         deployment.dir("aside")?.join("all"),

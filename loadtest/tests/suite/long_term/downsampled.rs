@@ -85,7 +85,7 @@ pub(crate) fn write_stream(bucket: &Path, number: u8, labels: &[(&str, &str)], o
     Ok(())
 }
 
-/// The values of a query over `hours` at a step of six hours, and its notices.
+/// Runs a range query over `hours` with a step of six hours. Returns its values and its info annotations.
 fn graph(node: &Node, query: &str, hours: Range<i64>, extra: &[(&str, &str)]) -> Result<(Vec<f64>, String)> {
     let (start, end) = (seconds(START + hours.start * HOUR), seconds(START + hours.end * HOUR));
     let fixed = [("query", query), ("start", &start), ("end", &end), ("step", "6h")];
@@ -103,7 +103,7 @@ fn graph(node: &Node, query: &str, hours: Range<i64>, extra: &[(&str, &str)]) ->
     Ok((values.collect::<Result<_>>()?, body["infos"].to_string()))
 }
 
-/// Expects `value` at each step, within `tolerance`. Returns the notices.
+/// Checks that the query returns `value` at each step, within `tolerance`. Returns its info annotations.
 pub(crate) fn expect(node: &Node, query: &str, extra: &[(&str, &str)], value: f64, tolerance: f64) -> Result<String> {
     let (values, notices) = graph(node, query, 6..96, extra)?;
     let is_close = |found: &f64| (found - value).abs() <= tolerance;

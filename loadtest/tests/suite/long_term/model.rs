@@ -21,7 +21,7 @@ const DAYS: i64 = 6;
 const TENANTS: [&str; 2] = ["main", "acme"];
 const METRICS: [&str; 3] = ["a", "b", "counter"];
 
-/// Queries compare periods of this length.
+/// The length of the time periods whose aggregates are compared with the model.
 const PERIOD: i64 = 12 * HOUR;
 
 type Key = (&'static str, &'static str, i64);
@@ -32,7 +32,7 @@ struct Model {
     samples: BTreeMap<Key, (f64, BTreeSet<String>)>,
     /// The tenant and id of the deletions that can be cancelled.
     cancellable: Vec<(&'static str, String)>,
-    /// Whether the raw samples of some time may be gone.
+    /// Whether retention may have removed some raw samples, leaving only downsampled data.
     lacks_raw: bool,
 }
 
@@ -48,7 +48,7 @@ impl Model {
 
 struct World {
     rng: Rng,
-    /// The start of the data, a multiple of two days. It crosses a 14-day boundary in some runs.
+    /// The start of the data, aligned to two days. In some runs the data crosses a 14-day boundary.
     start: i64,
     model: Model,
     /// The model at the last backup.
@@ -160,8 +160,8 @@ impl World {
         Ok(ids.map(str::to_owned).collect())
     }
 
-    /// Deletes a random range. A downsampled window is hidden entirely until it is rebuilt, so a range that splits one
-    /// is purged and compacted at once.
+    /// Deletes a random time range. A partly deleted downsampling interval is hidden entirely until it is rebuilt, so a
+    /// deletion that splits an interval is purged and compacted at once.
     fn delete(&mut self) -> Result<()> {
         let (tenant, metric) = (self.rng.of(&TENANTS), self.rng.of(&METRICS));
         let (mut min, hours) = (self.start + self.below(DAYS * 24) * HOUR, self.rng.of(&[1, 7, 40]));
@@ -195,8 +195,8 @@ impl World {
             deletions.insert(id.clone().unwrap_or_default());
         }
         if purges {
-            // A purge also erases the undo data of earlier deletions, and the compactor may apply those too, so make
-            // them all final.
+            // A purge also erases the undo data of earlier deletions, and the compactor may apply those too. So compact
+            // without a delete delay, after which no deletion can be cancelled.
             return self.compact(true, &[]);
         }
         self.model.cancellable.extend(id.map(|id| (tenant, id)));
@@ -223,7 +223,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs one or two compactors. Without a delete delay, they make all deletions final.
+    /// Runs one or two compactors. With `finalizes`, they run without a delete delay, so no deletion can be cancelled
+    /// afterwards.
     fn compact(&mut self, finalizes: bool, flags: &[&str]) -> Result<()> {
         let count = self.rng.of(&[1, 2]);
         let delay = if finalizes {
@@ -241,7 +242,8 @@ impl World {
                 .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
         };
         if count == 2 {
-            // Concurrent compactors may skip each other's work or lose an input block, so a final run follows.
+            // Concurrent compactors may skip each other's work or find an input block deleted, so a final single run
+            // follows.
             for child in [start(0)?, start(1)?] {
                 child.wait_with_output()?;
             }
@@ -335,7 +337,7 @@ impl World {
         Ok(())
     }
 
-    /// The points of each series of a result, by the label `q`.
+    /// Runs a query and returns the points of each series, keyed by its label `q` or else its metric name.
     fn query(&self, tenant: &str, path: &str, fields: &[(&str, &str)]) -> Result<BTreeMap<String, Vec<(i64, f64)>>> {
         let data = get(&self.node, tenant, &format!("{path}?{}", form(fields)))?;
         let mut found = BTreeMap::new();
@@ -409,7 +411,7 @@ impl World {
                     .with_context(|| format!("raw samples of {tenant}"))?;
             }
             for resolution in ["", "5m", "auto", "1h"] {
-                // An explicit maximum resolution excludes coarser blocks, which may be all that is left.
+                // Skip `5m` once retention has removed data: it excludes the 1h blocks, which may be all that is left.
                 if resolution != "5m" || !self.model.lacks_raw {
                     let checked = self.check_windows(tenant, resolution);
                     checked.with_context(|| format!("{tenant} at resolution {resolution:?}"))?;

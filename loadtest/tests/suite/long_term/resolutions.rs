@@ -65,7 +65,8 @@ fn add(series: &mut Series, name: &str, at: i64, value: f64) -> Result<()> {
     Ok(())
 }
 
-/// Writes a block of a sidecar with the external label `label`. Its id follows from its sources and its level.
+/// Writes a block as a sidecar would, with the external label `label`. The block ID is derived from the first of
+/// `sources` and from `level`, the downsampling resolution.
 fn write(
     bucket: &Path,
     (sources, level): (&[u8], i64),
@@ -259,8 +260,8 @@ fn write_expired(dir: &Path, bucket: &str, label: (&str, &str)) -> Result<()> {
     compact(bucket, &["--retention.resolution-raw=1d", "--delete-delay=0s"])
 }
 
-// Constant samples with a different scrape offset cannot be detected in downsampled windows, so only the block's
-// lineage shows that they are included.
+// The series is constant and the local samples have another scrape offset, so the downsampled values cannot reveal that
+// they include them. Only the block's list of sources shows that.
 #[test]
 fn local_block_is_skipped_once_its_samples_are_in_a_downsampled_block() -> Result<()> {
     let (dir, bucket) = bucket()?;
@@ -290,8 +291,8 @@ fn local_block_is_skipped_once_its_samples_are_in_a_downsampled_block() -> Resul
     compact(&bucket, &["--retention.resolution-raw=1d"])?;
     let querier = Node::narthex(Some("query"))?.start(&[&node.endpoint()])?;
     for node in [&node, &querier] {
-        // Check the first query that reads the new downsampled data: seconds later, the receiver stops serving its
-        // local block anyway.
+        // Check as soon as a query reads the new downsampled data. Seconds later the receiver stops serving its local
+        // block anyway, and the check would prove nothing.
         eventually(|| {
             let (_, reads_windows) = query(node, "count_over_time(up[10m])", 85 * MINUTE)?;
             ensure!(reads_windows, "{} has not seen the windows", node.launch.name);
@@ -402,8 +403,8 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
             "rate(other_total[10m])",
             "histogram_count(rate(latency[10m]))",
         ] {
-            // The tolerance is needed where a merge sees only one end of a gap: the 82 s offset between the replicas
-            // then appears at the other end.
+            // Allow a tolerance: if a merge of the replicas sees only one end of a replica's gap, their 82 s scrape
+            // offset distorts the rate at the other end.
             expect(&node, text, minute * MINUTE, 1.0, 0.16)?;
         }
         expect(&node, "increase(idle_total[10m])", minute * MINUTE, 0.0, 0.0)?;

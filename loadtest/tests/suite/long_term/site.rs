@@ -1,4 +1,4 @@
-//! A bucket with the commands that work on it.
+//! A directory bucket for tests, with helpers that run nodes and tools on it.
 
 use crate::equivalence::deployment::client;
 use anyhow::{Result, ensure};
@@ -38,7 +38,7 @@ impl Site {
         )
     }
 
-    /// A node on the bucket, whose default tenant is `main`.
+    /// Returns the launch settings of a node that uses this bucket and has the default tenant `main`.
     pub(crate) fn launch(&self) -> Result<Launch> {
         let flags = [
             &*self.flag("objstore"),

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use loadtest::harness::clock::now_ms;
 use serde_json::{Value, json};
 
-/// Narthex and Prometheus with the same `otlp` section and features.
+/// Starts Narthex and Prometheus with the same `otlp` configuration section and feature flags.
 fn start(section: &Value, features: &str) -> Result<[Node; 2]> {
     let narthex = Node::narthex(None)?;
     let keys = section.as_object().into_iter().flatten();

@@ -43,7 +43,7 @@ pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyh
     })
 }
 
-/// Returns the number of samples that the flags explicitly require all queries together to be able to hold, or 0.
+/// Returns the combined sample limit of all queries that the flags ask for, or 0 if they leave it to the memory budget.
 fn samples_wanted(settings: &Settings) -> usize {
     match settings.query_max_samples_together {
         // If no combined limit is set, a per-query limit above the default also raises the combined limit.
@@ -52,7 +52,7 @@ fn samples_wanted(settings: &Settings) -> usize {
     }
 }
 
-/// The memory for all reads of a process.
+/// Returns the memory quota that all reads of a process share.
 pub(in crate::assemble) fn read_quota(settings: &Settings, env: &Env) -> Arc<Quota> {
     let wanted = samples_wanted(settings).saturating_mul(SAMPLE_BYTES);
     Quota::new(env.memory(), Consumer::Reads, wanted)
@@ -80,7 +80,8 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         partial_response: settings.query_partial_response,
         replica_labels: settings.query_replica_labels.clone(),
         samples_together_max: match settings.query_max_samples_together {
-            // No sample limit is needed: the memory quota bounds queries and keeps room for small ones.
+            // Without the flag, set no combined sample limit: the memory quota already bounds queries and keeps room
+            // for small ones.
             0 => usize::MAX,
             bound => bound,
         },

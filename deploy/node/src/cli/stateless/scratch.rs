@@ -72,7 +72,8 @@ impl Scratch {
             root: root.to_owned(),
             disk: env.fs.clone(),
             entries: Mutex::new([(root.to_owned(), None)].into()),
-            // Not charged as a cache, because the budget expects caches to shrink on demand.
+            // Charge this memory as series rather than as a cache, because the budget expects caches to shrink on
+            // demand.
             used: Arc::new(env.memory().charge(Consumer::Series)),
         }
     }
@@ -203,7 +204,7 @@ impl Fs for Scratch {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // The root's parents may not exist.
+        // Skip the in-memory directory and its parents, which may not exist on disk.
         match self.holds(path) || self.root.starts_with(path) || path == Path::new(".") {
             true => Ok(()),
             false => self.disk.sync_dir(path),

@@ -3,7 +3,7 @@
 
 use super::line::Line;
 
-/// Commands, and the flags that they have under the same name in both programs.
+/// Pairs of commands and the flags that those commands have under the same name in Narthex and in Thanos.
 #[rustfmt::skip]
 const FLAGS: [(&str, &str); 11] = [
     ("*", "log.level log.format"),
@@ -26,11 +26,13 @@ const FLAGS: [(&str, &str); 11] = [
         query-range.split-interval"),
 ];
 
-/// Whether Thanos would start with this line too, and nothing else says which program it was written for.
+/// Returns whether the command line is valid for both Narthex and Thanos, with no flag or setting that shows which
+/// program it was written for.
 pub(super) fn fits_both(line: &Line) -> bool {
     let has = |words: &str, word: &str| words.split_whitespace().any(|own| own == word || own == "*");
     let is_common = |flag: &str| (FLAGS.iter()).any(|(commands, flags)| has(commands, line.name) && has(flags, flag));
-    // Thanos would not start without flags, nor as a receiver without `--label`.
+    // Thanos would not start without any flags, nor as a receiver without `--label`, so such a line is meant for
+    // Narthex.
     let is_complete = !line.given.is_empty() && (line.name != "receive" || line.value("label").is_some());
     is_complete
         && !line.is_thanos

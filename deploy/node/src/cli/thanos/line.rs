@@ -14,7 +14,7 @@ pub(super) struct Flag {
 
 /// A command line being translated: the flags that were given, and the native flags produced so far.
 pub(super) struct Line<'a> {
-    /// The last word of Thanos's command.
+    /// The last word of the Thanos subcommand, such as `receive` or `rewrite`.
     pub(super) name: &'a str,
     /// The native command that will run.
     pub(super) command: &'a Command,

@@ -21,7 +21,8 @@ pub(super) enum Action {
     ),
     /// The flag affects neither data nor security, so it is ignored, and this reason is logged.
     Unnecessary(&'static str),
-    /// Start-up fails with the text, which names an alternative, unless the flag has one of the listed harmless values.
+    /// The flag is refused unless it has one of the listed harmless values. The text is the start-up error, and names
+    /// an alternative.
     Refuse(&'static [&'static str], &'static str),
 }
 

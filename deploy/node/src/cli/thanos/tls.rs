@@ -49,9 +49,9 @@ impl Sections {
                 client.is_none(),
                 "the --remote-write.client-* flags need --remote-write.client-tls-secure"
             );
-            // Narthex uses gRPC where Thanos used Cap'n Proto, so no client settings were given. Reuse the server
-            // certificate: Helm charts give all receivers one certificate, signed by the client CA and without the pod
-            // names.
+            // A command line that replicates with Cap'n Proto has no client TLS flags, but Narthex replicates over gRPC
+            // and needs them. Reuse the server certificate and skip the host name check: Helm charts give all receivers
+            // one certificate, which is signed by the client CA and lacks the pod names.
             client = authenticating.filter(|_| is_capnproto).map(|server| {
                 json!({
                     "cert_file": server["cert_file"], "key_file": server["key_file"],
@@ -67,7 +67,8 @@ impl Sections {
             )?;
         }
         endpoint_defaults(line)?;
-        // In Thanos, --http.config does not cover the remote write listener.
+        // In Thanos, `--http.config` does not apply to the remote write listener, so give that listener a configuration
+        // of its own.
         if write.is_some() || (is_receiver && line.value("http.config").is_some() && !line.is_set(WRITE_TLS)) {
             ensure!(
                 !line.is_set(WRITE_TLS),
@@ -75,8 +76,8 @@ impl Sections {
             );
             line.set_content(WRITE_TLS, &json!({SERVER: write}).to_string())?;
         }
-        // A Thanos receiver or ruler serves no samples over its HTTP listener. Disable the HTTP data API here too, or
-        // it would bypass the client certificates.
+        // A Thanos receiver or ruler serves no samples over its HTTP listener. If client certificates are required,
+        // disable Narthex's HTTP data API too, because it would serve samples without them.
         let needs_certificates = [grpc, write]
             .iter()
             .flatten()
@@ -90,8 +91,8 @@ impl Sections {
 
 /// Translates a receiver's Cap'n Proto flags, and returns whether Cap'n Proto is the replication protocol.
 ///
-/// The port has no authentication, and Helm charts always set its address. So if the gRPC listener is protected,
-/// setting the address alone does not open the port.
+/// The Cap'n Proto port has no authentication, and Helm charts always set its address. So if the gRPC listener is
+/// protected, setting the address alone does not open that port.
 fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
     const ADDRESS: &str = "cluster.capnproto-address";
     const PEERS: &str = "cluster.capnproto-peers";
@@ -122,8 +123,8 @@ fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
     Ok(is_chosen)
 }
 
-/// Writes the client TLS options that the `--endpoint.tls` flags cannot express to an endpoint file, as defaults for
-/// all endpoints.
+/// Handles the client TLS options that the `--endpoint.tls` flags cannot express, by writing them to an endpoint file
+/// as defaults for all endpoints.
 fn endpoint_defaults(line: &mut Line) -> Result<()> {
     let flag = |name: &str| line.value(&format!("grpc-client-{name}"));
     let (skips, version) = (flag("tls-skip-verify") == Some("true"), flag("tls-min-version"));

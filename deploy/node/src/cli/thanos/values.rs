@@ -146,7 +146,8 @@ pub(super) fn future_window(line: &mut Line, flag: &Flag) -> Result<()> {
 }
 
 pub(super) fn local_retention(line: &mut Line, flag: &Flag) -> Result<()> {
-    // A settings file may configure a bucket, and the local retention must not be applied to that bucket.
+    // Refuse the flag together with a settings file: that file may configure a bucket, to which Thanos's local
+    // retention must not be applied.
     ensure!(
         !line.is_set("config.file"),
         "set `retention` in --config.file instead, or give it to the compactor"

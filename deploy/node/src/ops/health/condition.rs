@@ -18,17 +18,18 @@ pub(crate) enum Severity {
 /// When the Overview page lists a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overview {
-    /// As soon as it holds for a process.
+    /// The page lists the condition as soon as it holds for a process.
     AtOnce,
-    /// Only if the condition also held a minute or two ago, because it is normal for it to hold briefly.
+    /// The page lists the condition only if it also held a minute or two ago, because it is normal for it to hold
+    /// briefly.
     Lasting,
-    /// If it holds for the current metrics of all processes together.
+    /// The page lists the condition if it holds for the current metrics of all processes together.
     Cluster,
-    /// Never, because only a Prometheus that scrapes all processes can evaluate the condition.
+    /// The page never lists the condition, because only a Prometheus that scrapes all processes can evaluate it.
     Never,
 }
 
-/// Something that an operator has to act on.
+/// A health condition: a fault that an operator has to act on, with its alert and runbook entry.
 pub(crate) struct Condition {
     /// The name of the alert.
     pub(crate) name: &'static str,

@@ -45,7 +45,7 @@ fn error_counter_raises_a_problem_from_its_first_value_until_the_rate_window_has
 }
 
 #[test]
-fn only_unavailable_capnproto_writes_count_as_failed() {
+fn capnproto_writes_raise_the_failing_writes_alert_if_unavailable_but_not_on_conflict() {
     let writes = |result: &str| format!("narthex_capnproto_requests_total{{result=\"{result}\"}} 5\n");
     assert_eq!(alerts_after(&[&writes("unavailable")]), ["NarthexWritesFailing"]);
     assert_eq!(alerts_after(&[&writes("conflict")]), [""; 0]);
@@ -59,7 +59,7 @@ fn problem_clears_when_its_series_disappears() {
 }
 
 #[test]
-fn lasting_condition_is_reported_only_if_it_held_in_two_samples() {
+fn lasting_condition_is_reported_only_if_it_holds_now_and_held_earlier() {
     let (busy, idle) = ("narthex_rule_groups_waiting 2\n", "narthex_rule_groups_waiting 0\n");
     assert_eq!(alerts_after(&[idle, busy]), [""; 0]);
     assert_eq!(alerts_after(&[busy, idle]), [""; 0]);

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-/// A service, a method and its type.
+/// A gRPC service name, a method name, and the method's type, such as `unary`.
 pub(super) type Method = (&'static str, &'static str, &'static str);
 
 /// The methods that are measured. Replication and consensus have their own metrics. Unknown paths are left out because
@@ -186,7 +186,8 @@ async fn observe(State(metrics): State<Arc<GrpcMetrics>>, mut request: Request, 
     let mut call = Call {
         method,
         first_message: Some(Stopwatch::start(&metrics.clock, durations)),
-        // The client's timer starts before the request arrives, so assume that it expires after 95% of the timeout.
+        // The client's timer starts before the request arrives, so assume that its deadline passes after 95% of the
+        // timeout.
         deadline: timeout(request.headers()).map(|timeout| metrics.clock.monotonic() + timeout * 19 / 20),
         code: None,
         metrics,

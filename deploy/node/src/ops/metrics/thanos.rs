@@ -201,8 +201,8 @@ impl Translation {
         );
     }
 
-    /// Writes the gRPC metrics. A call counts as started only when it ends, so the handled-to-started ratios ignore
-    /// running calls.
+    /// Writes the gRPC metrics. The counter of started calls is derived from finished calls, so running calls do not
+    /// lower the ratio of handled to started calls.
     fn grpc(&mut self) {
         let method = |native: &Labels| {
             let called = (label(native, "service"), label(native, "method"));
@@ -309,8 +309,8 @@ impl Translation {
         }
     }
 
-    /// Writes the upload counter. As in Thanos, a receiver exports it only once it has stored a series, so a router
-    /// never does.
+    /// Writes the counter of uploaded blocks. As in Thanos, a receiver exports it only once it has stored a series, so
+    /// a router never exports it.
     fn shipper(&mut self, component: &Component) {
         let has_stored = [
             "narthex_ingest_series",
@@ -325,8 +325,8 @@ impl Translation {
         self.counter("thanos_shipper_uploads_total", single(uploads));
     }
 
-    /// Writes the query gate metrics. The gate is reported as full whenever a query waits, because one tenant cannot
-    /// take every slot and would never fill it.
+    /// Writes the metrics of Thanos's query gate (its concurrency limit). The gate is reported as full whenever a query
+    /// waits, because a single tenant may not use every slot and so would never show as filling it.
     fn query_gate(&mut self, concurrency: f64) {
         let queries = |name| self.sum(name, &[("kind", "query")]).unwrap_or(0.0);
         let in_flight = match queries("narthex_querier_waiting") > 0.0 {

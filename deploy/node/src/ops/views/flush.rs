@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const STAGING_TIMEOUT: Duration = Duration::from_secs(4 * 60);
 
-/// Samples that are not uploaded yet are normally younger than this.
+/// How far back the samples that are not uploaded yet normally reach, in milliseconds.
 const HEAD_SPAN_MS: i64 = 4 * 3_600_000;
 
 const DISABLED: &str = "the admin API is disabled; start with --web.enable-admin-api to enable it";
@@ -133,9 +133,8 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
     success(flushed, Vec::new())
 }
 
-/// Merges the undo blocks that the members have staged. A deletion's undo blocks are complete once as many members as
-/// `holders` gives for it have staged all of theirs. For a deletion missing from `holders`, all `members` must have
-/// done so.
+/// Merges the undo blocks that the members have staged. A deletion's undo blocks are complete once enough members have
+/// staged all of theirs: the number that `holders` gives for the deletion, or else all `members`.
 fn merge_undo(
     staged: impl Iterator<Item = BTreeMap<Ulid, UndoBlocks>>,
     holders: &BTreeMap<Ulid, usize>,

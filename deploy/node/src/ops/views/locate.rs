@@ -40,7 +40,7 @@ struct Locate {
 struct Location {
     #[serde(default)]
     node: String,
-    /// `head`, `local block` or `bucket`.
+    /// Where the series were found: `head`, `local block` or `bucket`.
     place: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     block: Option<String>,
@@ -63,7 +63,7 @@ fn matchers_of(selector: &str) -> Result<Vec<Matcher>, String> {
     }
 }
 
-/// The first matching series of one block, or of the head if `block` is empty.
+/// Looks up the first few matching series in the block with the ID `block`, or in the head if `block` is empty.
 async fn look_in(
     source: &dyn Select,
     matchers: &[Matcher],

@@ -110,8 +110,8 @@ async fn list(State(Nodes { cluster, env }): State<Nodes>) -> Response {
         node["node"] = report.node.into();
         nodes.push(node);
     }
-    // Check cluster conditions only if every replying node shared samples: a new or older node might disprove a
-    // condition.
+    // Evaluate the cluster-wide conditions only if every replying node included its metrics. A node that has just
+    // started or runs an older version includes none, and its metrics might show that a condition does not hold.
     let mut warnings = Vec::new();
     if let Some(shared) = Option::<Vec<String>>::from_iter(shared)
         && let Some(own) = nodes[0].get_mut("problems").and_then(Value::as_array_mut)

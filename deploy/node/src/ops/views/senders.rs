@@ -21,7 +21,7 @@ struct ListSenders(Option<String>);
 
 impl Topic for ListSenders {
     const NAME: &'static str = "senders";
-    /// The senders, and whether there are more.
+    /// The senders, and whether the list is incomplete.
     type Reply = (Vec<Sender>, bool);
 }
 

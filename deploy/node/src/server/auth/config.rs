@@ -51,7 +51,7 @@ struct HttpServer {
 /// The settings loaded from one version of the web configuration file.
 #[derive(Default)]
 pub struct Access {
-    /// `None` when the listener serves plain HTTP.
+    /// The listener's TLS configuration; `None` if it serves plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
     pub(crate) protections: Protections,
     pub(super) users: Users,

@@ -11,7 +11,8 @@ use model::tenant::Tenant;
 use serde::{Deserialize, Deserializer, de};
 use std::{collections::HashMap, fmt};
 
-/// Reads a blank list as empty rather than absent: an absent restriction grants everything.
+/// Deserializes a key that is present as `Some`, even if its value is blank. A blank list must mean an empty one,
+/// because `None` means no restriction and grants everything.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
     T::deserialize(value).map(Some)
 }

@@ -18,8 +18,8 @@ pub(super) enum Role {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Tenants {
-    /// No tenants are configured. All are allowed, unless a flag derives the tenant from the user name or the
-    /// certificate.
+    /// The credential lists no tenants. It may use all of them, unless a flag derives the tenant from the user name or
+    /// the certificate.
     #[default]
     Unset,
     All,
@@ -76,8 +76,8 @@ impl Grant {
         }
         let name = &self.name;
         Err(match self.only_tenant().filter(|_| self.roles.is_none()) {
-            // A credential with one tenant and no roles names its tenant as a header would, so a conflict gets the 400
-            // that clients expect rather than 403.
+            // A credential with one tenant and no roles counts as naming that tenant, like a tenant header. A request
+            // for another tenant is therefore a conflict and gets the 400 that clients expect, rather than 403.
             Some(own) => {
                 Reason::InvalidTenant.because(format!("the request names two tenants: {own} by {name} and {tenant}"))
             }
@@ -85,8 +85,8 @@ impl Grant {
         })
     }
 
-    /// Returns the restriction (`roles` or `tenants`) that `previous` had and this grant lacks, as after a truncated
-    /// file.
+    /// Returns the name of a restriction (`roles` or `tenants`) that `previous` had and this grant lacks, which can
+    /// happen if the configuration file was truncated.
     pub(super) fn dropped_key(&self, previous: &Grant) -> Option<&'static str> {
         let roles = (previous.roles.is_some() && self.roles.is_none()).then_some("roles");
         roles.or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))

@@ -116,7 +116,7 @@ impl Guard {
         cross_site::check(request, permission)?;
         match permission {
             Some(permission) => grants.iter().try_for_each(|grant| grant.check_permission(permission))?,
-            // Without a matched path the response is 404.
+            // Let the request pass if it has no credentials to check, or if it matches no route and will get 404.
             None if grants.is_empty() || request.extensions().get::<MatchedPath>().is_none() => {}
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
@@ -126,7 +126,8 @@ impl Guard {
         if permission == Some(Permission::Authenticated) {
             request.extensions_mut().insert(Caller(grants.clone()));
         }
-        // If the file lists no credentials, the user name is not verified here; a proxy may have checked the password.
+        // If the web configuration lists no credentials, take the user name unverified; a proxy may have checked the
+        // password.
         let unverified_user = match &credentials {
             Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
             _ => None,
@@ -155,7 +156,8 @@ impl Guard {
         Ok(grant)
     }
 
-    /// The grant of a client certificate: its `listed` entry, limited to the tenant in `--tenant.certificate-field`.
+    /// Returns what a client certificate may do: its entry in the web configuration (`listed`), if any. Unless that
+    /// entry names tenants, the certificate is limited to the tenant in its `--tenant.certificate-field`.
     fn certificate_grant(
         &self,
         names: Option<&Names>,
@@ -231,8 +233,8 @@ fn is_influx(request: &Request) -> bool {
 }
 
 /// Returns the credentials, also accepting InfluxDB's forms: `Token USER:PASSWORD`, the parameters `u` and `p`, and a
-/// token as the password. If the file lists no users, these forms yield no user name, since a proxy would have checked
-/// only basic authentication.
+/// token as the password. If the web configuration lists no users, these forms yield no user name, because an
+/// authenticating proxy would have checked only basic authentication.
 fn influx_credentials(header: Credentials, request: &Request, users: &Users) -> Credentials {
     let parameter = |wanted: &str| {
         let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
@@ -280,7 +282,7 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     }
 }
 
-// Alias that keeps the name from an earlier release working.
+// An alias of `Guard::handle` for callers that use the released name `stand`.
 impl Guard {
     #[doc(hidden)]
     #[inline]

@@ -9,17 +9,17 @@ use receiver::api::{otlp, text};
 pub enum Permission {
     /// No credentials are needed, as for health probes.
     Public,
-    /// Any valid credential. The response says nothing about other tenants.
+    /// Requires any valid credential. The response says nothing about other tenants.
     Authenticated,
-    /// The role `write` for the request's tenant.
+    /// Requires the role `write` for the request's tenant.
     Write,
-    /// The role `read` for the request's tenant.
+    /// Requires the role `read` for the request's tenant.
     Read,
-    /// The role `admin` for the request's tenant.
+    /// Requires the role `admin` for the request's tenant.
     AdminTenant,
-    /// The role `read` or `admin` for all tenants.
+    /// Requires the role `read` or `admin` for all tenants.
     ReadCluster,
-    /// The role `admin` for all tenants.
+    /// Requires the role `admin` for all tenants.
     AdminCluster,
 }
 

@@ -12,13 +12,14 @@ use querier::tenants::TenantSet;
 /// How requests name their tenant.
 #[derive(Debug, Clone)]
 pub struct Tenancy {
-    /// Headers in addition to the standard ones.
+    /// Headers that name the tenant, in addition to the standard ones.
     pub headers: Vec<HeaderName>,
     /// The tenant of requests that name none.
     pub default: Tenant,
     /// Whether the user name of basic authentication is the tenant.
     pub basic_auth: bool,
-    /// The field of the client certificate that names the tenant; requests for a tenant's data then need one.
+    /// The field of the client certificate that names the tenant. If set, requests for a tenant's data need a
+    /// certificate with that field.
     pub certificate_field: Option<Field>,
 }
 
@@ -54,7 +55,8 @@ pub(super) fn parse(source: &str, id: &str) -> Result<Tenant, Denial> {
 }
 
 impl Tenancy {
-    /// Whether the routes find the tenant of a request by themselves, from the standard headers.
+    /// Returns whether the tenancy settings are the defaults, so that routes can read the tenant from the standard
+    /// headers without help.
     pub(super) fn is_standard(&self) -> bool {
         self.headers.is_empty()
             && self.default.as_str() == DEFAULT_TENANT
@@ -62,8 +64,8 @@ impl Tenancy {
             && self.certificate_field.is_none()
     }
 
-    /// Returns the tenant that a request names, or with `several` the set of tenants. Fails unless the headers, the
-    /// path and the `unverified_user` agree.
+    /// Returns the tenant that a request names; if `several` is true, it may name a set of tenants. Fails if the
+    /// headers, the path and `unverified_user` name different tenants.
     pub(super) fn requested(
         &self,
         request: &Request,
@@ -90,7 +92,8 @@ impl Tenancy {
             note("the user".to_owned(), parse("the user", user)?.as_str())?;
         }
         let (headers, known) = (request.headers(), TENANT_HEADERS.map(HeaderName::from_static));
-        // Thanos's query frontend fills in both headers when its client sent no tenant.
+        // If its client sent no tenant, Thanos's query frontend fills both headers with placeholders, which are ignored
+        // here.
         let [thanos, org] = &known;
         let from_frontend = headers.contains_key(thanos) && headers.get(org).is_some_and(|id| id == PLACEHOLDER_ORG_ID);
         let placeholders = [(thanos, DEFAULT_TENANT), (org, PLACEHOLDER_ORG_ID)];

@@ -23,11 +23,11 @@ pub(crate) enum ThanosReads {
 
 impl ThanosReads {
     /// Removes the tenant headers that Thanos's query frontend has filled in. That frontend always sends
-    /// `THANOS-TENANT`, and `X-Scope-OrgID` with the client's tenant, a placeholder or the name of a user.
+    /// `THANOS-TENANT`. It also sends `X-Scope-OrgID`, which holds the client's tenant, a placeholder or a user name.
     ///
-    /// It forwards requests for exemplars, metadata, rules, alerts and targets without `X-Scope-OrgID`, and always with
-    /// `X-Request-ID`. In those requests a placeholder looks the same as a header from the client, so they are marked
-    /// with [`IfUnnamed`].
+    /// The exception is requests for exemplars, metadata, rules, alerts and targets, which it forwards with
+    /// `X-Request-ID` but without `X-Scope-OrgID`. There a placeholder in `THANOS-TENANT` looks the same as a header
+    /// from the client, so these requests are marked with [`IfUnnamed`].
     pub(super) fn remove_placeholders(self, tenancy: &Tenancy, grants: &[Grant], request: &mut Request) {
         let [thanos, org] = TENANT_HEADERS;
         let headers = request.headers_mut();
@@ -50,8 +50,8 @@ impl ThanosReads {
         }
     }
 
-    /// Returns the tenants to read for a request that names `requested`, and which stored labels the response shows. A
-    /// tenant set of `None` means that the read is not restricted.
+    /// Returns the tenants to read for a request that names the tenants `requested`, and which of the blocks' external
+    /// labels the response shows. A tenant set of `None` means that the read is not restricted.
     pub(super) fn tenants(
         self,
         tenancy: &Tenancy,

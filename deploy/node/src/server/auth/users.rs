@@ -18,7 +18,8 @@ use std::{
 /// The capacity of the cache of verified passwords.
 const VERIFIED_MAX: usize = 1_000;
 
-/// Longer user names and passwords are rejected without a check; bcrypt reads only 72 bytes anyway.
+/// The maximum length of a user name or password. Longer ones are rejected without a bcrypt check, which reads only 72
+/// bytes anyway.
 const CREDENTIAL_BYTES_MAX: usize = 1_024;
 
 type Sum = [u8; 32];
@@ -41,7 +42,7 @@ pub(super) struct Users {
     pub(super) passwords: HashMap<String, Secret>,
     grants: HashMap<Identity, Grant>,
     verified: Mutex<HashSet<Sum>>,
-    /// Held during a bcrypt check.
+    /// A lock that is held during a bcrypt check, so that only one runs at a time.
     checking: tokio::sync::Mutex<()>,
 }
 

@@ -18,7 +18,7 @@ enum State {
     /// Remaining bytes of a chunk, including its closing CRLF.
     Chunk(u64),
     Trailers,
-    /// HTTP/2, or ambiguous framing.
+    /// The stream is HTTP/2 or its framing is ambiguous, so no more request lines are reported.
     Opaque,
 }
 
@@ -32,7 +32,7 @@ enum BodyLength {
 #[derive(Debug, Default)]
 pub(super) struct Framing {
     state: State,
-    /// The start of the current line.
+    /// The first bytes of the current line.
     line: Vec<u8>,
 }
 
@@ -68,7 +68,7 @@ impl Framing {
         end + 1
     }
 
-    /// The state after a complete line; `None` if it is ambiguous.
+    /// Returns the parser state that follows a complete line; `None` if the line makes the framing ambiguous.
     fn after_line(&self) -> Option<State> {
         let before_crlf = self.line.strip_suffix(b"\r");
         let line = before_crlf.unwrap_or(&self.line);

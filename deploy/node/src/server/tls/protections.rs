@@ -1,4 +1,5 @@
-//! The protections of a listener that a reload must not remove, so that an emptied or truncated file never opens it.
+//! The protections of a listener that a reload must not remove, so that an emptied or truncated file never leaves the
+//! listener unprotected.
 
 use anyhow::ensure;
 

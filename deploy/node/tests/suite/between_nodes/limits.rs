@@ -1,4 +1,5 @@
-//! Limits that are stored in the ring, and their enforcement by another node than the one that receives the request.
+//! Tests limits that are stored in the ring, including when a node other than the one that receives the request
+//! enforces them.
 
 use super::*;
 use serde_json::json;
@@ -72,7 +73,8 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
         first.limits().await == limits
     })
     .await;
-    // Setting the same limits through the first member returns only once that member places series by them.
+    // Set the same limits again through the first member: the call returns only once that member uses them to place
+    // series.
     assert_eq!(
         first.set_limits(json!({"tenant": "acme", "limits": limits})).await.0,
         200

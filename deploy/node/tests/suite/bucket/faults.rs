@@ -43,7 +43,7 @@ async fn survive(name: &str, script: impl Fn(&Seen) -> Fault + Send + 'static) {
         }
     }
     server.script(|_| Fault::None);
-    // Sync twice, because a temporary failure is retried by the next sync.
+    // Sync twice, because a block that failed to load temporarily is retried only by the next sync.
     reader.sync().await.unwrap();
     reader.sync().await.unwrap();
     assert_eq!(count_series(&reader).await.unwrap(), SERIES, "{name}");
@@ -98,7 +98,7 @@ async fn lagging_listing_never_exposes_a_partial_block() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_interrupted_at_any_request_resumes() {
-    // A non-retryable error simulates a crash of the process.
+    // Simulate a crash of the uploader by refusing every request from number `cut` on with a non-retryable error.
     for cut in 0..12 {
         let server = S3::start().await;
         let store = open(&server.document());

@@ -76,7 +76,7 @@ async fn compaction_succeeds_on_s3_services_without_batch_delete_or_conditional_
             ]);
             command.arg("--data.dir").arg(dir.path().join(data)).output().unwrap()
         };
-        // The first compactor can neither finish its job nor release its lease.
+        // Make the first compactor fail: it can neither finish its job nor release its lease.
         server.script(move |seen| {
             let is_lease = seen.key.contains("/leases/") && !seen.key.contains("probe");
             match seen.method {
@@ -112,7 +112,7 @@ async fn compaction_succeeds_on_s3_services_without_batch_delete_or_conditional_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejected_etag_is_sent_again_without_its_quotes() {
+async fn conditional_write_with_a_rejected_etag_is_retried_without_the_quotes() {
     let server = S3::start().await;
     let store = crate::bucket::world::open(&server.document());
     server.script(|seen| {

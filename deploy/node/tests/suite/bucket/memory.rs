@@ -151,7 +151,8 @@ async fn stays_small(different: u128, everything: bool) {
     while whole < 3 {
         let got = read_series(&client, &one).await;
         assert_eq!(got.series, 1, "{got:?}");
-        // Until the bucket has been listed, responses warn that blocks may be missing.
+        // Count only responses without warnings: until the bucket has been listed, they warn that blocks may be
+        // missing.
         whole += usize::from(got.warnings == 0);
         assert!(clock.monotonic() - begun < TIMEOUT, "answers stay marked");
     }
@@ -183,7 +184,7 @@ async fn stays_small(different: u128, everything: bool) {
     assert!(after_many <= bound + QUERIES_BYTES, "{after_many} bytes");
 }
 
-/// Checks the memory of a querier in front of `store` that runs the same query in PromQL.
+/// Starts a querier in front of `store`, reads all samples through it with PromQL, and checks its peak memory.
 async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     let querier = Running::start("query", dir, &["--endpoint", &store.grpc]).await;
     let at_start = querier.peak();

@@ -56,9 +56,9 @@ impl Mock {
     }
 }
 
-/// Returns a function that creates commands for the binary without inherited variables, and a proxy. Requests to any
-/// host but 127.0.0.1 go to the proxy, which refuses them, so a broken credential chain cannot reach a cloud or
-/// metadata service.
+/// Returns a function that creates commands for the binary with an empty environment, and a mock proxy. The commands
+/// send requests for any host but 127.0.0.1 to the proxy, which refuses them, so a broken credential chain cannot reach
+/// a cloud or metadata service.
 pub(crate) async fn confined() -> (impl Fn() -> Command, Mock) {
     let proxy = Mock::start(|_| (403, String::new())).await;
     let url = proxy.url.clone();

@@ -202,7 +202,7 @@ async fn s3_kms_encryption_context_is_sent_and_signed_on_writes_only() {
                 authorization.ends_with(&format!("Signature={expected}")),
                 "{method} {key}: {authorization}"
             );
-            // AWS rejects the context on requests that write nothing.
+            // AWS rejects the KMS encryption context header on requests that write nothing.
             let writes = *method == Method::PUT || query.contains("uploads");
             assert_eq!(headers.contains_key(name), writes, "{method} {key}?{query}");
             let Some(context) = headers.get(name) else { continue };
@@ -259,7 +259,7 @@ async fn azure_managed_identity_is_requested_by_its_client_id() {
     );
     // The tool got its token and went on to the store, which rejects the request.
     assert!(stderr_text.contains("refused by the store"), "{stderr_text}");
-    // Without an ID, the credentials in the environment are used.
+    // Without `user_assigned_id`, the credentials in the environment are used.
     let (log, stderr_text) = run_tool("");
     assert!(
         log.lock().unwrap().is_empty() && stderr_text.contains("refused by the store"),

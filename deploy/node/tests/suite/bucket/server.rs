@@ -151,7 +151,8 @@ impl S3 {
 async fn serve(State(shared): State<Arc<Shared>>, request: Request) -> Response<Body> {
     let range = request.headers().get(header::RANGE);
     let range = range.and_then(|range| range.to_str().ok()).unwrap_or("").to_owned();
-    // A hedged request is a repeat. On a busy machine it may arrive after the original has finished.
+    // Do not count a repeated (hedged) request as a new round trip: on a busy machine it may arrive after the original
+    // has finished.
     let is_new = shared
         .seen_requests
         .lock()

@@ -26,7 +26,7 @@ fn document(endpoint: &str, fields: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blank_values_parse_and_unused_keys_are_reported() {
+async fn blank_objstore_values_are_accepted_and_keys_without_effect_are_logged() {
     let server = S3::start().await;
     let fields = "insecure: yes, access_key: 0123, secret_key: 'a$(b-c)d', region: , sse_config: , part_size: 64MiB, \
                   http_config: {idle_conn_timeout: 1m30s, expect_continue_timeout: 1s, max_conns_per_host: 1}";

@@ -1,4 +1,5 @@
-//! Roles, the audit log, cross-site requests, and reloads that must not open a listener.
+//! Tests roles, the audit log, cross-site requests, and that a configuration reload cannot remove a listener's
+//! protection.
 
 use super::{Server, body, certificate, client, file, start, status, web_config};
 use node::server::auth::{Permission, ROUTES};
@@ -53,7 +54,8 @@ async fn wait_for_log(dir: &Path, phrase: &str) {
     panic!("{phrase:?} is not in {}", read(dir, "log"));
 }
 
-/// The rules of `docs/security.md`. An empty `role` is a credential without roles.
+/// Returns whether `docs/security.md` grants `permission` on `tenant` to a credential with this `role` and these
+/// `tenants`. An empty `role` means a credential without a role restriction.
 fn is_allowed(permission: Permission, role: &str, tenants: &str, tenant: &str) -> bool {
     let has = |needed| role.is_empty() || role == needed;
     let all = tenants == "'*'";
