@@ -30,13 +30,14 @@ const ZSTD_OUTPUT_TOO_SMALL: usize = 0usize.wrapping_sub(70);
 pub enum Encoding {
     /// The snappy block format, which the specifications require.
     Snappy,
-    /// Zstandard: vmagent, Vector, Fluent Bit.
+    /// Zstandard, as sent by vmagent, Vector and Fluent Bit.
     Zstd,
-    /// Gzip: Vector, Fluent Bit.
+    /// Gzip, as sent by Vector and Fluent Bit.
     Gzip,
     /// Not compressed.
     Identity,
-    /// No header. The body is decoded as snappy if it is valid snappy, and is otherwise treated as uncompressed.
+    /// The request has no `Content-Encoding` header. The body is decoded as snappy if it is valid snappy, and is
+    /// otherwise treated as uncompressed.
     Unstated,
 }
 
@@ -127,8 +128,9 @@ impl Decompressor {
             }
             Encoding::Unstated => match self.snappy(body, limit) {
                 Ok(len) => Ok(&self.buffer[..len]),
-                // These errors mean that the body is snappy. An uncompressed request cannot cause `TooLarge`: its
-                // leading protobuf tag reads as a very small snappy length.
+                // These errors show that the body is snappy, so do not retry it as uncompressed. An uncompressed
+                // request cannot cause `TooLarge`, because its leading protobuf tag reads as a very small snappy
+                // length.
                 Err(error @ (CompressionError::SnappyFramed | CompressionError::TooLarge { .. })) => Err(error),
                 Err(_) => check_limit(body, limit),
             },
@@ -253,8 +255,9 @@ impl Decompressor {
         }
     }
 
-    /// Decodes in a single call, which needs no window buffer. The first frame usually declares the length. If it does
-    /// not, or more frames follow, the output grows fourfold until it fits or reaches the limit.
+    /// Decompresses a zstd body in a single call, which needs no separate zstd window buffer. The first frame usually
+    /// declares the length. If it does not, or more frames follow, the output buffer grows fourfold until the data fits
+    /// or the limit is reached.
     fn zstd(&mut self, body: &[u8], limit: usize) -> Result<usize, CompressionError> {
         if !begins_like_zstd(body) {
             return Err(CompressionError::WrongEncoding(Encoding::Zstd));
@@ -481,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn concatenated_frames_and_members_decode_as_one_body() {
+    fn concatenated_zstd_frames_and_gzip_members_decode_as_one_body() {
         let mut zstd = zstd::bulk::compress(b"one ", 1).unwrap();
         zstd.extend(zstd::bulk::compress(b"two", 1).unwrap());
         let mut members = gzip(b"one ");

@@ -138,13 +138,13 @@ impl From<&Sample> for Histogram {
             ..Self::default()
         };
         if sample.schema == CUSTOM_BUCKETS_SCHEMA {
-            // The format can express custom bounds only as classic buckets.
+            // The exposition format can express custom bounds only as classic buckets.
             histogram.buckets = classic_buckets(sample);
             return histogram;
         }
         histogram.schema = Some(sample.schema);
-        // Readers recognise a float histogram by a positive count. An empty one is read as an integer histogram, which
-        // must not have float buckets.
+        // Scrapers recognise a float histogram by a positive count. They read one with a count of zero as an integer
+        // histogram, which must not have float buckets, so drop its buckets.
         let sample = match sample.count > 0.0 {
             true => sample,
             false => &Sample {

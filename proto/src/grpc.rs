@@ -15,7 +15,7 @@ mod snappy;
 pub mod thanos_write;
 pub mod batch_pool;
 
-// Hidden aliases that keep the original public module paths working.
+// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use unary as ask;
 

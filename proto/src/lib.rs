@@ -21,7 +21,7 @@ pub mod grpc;
 #[cfg(feature = "grpc")]
 pub mod thanos;
 
-// Hidden aliases that keep the original public module paths working.
+// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub use grpc::batch_pool as spare;

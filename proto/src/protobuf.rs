@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-/// The schemas in `interface/` as an encoded `FileDescriptorSet`.
+/// The protobuf schemas in the `interface/` directory, as an encoded `FileDescriptorSet`.
 pub const SCHEMAS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/interface.bin"));
 
 /// The reason a protobuf message is malformed.
@@ -411,8 +411,8 @@ mod tests {
             let len = bytes.len() - before.len();
             let expected = (len <= 8).then_some(value >> shift);
             prop_assert_eq!(last_varint(&bytes, len), expected);
-            // With a length one byte too long, the bytes are a single varint only if the extra leading byte has its
-            // continuation bit set.
+            // Include one byte before the varint. The bytes are then still a single varint only if that extra byte has
+            // its continuation bit set.
             prop_assert_eq!(last_varint(&bytes, len + 1).is_some(), len < 8 && before.last().unwrap() >= &0x80);
         }
 

@@ -44,7 +44,7 @@ pub const PROTOCOL_VERSION: u64 = 2;
 /// Maximum size of a received message.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
-/// The writer starts a new message after this many bytes of labels, histograms and exemplars.
+/// Number of bytes of labels, histograms and exemplars after which the writer starts a new message.
 pub const MESSAGE_BYTES_SPLIT: usize = 4 << 20;
 
 /// Maximum number of series, and of samples of each kind, in one message.
@@ -77,7 +77,7 @@ pub struct PushRequest {
     pub id: u64,
     /// The arrival time of the samples, by the client's clock.
     pub received: Timestamp,
-    /// The samples. The refs of known series are the session's series numbers.
+    /// The samples to push. In this batch, the ref of a known series is the number that the session assigned to it.
     pub batch: WriteBatch,
 }
 
@@ -95,7 +95,7 @@ pub enum ServerMessage {
     Outcome {
         /// The id of the request.
         id: u64,
-        /// The outcome. Its refs are the session's series numbers.
+        /// The result of the push. The series refs in it are the numbers that the session assigned.
         result: Result<WriteOutcome, PushError>,
     },
     /// The response to a ping.
@@ -166,7 +166,8 @@ mod kind {
     pub(super) const HELLO: u64 = 2;
 }
 
-/// Flag bits in each varint of the `series` column: whether labels, and whether sample counts, are sent for the series.
+/// Flag bits in each varint of the `series` column. `WITH_LABELS` means that the series' labels are sent, and
+/// `WITH_COUNTS` that its numbers of samples are.
 const WITH_LABELS: u64 = 1;
 const WITH_COUNTS: u64 = 2;
 

@@ -10,7 +10,8 @@
 use model::cpu::with_cpu_features;
 use std::hint::select_unpredictable;
 
-/// Bytes copied per element on the fast path. No copy, and no literal with its length in the tag, is longer.
+/// Number of bytes that the fast path copies for every element. That is enough for any copy, and for any literal whose
+/// length is stored in its tag.
 const STRIDE: usize = 64;
 
 /// Maximum size of an element header: the tag plus a four-byte length or offset.
@@ -19,7 +20,7 @@ const TAG_MAX: usize = 5;
 /// The decoded tag of an element.
 #[derive(Clone, Copy)]
 struct Element {
-    /// Masks the offset out of the four bytes after the tag.
+    /// The bit mask that extracts a copy's offset from the four bytes after the tag.
     offset_mask: u32,
     /// The part of a copy's offset that is stored in the tag. Literals have no offset and use `STRIDE`, so that the
     /// fast path does not mistake them for overlapping copies.
@@ -66,7 +67,7 @@ static ELEMENTS: [Element; 256] = {
 /// Decompresses `elements`, the body after its length prefix, into `out`. Returns `None` if the input is corrupt or
 /// does not fill `out` exactly; the contents of `out` are then unspecified.
 pub(crate) fn decompress(elements: &[u8], out: &mut [u8]) -> Option<()> {
-    // With 32-byte AVX2 registers, a copy takes half as many instructions.
+    // Use AVX2 if available: with its 32-byte registers, a copy takes half as many instructions.
     with_cpu_features(
         #[inline(always)]
         || fill(elements, out),

@@ -1,5 +1,5 @@
-//! Indents the continuation lines of quoted scalars. YAML requires that, but the parsers of Prometheus and Thanos do
-//! not.
+//! Indents the continuation lines of multi-line quoted scalars. The YAML specification requires that indentation, but
+//! Prometheus and Thanos accept files without it.
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use std::{collections::VecDeque, iter::repeat_n};
@@ -48,8 +48,8 @@ pub(super) fn indented(text: &str, bytes_max: usize) -> Option<String> {
     changed.is_empty().then_some(output)
 }
 
-/// Returns the rest of `line` after its dashes, key, anchor and tag. Sets `column` to the column of the last dash or
-/// key.
+/// Returns the value in a YAML `line`: the text after any list dashes, key, anchor and tag. Sets `column` to the column
+/// of the last dash or key.
 fn value_of<'l>(line: &'l str, column: &mut usize) -> &'l str {
     let mut rest = line.trim_start();
     while let Some(item) = rest

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// Interval between checks of a file for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A changed file must stay the same for this long, so that a write in progress is not applied.
+/// How long a changed file must stay the same before it is applied, so that a write in progress is not picked up.
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 /// Reads a text file of at most [`crate::DOCUMENT_BYTES_MAX`].

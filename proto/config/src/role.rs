@@ -1,9 +1,9 @@
-//! The original `Role` enum, kept for API compatibility; new code uses [`crate::Role`]. Dependent crates may match this
-//! enum exhaustively, so it cannot gain variants.
+//! A `Role` enum with four variants, kept for API compatibility; new code uses [`crate::Role`]. Dependent crates may
+//! match this enum exhaustively, so it cannot gain variants.
 
 use std::fmt;
 
-/// The four variants of [`crate::Role`] that the original API offered.
+/// A subset of the variants of [`crate::Role`], kept for API compatibility.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     All,

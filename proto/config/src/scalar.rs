@@ -43,7 +43,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
         _ => return Err(EXPECTED),
     };
     let bytes = number.trim_end().parse::<f64>().map_err(|_| EXPECTED)? * 1024f64.powi(power);
-    // Rounds up, because zero often means "unlimited".
+    // Round up, so that a small size does not become zero, which often means "unlimited".
     (0.0..u64::MAX as f64)
         .contains(&bytes)
         .then(|| bytes.ceil() as u64)

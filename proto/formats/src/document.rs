@@ -64,8 +64,8 @@ impl Document<'_> {
         Some(text::line_number(body, locator.offset as usize))
     }
 
-    /// Identifies the OTLP data point that a series came from. A classic histogram has many series per point, and
-    /// `target_info` has no point.
+    /// Returns an id for the OTLP data point that a series came from. All series of one classic histogram point share
+    /// it. Returns `None` for `target_info`, which comes from no point, and for other formats.
     pub fn data_point(&self, locator: Locator) -> Option<u32> {
         (matches!(self, Self::Otlp(_)) && locator.detail != otlp::TARGET_INFO).then_some(locator.offset)
     }

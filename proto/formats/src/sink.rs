@@ -17,7 +17,7 @@ pub type Pair<'a> = (&'a [u8], &'a [u8]);
 pub struct Locator {
     /// The byte offset of the series' line or data point in the body.
     pub offset: u32,
-    /// A decoder-specific value that is needed to find the labels.
+    /// A decoder-specific value that, together with `offset`, is needed to find the series' labels.
     pub detail: u32,
 }
 
@@ -41,10 +41,11 @@ impl Series<'_> {
 
 /// Receives the samples of a body.
 pub trait Sink {
-    /// A collision-free hash of `bytes`.
+    /// Hashes `bytes`. Decoders treat equal hashes as equal input, so the hash must not collide in practice.
     fn hash(&self, bytes: &[u8]) -> Key;
 
-    /// A collision-free hash of two keys. The second may be a plain number.
+    /// Hashes two keys into one, which must not collide in practice. The second may be a plain number instead of a
+    /// hash.
     fn combine(&self, first: Key, second: Key) -> Key;
 
     /// Whether the cursor should pause after the current line or data point.

@@ -64,7 +64,8 @@ fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
     let cause = match body.trim_ascii() {
         text if text.contains(&b'\n') || text == b"# EOF" => return Ok(body),
         text if text.contains(&b'\r') => "lines end with a lone CR; use LF or CRLF",
-        // Accepting this as one long comment would acknowledge samples without storing them.
+        // Reject a body that is a single comment without a line break. It may be a whole exposition whose line breaks
+        // were stripped, and accepting it would acknowledge samples without storing them.
         [b'#', ..] if !body.ends_with(b"\n") => {
             "the body is a single comment (curl -d removes line breaks: use --data-binary)"
         }
@@ -79,7 +80,8 @@ fn other_protocol(body: &[u8]) -> Option<&'static str> {
     let head = &body[..body.len().min(64)];
     let is_control = |byte: &u8| *byte < b' ' && !b"\t\r\n".contains(byte);
     let controls = head.iter().filter(|byte| is_control(byte)).count();
-    // Protobuf and snappy begin with tags and lengths; the tag of field 1 is a line feed.
+    // Detect a binary body. Protobuf and snappy begin with tags and lengths, which look like control characters; the
+    // protobuf tag of field 1 is the same byte as a line feed.
     let first_line = split_at_first(head, |byte| byte == b'\n').0.trim_ascii();
     let begins_with_text = first_line.contains(&b' ') && !first_line.iter().any(is_control);
     if !begins_with_text

@@ -74,7 +74,7 @@ pub struct DeletionReceipt {
 }
 
 impl DeletionReceipt {
-    /// The receipt of the deletion `id`.
+    /// Creates the receipt for the deletion `id`.
     pub fn new(id: Option<String>, deleted: Deleted) -> Self {
         Self { id, deleted }
     }

@@ -51,7 +51,8 @@ struct State {
 #[derive(Default)]
 struct TenantQueue {
     running: usize,
-    /// The value of the logical clock `State::turns` when the tenant began to wait or last released a slot.
+    /// The tenant's position in the round-robin order: the value of the logical clock `State::turns` when it began to
+    /// wait or last released a slot.
     turn: u64,
     waiting: VecDeque<oneshot::Sender<Result<Permit, Full>>>,
 }
@@ -183,7 +184,7 @@ impl Shared {
 }
 
 impl State {
-    /// Whether a tenant with `own` running requests may start another.
+    /// Whether a tenant that already has `own` requests running may start another.
     fn has_slot(&self, own: usize, bounds: &Bounds) -> bool {
         let reserved = if own == 0 { 0 } else { self.reserved };
         bounds.running - self.running > reserved && own < bounds.tenant_running

@@ -13,10 +13,11 @@ const TIME_SLICE: Duration = Duration::from_micros(250);
 /// Yields the CPU to other threads, unless this thread has yielded very recently. Call it between the steps of long
 /// computations that must not delay writes, with no lock held.
 ///
-/// A low priority is not enough: since Linux 6.6, a running thread keeps the CPU until a scheduler tick ends its time
-/// slice, so a waking thread can wait for milliseconds. A yield forfeits the rest of the slice: with a non-yielding
-/// thread on every CPU, a large query took ten times as long. Combined with a low priority, yielding would starve the
-/// thread.
+/// Lowering the thread's priority is not enough: since Linux 6.6, a running thread keeps the CPU until a scheduler tick
+/// ends its time slice, so a waking thread can wait for milliseconds.
+///
+/// Yielding has a cost, because it forfeits the rest of the slice: with a non-yielding thread on every CPU, a large
+/// query took ten times as long. A thread that yields must not also have a low priority, or it would starve.
 #[expect(clippy::disallowed_methods, reason = "nothing depends on it but who computes first")]
 pub fn yield_if_due() {
     thread_local! {
@@ -78,7 +79,7 @@ fn run_with_avx2<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use with_cpu_features as on_this;
 #[doc(hidden)]

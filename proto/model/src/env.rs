@@ -222,7 +222,7 @@ pub struct Entry {
 pub struct Mapped(Arc<dyn AsRef<[u8]> + Send + Sync>);
 
 impl Mapped {
-    /// Wraps the owner of the bytes.
+    /// Wraps any value that owns bytes, such as a memory map or a `Vec`.
     pub fn new(bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> Self {
         Self(Arc::new(bytes))
     }

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn star_never_backtracks_and_advances_by_bytes() {
+    fn star_does_not_backtrack_and_may_split_a_multibyte_character() {
         assert!(!Glob::new("*[^x]*b").unwrap().matches("a/b"));
         assert!(Glob::new("*??").unwrap().matches("日"));
         assert!(!Glob::new("??").unwrap().matches("日"));

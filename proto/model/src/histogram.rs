@@ -29,7 +29,7 @@ pub struct Span {
 /// Whether a counter reset occurred between the previous histogram of the series and this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ResetHint {
-    /// Unknown; the buckets must be compared.
+    /// It is unknown whether a reset occurred, so the buckets must be compared with those of the previous histogram.
     #[default]
     Unknown,
     /// There was a reset.
@@ -51,7 +51,7 @@ pub struct Histogram {
     pub reset_hint: ResetHint,
     /// Resolution: -4..=8, or [`CUSTOM_BUCKETS_SCHEMA`].
     pub schema: i32,
-    /// Width of the zero bucket: observations in `[-zero_threshold, zero_threshold]`.
+    /// The zero bucket holds the observations in `[-zero_threshold, zero_threshold]`.
     pub zero_threshold: f64,
     /// Observations in the zero bucket.
     pub zero_count: f64,

@@ -87,7 +87,7 @@ fn hash(text: &str, key: u64) -> [u64; 2] {
 /// The number of labels in the cache of an [`Identifier`]. Most labels repeat from series to series.
 const CACHED_LABELS: usize = 1 << 10;
 
-/// The cached contribution of one label to a series' [`Description`].
+/// The cached contribution of one label to a series' label summary, a [`Description`].
 #[derive(Debug, Clone, Copy)]
 struct Term {
     pair: (u32, u32),
@@ -96,19 +96,20 @@ struct Term {
     is_replica: bool,
 }
 
-/// A summary of a series' labels, from which a distributed read matches series without transferring the labels.
+/// A summary of a series' labels: their hashes and size. A distributed read uses it to recognise the same series in
+/// different sources without transferring the labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Description {
     /// The hash of all labels of the series.
     pub identity: Identity,
     /// The hash of only those labels that distinguish HA replicas.
     pub replica: Identity,
-    /// Total length of the label names and values that the response includes.
+    /// Total length in bytes of the label names and values that are returned for the series.
     pub shown_bytes: usize,
 }
 
 impl Description {
-    /// The description after adding the labels that `other` describes.
+    /// Returns the summary of this label set with the labels that `other` summarises added.
     #[inline]
     pub fn with(self, other: Self) -> Self {
         Self {
@@ -135,8 +136,8 @@ impl Identifier {
         Self::describing(key, Arc::default(), None)
     }
 
-    /// Creates an identifier for [`Self::describe`]. `shown` names the labels that the response includes; `None` for
-    /// all.
+    /// Creates an identifier for use with [`Self::describe`]. `shown` names the labels that are returned for each
+    /// series; `None` means all.
     pub fn describing(key: u64, replica_labels: Arc<[String]>, shown: Option<Arc<[String]>>) -> Self {
         Self {
             key,

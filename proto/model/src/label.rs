@@ -260,7 +260,8 @@ impl Ord for Labels {
         let same_ends = (0..shared).find(|&at| ends[at] != other_ends[at]).unwrap_or(shared);
         let end_of = |text: &str, ends: &[u32]| ends.get(same_ends).map_or(text.len(), |&end| end as usize);
         let (mine, theirs) = (end_of(text, ends), end_of(other_text, other_ends));
-        // Up to this offset, bytes at the same position belong to the same name or value in both sets.
+        // Up to this offset, both label sets split their text into names and values at the same positions, so the bytes
+        // can be compared directly.
         let comparable = mine.min(theirs);
         text.as_bytes()[..comparable]
             .cmp(&other_text.as_bytes()[..comparable])

@@ -34,7 +34,7 @@ pub mod slots;
 pub mod limits;
 pub mod admission;
 
-// Hidden aliases that keep the original public module paths working.
+// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use cpu as processor;
 #[doc(hidden)]

@@ -59,7 +59,8 @@ impl std::panic::RefUnwindSafe for Matcher {}
 pub enum RegexError {
     /// The expression is invalid or too large.
     Invalid(String),
-    /// Other expressions in use have exhausted the memory limit, given in bytes. A retry may succeed.
+    /// The process-wide memory limit for regular expressions is used up by other expressions. Holds that limit in
+    /// bytes. A retry may succeed.
     Exhausted(usize),
 }
 

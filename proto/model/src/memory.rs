@@ -26,7 +26,7 @@ impl Pool {
         Self { used, max }
     }
 
-    /// The amount in use, which may exceed the limit.
+    /// The amount in use, which may exceed the pool's limit.
     #[inline]
     pub fn used(&self) -> usize {
         self.used.load(Relaxed)
@@ -73,7 +73,8 @@ impl Reservation {
         self.amount
     }
 
-    /// Changes the amount. Fails without a change if growing would take the pool above `ceiling(limit)`.
+    /// Changes the reserved amount. Fails, and changes nothing, if growing would take the pool's usage above `ceiling`
+    /// applied to the pool's limit.
     #[inline]
     pub fn resize(&mut self, amount: usize, ceiling: impl Fn(usize) -> usize) -> bool {
         let update = |used: usize| {

@@ -16,9 +16,9 @@ pub enum MetricType {
     GaugeHistogram,
     /// Precomputed quantiles.
     Summary,
-    /// Constant 1 with information in labels.
+    /// A series with the constant value 1, whose labels carry the information.
     Info,
-    /// One series for each state.
+    /// A set of boolean states, with one series for each state.
     StateSet,
 }
 

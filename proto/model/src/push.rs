@@ -32,9 +32,9 @@ pub struct SeriesRef(pub u64);
 /// How a batch identifies a series.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SeriesId {
-    /// By the ref that an earlier outcome returned.
+    /// The series is identified by the ref that an earlier push returned for it.
     Known(SeriesRef),
-    /// By its labels: sorted, distinct, valid.
+    /// The series is identified by its labels, which must be valid, sorted and distinct.
     New(Labels),
 }
 
@@ -69,7 +69,7 @@ pub struct WriteBatch {
     pub histograms: Vec<HistogramSample>,
     /// Exemplars of all series.
     pub exemplars: Vec<Exemplar>,
-    /// Metadata of metric families; never fails a batch.
+    /// Metadata of metric families. A problem with the metadata never fails the batch.
     pub metadata: Vec<Metadata>,
 }
 
@@ -98,7 +98,7 @@ impl WriteBatch {
 /// A sample that was a duplicate or was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exception {
-    /// Index of its series in the batch.
+    /// Index in the batch of the series that the sample belongs to.
     pub series: u32,
     /// Index of the sample in the batch column that `kind` selects.
     pub sample: u32,
@@ -111,11 +111,11 @@ pub struct Exception {
 /// The columns of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SampleKind {
-    /// [`WriteBatch::floats`]
+    /// The float column, [`WriteBatch::floats`].
     Float,
-    /// [`WriteBatch::histograms`]
+    /// The histogram column, [`WriteBatch::histograms`].
     Histogram,
-    /// [`WriteBatch::exemplars`]
+    /// The exemplar column, [`WriteBatch::exemplars`].
     Exemplar,
 }
 
@@ -152,7 +152,7 @@ pub enum PushError {
     /// A temporary failure, such as startup, overload, a full disk or a lost quorum.
     #[error("{reason}")]
     Unavailable {
-        /// The cause, for operators.
+        /// The cause of the failure, as a message for operators.
         reason: String,
         /// The suggested delay before a retry.
         retry_after: Duration,

@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Suffix of an error message that means that a retry may succeed. StoreAPI errors carry only text.
+/// The suffix that marks an error message as retryable. A suffix is used because StoreAPI errors carry only text.
 pub const TRY_AGAIN: &str = "try again later";
 
 /// Whether `text` is the message of a [`Refusal`], for errors that carry only text.
@@ -29,13 +29,13 @@ pub fn is_refusal(text: &str) -> bool {
 /// Bytes that a lease reserves beyond its current usage, so that most charges need not lock the quota.
 const SLACK_BYTES: usize = 4 << 10;
 
-/// Amounts are capped at this value, so that sums cannot overflow.
+/// Upper limit on a single charge or release in bytes. Larger amounts are capped, so that sums cannot overflow.
 const AMOUNT_MAX: usize = usize::MAX >> 16;
 
 tokio::task_local! {
     static CURRENT: Arc<Lease>;
-    /// Tells offloaded work whether the caller of [`offload`] is still waiting: the reference dies when the caller
-    /// stops.
+    /// Tells work on a blocking thread whether the caller of [`offload`] is still waiting. The weak reference loses its
+    /// target when the caller stops waiting.
     static WAITER: Weak<()>;
 }
 
@@ -62,7 +62,7 @@ struct Reserved {
 #[derive(Debug, Default, Clone, Copy)]
 struct OfTenant {
     total: usize,
-    /// The bytes of `total` that the tenant's small leases hold.
+    /// The part of `total` that is held by the tenant's leases that count as small.
     small: usize,
 }
 
@@ -100,7 +100,7 @@ impl Quota {
     }
 }
 
-/// The memory of one request. All of it is returned when the lease is dropped.
+/// The memory that one request has reserved from a quota. All of it is returned when the lease is dropped.
 #[derive(Debug)]
 pub struct Lease {
     quota: Arc<Quota>,
@@ -170,9 +170,9 @@ impl Lease {
         let of_tenant = all.by_tenant.get(&self.tenant).copied().unwrap_or_default();
         let (others, small_others) = (of_tenant.total - own, of_tenant.small - self.if_small(own));
         let (extra, small, most) = (bytes_max / 8, budget.small_bytes(), bytes_max / 4 * 3);
-        // `little` is how much this lease may hold while its tenant still counts as holding little. It is based on the
-        // smaller of the quota and the default share: an explicit quota may be far larger, and large reads must still
-        // be refused before small ones.
+        // A tenant that holds little memory has its reads treated as small, and `little` is how much this lease may
+        // hold for that to apply. It is based on the smaller of the quota and the consumer's default share, because an
+        // explicit quota may be far larger and large reads must still be refused before small ones.
         let little = extra.min(budget.share(self.quota.consumer) / 8).saturating_sub(others);
         let demand = match used <= little {
             true => Demand::SmallRead,
@@ -206,8 +206,8 @@ impl Lease {
         }
         let checked = budget.check(demand, used - own);
         checked.map_err(|exhausted| Refusal(format!("{exhausted}; {TRY_AGAIN}")))?;
-        // Keep a small lease's reservation within the small size, so that growing beyond it triggers the stricter
-        // checks for large leases.
+        // While the lease counts as small, reserve no more than the limit for small leases. Growing past that limit
+        // then needs a new reservation, which runs the stricter checks for large leases.
         let class_max = if used <= small { small } else { usize::MAX };
         let wanted = with_slack(used).min(class_max).min(total_room).min(tenant_room);
         self.set_reserved(&mut all, wanted);
@@ -255,7 +255,8 @@ pub fn current() -> Option<Arc<Lease>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
-/// Charges `bytes` to the current lease for the rest of its lifetime. Does nothing if there is no current lease.
+/// Charges `bytes` to the current request's memory lease until that lease is dropped. Does nothing if there is no
+/// current lease.
 pub fn hold(bytes: usize) -> Result<(), Refusal> {
     CURRENT.try_with(|lease| lease.hold(bytes)).unwrap_or(Ok(()))
 }
@@ -307,13 +308,13 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Creates an empty hold on the current lease.
+    /// Creates a hold of zero bytes on the current request's memory lease.
     pub fn current() -> Self {
         let lease = CURRENT.try_with(Arc::downgrade).unwrap_or_default();
         Self { lease, bytes: 0 }
     }
 
-    /// Creates a hold of `bytes` on the current lease.
+    /// Charges `bytes` to the current request's memory lease until the returned value is dropped.
     pub fn of(bytes: usize) -> Result<Self, Refusal> {
         let mut hold = Self::current();
         hold.set(bytes).map(|()| hold)
@@ -330,7 +331,7 @@ impl Hold {
         self.bytes
     }
 
-    /// Holds `bytes` in total, or fails without a change.
+    /// Grows or shrinks the hold to `bytes`. On failure, the hold is unchanged.
     pub fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
         let bytes = bytes.min(AMOUNT_MAX);
         if bytes > self.bytes {
@@ -342,12 +343,12 @@ impl Hold {
         Ok(())
     }
 
-    /// Holds `bytes` more, or fails without a change.
+    /// Adds `bytes` to the hold. On failure, the hold is unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
         self.set(self.bytes.saturating_add(bytes))
     }
 
-    /// Leaves the bytes charged until the lease ends.
+    /// Consumes the hold without releasing its bytes, which stay charged until the lease is dropped.
     pub fn keep(mut self) {
         self.bytes = 0;
     }
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn large_reads_of_one_tenant_are_limited_to_three_quarters() {
+    fn concurrent_large_reads_of_one_tenant_may_use_three_quarters_of_the_quota() {
         let (_, lease) = reads();
         let first = lease("a");
         first.hold(40 * MIB).unwrap();
@@ -420,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn small_reads_of_one_tenant_are_limited_to_three_quarters() {
+    fn small_reads_of_one_tenant_may_use_three_quarters_of_the_quota() {
         let (_, lease) = reads();
         let small = std::iter::repeat_with(|| lease("a"));
         let noisy: Vec<_> = small.take_while(|lease| lease.hold(2 * MIB).is_ok()).collect();

@@ -86,7 +86,7 @@ impl Relabel {
                 return None;
             }
         }
-        // Map keys are distinct, and `put` never inserts an empty value.
+        // This cannot fail: the names are distinct because they are map keys, and `put` never inserts an empty value.
         Labels::new(set).ok()
     }
 }

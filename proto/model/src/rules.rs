@@ -17,7 +17,7 @@ pub enum AlertState {
     Inactive,
     /// The condition has not held for the rule's `for` duration yet.
     Pending,
-    /// Alertmanager is being notified.
+    /// The alert is firing, and Alertmanager is being notified.
     Firing,
 }
 
@@ -43,7 +43,7 @@ pub struct Alert {
     pub state: AlertState,
     /// When the condition began to hold.
     pub active_at: Timestamp,
-    /// When the condition ended, while `keep_firing_for` keeps the alert firing.
+    /// When the alert's condition stopped holding. Set only while `keep_firing_for` keeps the alert firing.
     pub keep_firing_since: Option<Timestamp>,
     /// The last value of the expression.
     pub value: f64,

@@ -104,8 +104,9 @@ pub struct Hints {
     pub step_ms: i64,
     /// Width of the range selector in milliseconds, 0 without one.
     pub range_ms: i64,
-    /// How many milliseconds before the range Prometheus would start reading, when a subquery's first evaluation is
-    /// later than the start of its window. It matters only to readers whose result depends on earlier samples.
+    /// How many milliseconds before the requested time range Prometheus would start reading. It is non-zero when a
+    /// subquery's first step is later than the start of the subquery's window. It matters only to sources whose result
+    /// depends on earlier samples.
     pub lead_ms: i64,
     /// The function or aggregation around the selector, or empty.
     pub function: String,
@@ -113,8 +114,8 @@ pub struct Hints {
     pub grouping: Vec<String>,
     /// Whether `grouping` is `by` (else `without`).
     pub by: bool,
-    /// Whether only the newest sample of each series is needed. A reader that chooses samples by their neighbours, such
-    /// as deduplication, must not forward this hint.
+    /// Whether only the newest sample of each series is needed. A source whose choice of a sample depends on
+    /// neighbouring samples, such as deduplication, must not pass this hint on to its own sources.
     pub newest_only: bool,
     /// The labels that the query uses; `None` for all. In an unsorted response, a source may omit other labels, so
     /// several series may have equal label sets. A caller that merges series must request sorted series or identities.
@@ -154,16 +155,16 @@ pub trait Samples: Send + Sync {
         None
     }
 
-    /// Returns `Some` if the samples depend on the evaluation window, as deduplicated ones do. [`Self::read`] then
-    /// treats its range as one window.
+    /// Returns `Some` if the choice of samples depends on the PromQL window being evaluated, as it does for
+    /// deduplicated series. [`Self::read`] then treats its whole range as one such window.
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
         None
     }
 
-    /// The widest downsampling window of the series in milliseconds; 0 if all its samples are raw.
+    /// The largest downsampling interval in the series, in milliseconds; 0 if all its samples are raw.
     ///
     /// Only sources from [`SelectTenants::tenant_at`] return downsampled data. It comes as aggregate chunks from
-    /// [`Self::chunks`], which [`Self::read`] skips, because the caller must choose an aggregate.
+    /// [`Self::chunks`]. [`Self::read`] skips those chunks, because the caller must choose an aggregate.
     fn resolution(&self) -> i64 {
         0
     }
@@ -201,10 +202,11 @@ pub trait SeriesSet: Send {
         0
     }
 
-    /// Returns the reasons why the response may be incomplete. Final after the last batch.
+    /// Returns the reasons why the response may be incomplete. More may be added until the last batch has been read.
     fn warnings(&self) -> Vec<String>;
 
-    /// Returns the ULIDs of the queried blocks, if the source reports them. Final after the last batch.
+    /// Returns the ULIDs of the queried blocks, if the source reports them. The list is complete once the last batch
+    /// has been read.
     fn blocks(&self) -> Vec<String> {
         Vec::new()
     }
@@ -229,10 +231,11 @@ pub trait IdentifiedSet: Send {
         Vec::new()
     }
 
-    /// Returns the reasons why the response may be incomplete. Final after the last batch.
+    /// Returns the reasons why the response may be incomplete. More may be added until the last batch has been read.
     fn warnings(&self) -> Vec<String>;
 
-    /// Returns the ULIDs of the queried blocks, if the source reports them. Final after the last batch.
+    /// Returns the ULIDs of the queried blocks, if the source reports them. The list is complete once the last batch
+    /// has been read.
     fn blocks(&self) -> Vec<String> {
         Vec::new()
     }
@@ -352,8 +355,9 @@ pub trait Select: Send + Sync {
         None
     }
 
-    /// Returns only the catalog from [`DistributedSource::offer`]: the local data and bucket blocks that `request`
-    /// would read. A source that needs nothing else from that trait may override this method instead.
+    /// Returns the local data and bucket blocks that `request` would read. This is the catalog from
+    /// [`DistributedSource::offer`], without the session. A source that needs nothing else from that trait may override
+    /// this method instead.
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         let offer = self.distributed().map(|source| source.offer(request));
         Box::pin(async { Ok(OptionFuture::from(offer).await.transpose()?.and_then(|offer| offer.0)) })
@@ -470,7 +474,7 @@ impl SeriesSet for ReadySet {
     }
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

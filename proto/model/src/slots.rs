@@ -16,7 +16,7 @@ const ENTRIES_MIN: usize = 8;
 /// whole table.
 #[derive(Debug, Default)]
 pub struct SlotTable {
-    /// The length is zero or a power of two, and a non-empty table always has an empty entry.
+    /// The table's entries. Their number is zero or a power of two, and in the latter case at least one entry is empty.
     entries: Vec<u64>,
     count: usize,
 }
@@ -77,8 +77,8 @@ impl SlotTable {
         let Some(mut hole) = occupied.find(|index| self.entries[*index] == entry(hash, slot)) else {
             return;
         };
-        // Backward-shift deletion: a lookup stops at the first empty entry, so entries displaced past the hole move
-        // back.
+        // Backward-shift deletion: a lookup stops at the first empty entry, so move back any later entry whose probe
+        // sequence passes through the entry just emptied.
         let last = self.entries.len() - 1;
         let mut index = (hole + 1) & last;
         while self.entries[index] != EMPTY {
@@ -146,7 +146,7 @@ mod tests {
     proptest! {
         /// The hashes are few and near zero, so that they collide and probes wrap around the end of the table.
         #[test]
-        fn finds_exactly_the_inserted_slots(
+        fn table_finds_exactly_the_slots_that_were_inserted_and_not_removed(
             hashes in prop::collection::vec((-12..12).prop_map(i32::cast_unsigned), 40),
             changes in prop::collection::vec((0..40u32, any::<bool>()), 0..200),
         ) {

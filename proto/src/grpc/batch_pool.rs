@@ -41,7 +41,7 @@ impl BatchPool {
     }
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use BatchPool as Spares;
 

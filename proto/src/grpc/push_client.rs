@@ -50,9 +50,10 @@ pub struct PushClientSettings {
     pub queue_bytes_max: usize,
     /// Timeout for opening a session.
     pub open_time_max: Duration,
-    /// Ping timeout, after which the peer counts as down until its next message.
+    /// How long a ping may go unanswered before the peer counts as down. It counts as up again when its next message
+    /// arrives.
     pub silence_max: Duration,
-    /// Ping timeout after which the session is closed.
+    /// How long a ping may go unanswered before the session is closed.
     pub session_silence_max: Duration,
     /// The initial reconnect delay. It doubles after each failure, up to `pause_last`.
     pub pause_first: Duration,
@@ -173,7 +174,7 @@ impl PushClient {
         Self::verified(address, epochs, env, settings, None)
     }
 
-    /// Like [`Self::new`], and opens no session with a process that `verifier` rejects.
+    /// Like [`Self::new`], but the client opens no session with a process that `verifier` rejects.
     pub fn verified(
         address: String,
         epochs: Arc<SessionEpochs>,
@@ -329,7 +330,7 @@ impl Push for PushClient {
     }
 }
 
-/// A whole batch to send. Series whose ref is from another epoch are omitted.
+/// A whole batch to send. A series whose ref was issued by another session (epoch) is omitted.
 struct WholeBatch<'a> {
     batch: &'a WriteBatch,
     epoch: u32,
@@ -350,7 +351,7 @@ impl Sent for WholeBatch<'_> {
     }
 }
 
-/// Some series of a batch to send. Series whose ref is from another epoch are omitted.
+/// A subset of a batch's series to send. A series whose ref was issued by another session (epoch) is omitted.
 struct BatchPart<'a> {
     series: &'a [u32],
     numbers: &'a [SeriesRef],
@@ -429,7 +430,8 @@ impl Shared {
         Ok(outcome)
     }
 
-    /// Waits for the response to a message sent at `begun`, and adds the epoch to the refs in it.
+    /// Waits for the response to a message sent at `begun`, and stores the session's `epoch` in the upper 32 bits of
+    /// each series ref in the response.
     async fn response(
         &self,
         epoch: u32,
@@ -579,7 +581,7 @@ impl Shared {
     }
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use SessionEpochs as Lives;
 

@@ -63,7 +63,7 @@ pub struct PushService {
     intake: Arc<Intake>,
 }
 
-/// Checks a client's ring id, if it has one, and returns the reason for rejecting it.
+/// A function that checks the ring id that a client sent, if any. Its error is the reason for rejecting the client.
 type RingCheck = Arc<dyn Fn(Option<u64>) -> Result<(), String> + Send + Sync>;
 
 impl PushService {
@@ -253,8 +253,8 @@ impl Stream for Session {
                 return Poll::Ready(Some(Ok(response)));
             }
             if mem::take(&mut session.needs_flush) {
-                // Responses are buffered until the stream is pending. Yield, so that they are flushed before the next
-                // batch is committed.
+                // The gRPC library buffers responses until this stream returns `Pending`. Return it once now, so that
+                // they are sent before the next batch is committed.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

@@ -99,8 +99,9 @@ impl Security {
         *self.0.write() = keys;
     }
 
-    /// Dials `grpc_port` for peers whose address has one of `ports`, which belong to another, unencrypted protocol.
-    /// Whether that listener uses TLS is unknown, so a client without keys tries `tls` first and then plaintext.
+    /// Redirects connections: a peer whose address has one of `ports`, which serve another, unencrypted protocol, is
+    /// dialled on `grpc_port` instead. Whether the peer's gRPC listener uses TLS is unknown, so a client without keys
+    /// tries `tls` first and then plaintext.
     #[must_use]
     pub fn replacing_protocol(self, ports: Vec<u16>, grpc_port: u16, tls: Arc<ClientConfig>) -> Self {
         Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })))

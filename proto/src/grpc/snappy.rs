@@ -21,7 +21,7 @@ const PREFIX_BYTES: usize = 5;
 /// Largest request message, before and after decompression. Services may set a lower limit.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Shorter response messages are sent uncompressed, because the framing would cancel the gain.
+/// Minimum size of a response message that gets compressed. For shorter ones, the snappy framing would cancel the gain.
 const COMPRESSED_BYTES_MIN: usize = 256;
 
 /// A function that compresses or decompresses one gRPC message, including its prefix.
@@ -35,7 +35,7 @@ pub(super) async fn middleware(mut request: Request, next: Next) -> Response {
     request.headers_mut().remove(CONTENT_LENGTH);
     let request = request.map(|body| map_messages(body, REQUEST_BYTES_MAX, decompress));
     let mut response = next.run(request).await;
-    // A trailers-only response must end with its headers.
+    // A response with the gRPC status in its headers (trailers-only) must have no body, so return it unchanged.
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_bounded_before_and_after_decompression() {
+    fn message_size_limit_applies_before_and_after_decompression() {
         assert_eq!(
             converted(&[0, 255, 255, 255, 255], 5, decompress),
             Err(Code::OutOfRange)

@@ -291,7 +291,7 @@ fn handle(handler: &WriteHandler, message: &[u8]) -> RawResponse {
     })
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use WriteHandler as TakeWrite;
 

@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, s
 
 pub use super::topic::Topic;
 
-/// Maximum number of cached channels, which exceeds the size of any ring.
+/// Maximum number of cached channels. It is larger than the number of members of any ring.
 const CHANNELS_MAX: usize = 1_000;
 
 /// An error from a unary call.
@@ -56,7 +56,8 @@ impl UnaryClient {
         }
     }
 
-    /// Accepts only responses that pass `verifier`, and sends deletions only to processes that pass it.
+    /// Makes the client accept only responses that pass `verifier`. Before sending a deletion request, it also pings
+    /// the process and checks that response.
     pub fn with_verifier(self, verifier: Arc<dyn Verifier>) -> Self {
         let verifier = Some(verifier);
         Self { verifier, ..self }
@@ -150,7 +151,7 @@ impl Service<http::Request<Body>> for MembersService {
     }
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use MembersService as AskService;
 #[doc(hidden)]

@@ -129,7 +129,7 @@ fn by_index(spans: &[Span], buckets: &[f64]) -> Vec<(i64, f64)> {
 }
 
 #[test]
-fn schemas_up_to_52_are_reduced_to_8() {
+fn schemas_from_9_to_52_are_reduced_to_8_and_undefined_ones_are_rejected() {
     for (schema, expected) in [(8, 8), (9, 8), (52, 8), (-4, -4)] {
         let decoded = decode(&wire_of(integer(
             schema,
@@ -147,7 +147,7 @@ fn schemas_up_to_52_are_reduced_to_8() {
 }
 
 #[test]
-fn count_field_decides_between_integer_and_float() {
+fn type_of_the_count_field_selects_integer_or_float_histogram() {
     let float = Histogram {
         count: 7.5,
         ..Histogram::default()

@@ -168,8 +168,8 @@ impl Columns<'_> {
     }
 }
 
-/// Decodes a value with the four-bit code `length`, and returns it with the remaining bytes. `first` tracks the first
-/// byte of the last non-zero value.
+/// Decodes one float from `bytes`, given its four-bit code `length` from the `lengths` column, and returns it with the
+/// remaining bytes. `first` holds the first byte of the last non-zero value, which the encoding omits when it repeats.
 #[inline]
 fn float<'a>(bytes: &'a [u8], length: usize, first: &mut u8) -> Result<(f64, &'a [u8]), MessageError> {
     let (same, significant) = match length.checked_sub(usize::from(SAME_FIRST)) {
@@ -285,7 +285,7 @@ pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> 
     })
 }
 
-/// Reads the explanation of refused series from an encoded outcome, if it has one.
+/// Returns the text that explains why new series were refused, if the encoded push response has one.
 #[cfg(feature = "grpc")]
 pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
     let mut reader = Reader::new(bytes);
@@ -313,8 +313,9 @@ pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize)> {
                     tenant = Tenant::new(text(value).ok()?).ok();
                     0
                 }
-                // Estimate the decoded size from the encoded size: a series takes at least one byte of `SERIES`, and a
-                // float half a byte of `LENGTHS`. Each may also get an entry in the outcome.
+                // Estimate the decoded size from the encoded size. A series takes at least one byte of the `SERIES`
+                // column, and a float half a byte of the `LENGTHS` column. Each series and float may also get an entry
+                // in the response.
                 field::SERIES => 48 * value.len(),
                 field::LENGTHS => 64 * value.len(),
                 field::LABELS => 2 * value.len(),

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 const NOW: Timestamp = 1_790_000_000_000;
 
-/// Sends all series of a batch under their own ids, optionally omitting one.
+/// The series to send in a test: all series of a batch, each under its own id, except the one at the optional index.
 struct Without<'a>(&'a WriteBatch, Option<usize>);
 
 impl Sent for Without<'_> {
@@ -169,7 +169,7 @@ fn large_batch_is_split_into_several_messages() {
 }
 
 #[test]
-fn series_with_neither_number_nor_labels_is_omitted_from_the_message() {
+fn writer_leaves_out_a_series_that_the_caller_marks_as_omitted() {
     let mut batch = WriteBatch::default();
     for number in 0..3 {
         batch.floats.push(FloatSample {
@@ -313,11 +313,12 @@ fn repeated_first_byte_of_a_value_is_omitted() {
             .message
             .len()
     };
-    // Full-length values with equal or different first bytes. A zero in between has no effect.
+    // A value that needs all eight bytes saves one if its first byte equals that of the previous value. A zero between
+    // the two does not prevent that.
     let (one, other) = (1.000_000_001, 1e50_f64.sqrt() * 1.1);
     assert_eq!(bytes(&[one, other, one]), bytes(&[one, one, one]) + 2);
     assert_eq!(bytes(&[one, 0.0, one]), bytes(&[one, one, 0.0]));
-    // One-byte values never omit their first byte.
+    // A value that is encoded in a single byte always keeps that byte, even if it repeats.
     assert_eq!(
         bytes(&[f64::from_bits(0x40 << 56); 3]),
         bytes(&[f64::from_bits(0x41 << 56); 3])

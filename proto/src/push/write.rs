@@ -26,9 +26,9 @@ pub trait Sent {
 /// How a series is named in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Name {
-    /// By its labels from the batch.
+    /// The series is identified by its labels, which are taken from the batch.
     Labels,
-    /// By its session-scoped number.
+    /// The series is identified by the number that this session assigned to it.
     Number(u32),
 }
 
@@ -50,7 +50,7 @@ pub struct PushWriter {
     same_times: usize,
     number: u32,
     at: Timestamp,
-    /// First byte of the last value that was not 0.
+    /// The most significant byte of the last non-zero value. The next value omits that byte if it has the same one.
     first: u8,
 }
 
@@ -59,7 +59,8 @@ pub struct PushWriter {
 pub struct Written {
     /// The encoded message.
     pub message: Vec<u8>,
-    /// The positions of the included series, ascending. The response indexes into this list.
+    /// The positions, ascending, of the series that the message includes. Series indexes in the response refer to this
+    /// list.
     pub sent: Vec<u32>,
     /// Number of floats and histograms in the message.
     pub samples: usize,
@@ -69,8 +70,8 @@ pub struct Written {
 }
 
 impl PushWriter {
-    /// Encodes message `id` with as many series as fit, starting at position `first`. The first message also carries
-    /// the metadata.
+    /// Encodes a message with the request id `id` and as many of `series` as fit, starting at position `first`. If
+    /// `first` is 0, the message also carries the batch's metadata.
     pub fn write(
         &mut self,
         id: u64,
@@ -230,7 +231,7 @@ impl PushWriter {
     fn start(&mut self, sample: &FloatSample) {
         if sample.start != 0 && !self.has_starts {
             self.has_starts = true;
-            // Fill in 0, meaning unknown, for all earlier floats.
+            // This is the first float with a start timestamp, so record 0 (unknown) for all earlier floats.
             self.starts.resize(self.floats - 1, 0);
         }
         if self.has_starts {
@@ -316,7 +317,7 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
                 let position = REASONS.iter().position(|other| *other == reason);
                 REASONS_FROM + position.expect("every reason has a number") as u64
             }
-            // `Written` is implied by the absence of an exception.
+            // Written samples are not listed: the reader assumes that every sample without an entry was written.
             Verdict::Written => continue,
         };
         let kind = match exception.kind {
@@ -353,7 +354,7 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
     }
 }
 
-/// Appends the explanation of refused series to an encoded outcome.
+/// Appends `note`, a text that explains why new series were refused, to an encoded push response.
 #[cfg(feature = "grpc")]
 pub(crate) fn write_note(note: &str, out: &mut Vec<u8>) {
     put_bytes(out, field::NOTE, note.as_bytes());

@@ -9,7 +9,7 @@
 use crate::protobuf::{Fault, Reader, Tag, WireError, put_bytes, put_integer, put_varint, wire};
 use model::{label::Labels, select::Chunk};
 
-/// Bytes of the checksum.
+/// Size of a frame's checksum in bytes.
 const CHECKSUM_BYTES: usize = 4;
 
 /// An error from reading a frame.

@@ -25,7 +25,7 @@ pub struct Query {
     pub range: TimeRange,
     /// The matchers, all of which a series must satisfy.
     pub matchers: Vec<LabelMatcher>,
-    /// How the samples will be used, if the client says.
+    /// Hints on how the samples will be used, if the client sent any.
     pub hints: Option<Hints>,
 }
 
@@ -47,9 +47,9 @@ pub struct Hints {
     pub step_ms: i64,
     /// Function or aggregation around the selector.
     pub function: String,
-    /// Start of the time that the function needs.
+    /// Start of the time range that the function needs, in milliseconds.
     pub start_ms: i64,
-    /// End of the time that the function needs.
+    /// End of the time range that the function needs, in milliseconds.
     pub end_ms: i64,
     /// Labels of the aggregation.
     pub grouping: Vec<String>,

@@ -19,14 +19,15 @@ const ZERO_FIELD: usize = 9;
 /// Reads consecutive samples on the fast path, caching the last timestamp.
 #[derive(Debug, Clone, Copy)]
 pub struct PlainSamples {
-    /// The tag and varint bytes of the previous timestamp. `at` is its decoded value.
+    /// The encoded tag and varint of the previous sample's timestamp. `at` is its decoded value.
     time_bytes: u64,
     at: Timestamp,
 }
 
 impl Default for PlainSamples {
     fn default() -> Self {
-        // This value does not fit in seven bytes, so the first sample never hits the cache.
+        // Start with a value that no seven encoded bytes can equal, so that the first sample's timestamp is always
+        // decoded instead of taken from the cache.
         let time_bytes = u64::MAX;
         Self { time_bytes, at: 0 }
     }
@@ -50,7 +51,8 @@ impl PlainSamples {
                 (0.0, field.last_chunk::<8>()?, remaining)
             }
         };
-        // Shift out the first byte, which precedes the timestamp's tag.
+        // `last` holds the final eight bytes of the sample. Drop the first of them, leaving the timestamp's tag and its
+        // six bytes.
         let time_bytes = u64::from_le_bytes(*last) >> 8;
         if time_bytes != self.time_bytes {
             self.decode(time_bytes)?;

@@ -181,7 +181,7 @@ pub enum Point<'a> {
     Histogram(&'a [u8]),
     /// An encoded exemplar. Decode it with [`exemplar`].
     Exemplar(&'a [u8]),
-    /// A label that follows another kind of field; rare.
+    /// A label that comes after a field of another kind, such as a sample. This is rare.
     Label(&'a [u8]),
 }
 
@@ -360,7 +360,7 @@ pub struct Exemplar<'a> {
     pub labels: LabelPairs<'a>,
     /// The observed value.
     pub value: f64,
-    /// When it was observed, 0 when not stated.
+    /// The exemplar's timestamp, or 0 if the sender gave none.
     pub at: i64,
 }
 

@@ -183,7 +183,8 @@ pub enum Field<'a> {
     Histogram(&'a [u8]),
     /// An encoded exemplar. Decode it with [`exemplar`].
     Exemplar(&'a [u8]),
-    /// Type, help and unit, merged with earlier occurrences of the field.
+    /// The series' type, help and unit. If the metadata field occurs more than once, this includes the earlier
+    /// occurrences.
     Metadata(MetadataRefs),
 }
 
@@ -286,7 +287,7 @@ impl<'a> Refs<'a> {
 pub enum Complete {
     /// All elements fit.
     Yes,
-    /// The list was truncated.
+    /// The list exceeded its limit and was truncated.
     No,
 }
 
@@ -333,7 +334,7 @@ pub struct Exemplar<'a> {
     bytes: &'a [u8],
     /// The observed value.
     pub value: f64,
-    /// When it was observed, 0 when not stated.
+    /// The exemplar's timestamp, or 0 if the sender gave none.
     pub at: i64,
 }
 

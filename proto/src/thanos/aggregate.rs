@@ -19,8 +19,9 @@ pub(super) const LAST_FIELD: u32 = 8;
 /// Encoding byte and data of each aggregate, in stored order.
 pub(super) type Parts<'a> = [Option<(u8, &'a [u8])>; 5];
 
-/// The aggregates to request for a selector inside `function`. Count, sum and counter are always needed to resolve
-/// overlaps. The extremes are requested only when used, because Thanos fails on them for native histograms.
+/// Returns the downsampling aggregates to request for a selector inside `function`. Count, sum and counter are always
+/// needed to resolve overlapping chunks. Min and max are requested only when the function uses them, because Thanos
+/// fails on them for native histograms.
 pub(super) fn needed_by(function: &str) -> Vec<i32> {
     let extreme = match function {
         "min" | "min_over_time" | "ts_of_min_over_time" => Some(Aggregate::Min),
@@ -35,8 +36,8 @@ pub(super) fn needed_by(function: &str) -> Vec<i32> {
         .collect()
 }
 
-/// Maps a requested min or max aggregate to a function for which [`needed_by`] includes it. Returns `None` if neither
-/// is requested.
+/// Returns `min_over_time` or `max_over_time` if `aggregates` contains min or max, and otherwise `None`. Passing that
+/// function to [`needed_by`] requests the same aggregate again.
 pub(super) fn function_for(aggregates: &[i32]) -> Option<&'static str> {
     let extremes = [(Aggregate::Min, "min_over_time"), (Aggregate::Max, "max_over_time")];
     let mut requested = extremes

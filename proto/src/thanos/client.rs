@@ -96,19 +96,19 @@ fn endpoint(scheme: &str, address: &str) -> Result<Endpoint, String> {
 pub struct EndpointInfo {
     /// The component type, such as `receive` or `store`.
     pub component: String,
-    /// The external label sets of its data. Empty if it may hold any series.
+    /// The external label sets of the endpoint's data. Empty if the endpoint may hold any series.
     pub label_sets: Vec<Labels>,
-    /// The time range of its data.
+    /// The time range of the endpoint's data.
     pub range: TimeRange,
-    /// Whether it serves series at all.
+    /// Whether the endpoint serves series.
     pub serves_series: bool,
-    /// Whether it serves exemplars.
+    /// Whether the endpoint serves exemplars.
     pub serves_exemplars: bool,
-    /// Whether it serves metadata.
+    /// Whether the endpoint serves metric metadata.
     pub serves_metadata: bool,
-    /// Whether it can remove replica labels before sorting.
+    /// Whether the endpoint can remove replica labels from series before it sorts them.
     pub strips_labels: bool,
-    /// Whether it returns only the data of the tenant in the call's metadata. Thanos components do not.
+    /// Whether the endpoint returns only the data of the tenant in the call's metadata. Thanos components do not.
     pub isolates_tenants: bool,
 }
 
@@ -245,7 +245,8 @@ impl StoreClient {
         self.series_at(tenant, request, without, Resolution::RAW).await
     }
 
-    /// Like [`Self::series`], but series may include aggregate chunks. Thanos ignores the fallback of `resolution`.
+    /// Like [`Self::series`], but the series may include downsampled (aggregate) chunks. Thanos uses only the preferred
+    /// level of `resolution` and ignores its coarser fallback.
     pub async fn series_at(
         &self,
         tenant: &Tenant,
@@ -330,8 +331,8 @@ impl StoreClient {
         Ok(convert::label_list_from_wire(response.await?.into_inner()))
     }
 
-    /// Label names or values in the blocks whose external labels match. Only a Thanos store gateway applies `blocks`;
-    /// the call fails if Narthex responds.
+    /// Returns the label names or values in the blocks whose external labels satisfy the matcher `blocks`. Only a
+    /// Thanos store gateway applies that matcher, so the call fails if a Narthex process responds.
     pub async fn labels_of_blocks(
         &self,
         tenant: &Tenant,
@@ -520,8 +521,9 @@ enum Program {
     Thanos,
 }
 
-/// Rejects a response if Thanos has replaced Narthex at this address since the last Info call, or the reverse. Thanos
-/// does not isolate tenants, and Narthex would apply the tenant matcher meant for Thanos to series labels.
+/// Rejects a response if, since the last Info call, the server at this address has changed from Narthex to Thanos or
+/// the reverse. The request was built for the other kind: Thanos would not isolate tenants, and Narthex would apply the
+/// tenant matcher meant for Thanos to series labels.
 fn check_program<A>(expected: Program, response: &Response<A>) -> Result<(), Status> {
     match (expected, response.metadata().contains_key(SERVER_KEY)) {
         (Program::Narthex, false) | (Program::Thanos, true) => Err(Status::unavailable(REPLACED)),
@@ -546,7 +548,8 @@ impl tower::Service<http::Request<tonic::body::Body>> for Metered {
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let (path, mut window) = (self.path, Hold::current());
         let charge = move |bytes: usize| match path {
-            // Info is not charged, because a refusal would mark the endpoint as down.
+            // The Info response is not charged to the memory quota, because a refused charge would mark the endpoint as
+            // down.
             INFO_PATH => Ok(()),
             SERIES_PATH => window.set((window.bytes() + 2 * bytes).min(STREAM_WINDOW_BYTES as usize)),
             _ => quota::hold(bytes * LIST_BYTES_PER_BYTE),
@@ -556,8 +559,8 @@ impl tower::Service<http::Request<tonic::body::Body>> for Metered {
     }
 }
 
-/// Builds the hints that select blocks and, for a query that reports its cost, request statistics. Returns `None` if
-/// neither is needed.
+/// Builds the request hints. They select `blocks` and, if the query reports its cost, ask for statistics. Returns
+/// `None` if neither is needed.
 fn block_hints(blocks: &[Matcher]) -> Option<wire::Any> {
     let hints = wire::SeriesRequestHints {
         block_matchers: blocks.iter().map(convert::matcher_to_wire).collect(),
@@ -569,7 +572,8 @@ fn block_hints(blocks: &[Matcher]) -> Option<wire::Any> {
     })
 }
 
-/// Returns the blocks that an endpoint has read, and counts its bucket requests. Hints of other kinds are ignored.
+/// Returns the blocks that an endpoint's response hints list as read, and adds its object store requests to the current
+/// read's counters. Hints of other types are ignored.
 fn read_hints(hints: &wire::Any) -> Vec<String> {
     let decoded = hints
         .is_a(wire::RESPONSE_HINTS)
@@ -617,7 +621,7 @@ fn tenant_request<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectEr
 
 /// A streaming response to a Series call.
 pub struct SeriesStream {
-    /// `None` after the stream has ended.
+    /// The stream of response frames; `None` after it has ended.
     frames: Option<Streaming<wire::SeriesResponse>>,
     builder: LabelsBuilder,
     warnings: Vec<String>,

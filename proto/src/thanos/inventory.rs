@@ -56,7 +56,7 @@ pub struct Scrape {
     pub pool: String,
     /// The URL that is scraped.
     pub url: String,
-    /// The same URL as other machines would reach it.
+    /// The scraped URL in the form in which other machines can reach it.
     pub global_url: String,
     /// The error of the last scrape; empty if it succeeded.
     pub last_error: String,

@@ -71,7 +71,8 @@ impl Any {
         }
     }
 
-    /// Whether this hint carries the digest of exactly `labels`, meaning that the caller already has this list.
+    /// Whether this request hint carries the digest of the list `labels`, which means that the caller already has that
+    /// list.
     pub(crate) fn knows(&self, labels: &[String]) -> bool {
         self.type_url == KNOWN_LABELS && self.value[..] == model::select::LabelQuery::digest(labels).to_le_bytes()
     }
@@ -346,7 +347,7 @@ pub(crate) struct RawLabelList {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct InfoRequest {}
 
-/// The time range of one external label set.
+/// The time range of the data that an endpoint has for one external label set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TsdbInfo {
     #[prost(message, optional, tag = "1")]
@@ -372,7 +373,7 @@ pub(crate) struct StoreInfo {
     pub(crate) tsdb_infos: Vec<TsdbInfo>,
 }
 
-/// An empty message whose presence means that an API is served.
+/// An empty message. Its presence in the Info response means that the endpoint serves the corresponding API.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Served {}
 

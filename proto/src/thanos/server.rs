@@ -49,9 +49,9 @@ pub type ParseSelectors = fn(&str) -> Result<Vec<Vec<Matcher>>, String>;
 pub struct Description {
     /// The component type in Thanos's terms: `receive`, `store` or `query`.
     pub component: &'static str,
-    /// The external label sets of its data. Empty if it may hold any series.
+    /// The external label sets of the process's data. Empty if the process may hold any series.
     pub label_sets: Vec<Labels>,
-    /// The time range of its data.
+    /// The time range of the process's data.
     pub range: TimeRange,
 }
 
@@ -64,7 +64,8 @@ pub struct StoreService {
     gate: SeriesGate,
     encode: Option<EncodeChunks>,
     default_tenant: Tenant,
-    /// The source for callers other than Narthex, if they must see different labels.
+    /// The source that is served to callers other than Narthex, if they must see different labels than Narthex callers
+    /// do.
     thanos_view: Option<Arc<dyn SelectTenants>>,
     /// Whether `thanos_view` returns the series of all tenants to the default tenant.
     shows_all_tenants: bool,
@@ -98,7 +99,8 @@ impl StoreService {
         }
     }
 
-    /// Sets the encoder for chunks that Thanos cannot read as stored. Without one, all callers get stored chunks.
+    /// Sets the function that re-encodes chunks that Thanos cannot read as stored. Without one, all callers get the
+    /// chunks as stored.
     pub fn with_chunk_encoder(mut self, encode: EncodeChunks) -> Self {
         self.encode = Some(encode);
         self
@@ -116,14 +118,15 @@ impl StoreService {
         self
     }
 
-    /// Declares that the Thanos view returns all tenants' series to the default tenant, so that matchers on the tenant
-    /// label are kept.
+    /// Declares whether the source that is served to Thanos callers returns the series of all tenants to the default
+    /// tenant. If so, that tenant's matchers on the tenant label are kept instead of removed.
     pub fn with_all_tenants_in_thanos_view(mut self, shows_all_tenants: bool) -> Self {
         self.shows_all_tenants = shows_all_tenants;
         self
     }
 
-    /// With `is_thanos`, callers other than Narthex read [`Tenant::all`], as they would from a Thanos component.
+    /// If `is_thanos` is set, callers other than Narthex read the data of all tenants ([`Tenant::all`]), as they would
+    /// from a Thanos component.
     pub fn with_thanos_tenancy(mut self, is_thanos: bool) -> Self {
         self.is_thanos = is_thanos;
         self
@@ -155,9 +158,9 @@ impl StoreService {
 }
 
 impl Description {
-    /// Adds the placeholder label to each announced label set, for a process whose series get a tenant label that the
-    /// sets lack. A querier that reads it through a Thanos querier would otherwise mistake that label for a series
-    /// label.
+    /// Adds the placeholder label to each announced label set. Use it if the process's series get a tenant label that
+    /// the announced sets lack. Without the placeholder, a querier that reads this process through a Thanos querier
+    /// would mistake the tenant label for a series label.
     pub fn mark_unannounced_tenants(&mut self) {
         for set in &mut self.label_sets {
             *set = set.with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
@@ -407,8 +410,8 @@ async fn serve_series(
     let shard = Shard::new(request.shard_info.as_ref())?;
     let own_limit = shard.is_none() && request.without_replica_labels.is_empty();
     let mut hints = hints(request.query_hints.as_ref());
-    // Thanos sends aggregates but no function. Set a matching function, because endpoints behind this process derive
-    // the aggregates from it.
+    // Thanos may request downsampling aggregates without naming a function. Set a function that needs the requested min
+    // or max, because this process derives from the function which aggregates to request from its own endpoints.
     if let Some(function) = super::aggregate::function_for(&request.aggregates).filter(|_| hints.function.is_empty()) {
         hints.function = function.to_owned();
     }
@@ -476,7 +479,8 @@ async fn open(
     let mut reorders = false;
     if !without.is_empty() {
         let names = select.label_names(request.matchers.clone(), request.range, 0).await?;
-        // An incomplete list of names might be missing one of the removed labels.
+        // If the list of label names has warnings, it may be incomplete, so assume that some series has a label to
+        // remove.
         reorders = !names.warnings.is_empty() || names.items.iter().any(|name| is_dropped(name));
     }
     let mut set = select.select(request.clone()).await?;

@@ -55,7 +55,7 @@ pub fn with_usage(response: Bytes, usage: &BucketUsage) -> Bytes {
     bytes.into()
 }
 
-/// Adds the bucket requests of a response [with usage](with_usage) to the current read.
+/// Adds the object store request counts that [`with_usage`] appended to `response` to the counters of the current read.
 pub fn count_usage(response: &Bytes) {
     if trace::is_counted()
         && let Ok(usage) = Usage::decode(response.clone())
@@ -67,7 +67,7 @@ pub fn count_usage(response: &Bytes) {
 /// A request that a querier sends in a read session.
 #[derive(Message)]
 pub struct Request {
-    /// `None` if the command is from a later version.
+    /// The operation to perform. `None` if the sender is a newer version and this version does not know the command.
     #[prost(oneof = "Command", tags = "1, 2, 3, 4")]
     pub command: Option<Command>,
 }
@@ -166,7 +166,8 @@ impl Read {
         }
     }
 
-    /// Whether [`Self::into_request`] takes at most milliseconds.
+    /// Whether the matchers' regular expressions are simple enough that [`Self::into_request`] compiles them within a
+    /// few milliseconds.
     pub fn compiles_quickly(&self) -> bool {
         let patterns = self.matchers.iter().chain(&self.blocks).map(|matcher| &*matcher.value);
         model::matcher::compiles_quickly(&patterns.collect::<String>())
@@ -204,7 +205,7 @@ impl Read {
 /// bucket that it serves.
 #[derive(Message)]
 pub struct CatalogResponse {
-    /// False if the process cannot provide a catalog.
+    /// Whether the response holds a catalog. False if the process cannot list the data that it would read.
     #[prost(bool, tag = "1")]
     is_known: bool,
     #[prost(bool, tag = "2")]
@@ -319,7 +320,7 @@ impl CatalogResponse {
         }
     }
 
-    /// The catalog and the view.
+    /// Converts the wire form back to a catalog and a bucket view.
     pub fn into_parts(self) -> (Option<Catalog>, Option<BucketView>) {
         let block = |wire: WireBlock| CatalogBlock {
             id: wire.id,
@@ -353,7 +354,7 @@ impl CatalogResponse {
 /// The request to start a scan, which lists the matching series page by page.
 #[derive(Message)]
 pub struct Open {
-    /// What to select.
+    /// The select request whose series are to be listed.
     #[prost(message, required, tag = "1")]
     pub read: Read,
     /// The hash key for series identities and chunk digests.
@@ -377,13 +378,13 @@ pub struct Page {
     /// The scan's entries, which summarise series, in the querier crate's packed encoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub entries: Bytes,
-    /// Whether the list ends here.
+    /// Whether this is the last page of the scan.
     #[prost(bool, tag = "2")]
     pub is_last: bool,
-    /// On the first page, the blocks that were read.
+    /// The blocks that the scan reads. Set only on the first page.
     #[prost(string, repeated, tag = "3")]
     pub blocks: Vec<String>,
-    /// On the first page, why the scan may be incomplete.
+    /// The reasons why the scan may be incomplete. Set only on the first page.
     #[prost(string, repeated, tag = "4")]
     pub warnings: Vec<String>,
 }
@@ -394,8 +395,8 @@ pub struct Fetch {
     /// The series to send.
     #[prost(uint32, repeated, tag = "1")]
     pub send: Vec<u32>,
-    /// The series that the process may aggregate instead of sending. They must form whole groups, such as all HA
-    /// replicas of a series.
+    /// The series that the process may aggregate instead of sending. Series that must be processed together, such as
+    /// all HA replicas of one series, must all be listed.
     #[prost(uint32, repeated, tag = "2")]
     pub aggregate: Vec<u32>,
 }

@@ -254,7 +254,8 @@ async fn push_part_sends_all_series_immediately_or_none() {
     assert_eq!((positions, sink.sample_count()), (vec![0, 1], 2));
     let [one, four] = [outcome.refs[0].1, outcome.refs[1].1];
 
-    // Mix refs in another order with a new series. Duplicates are reported by their position in the part.
+    // Push two known series, in reverse order, together with a new one. When the known ones are pushed again, the
+    // duplicates are reported by their position in the pushed subset.
     let batch = many(5, NOW + 1);
     let response = client
         .push_part(&batch, &[4, 0, 1], &[four, BY_LABELS, one], NOW)
@@ -277,7 +278,7 @@ async fn push_part_sends_all_series_immediately_or_none() {
         .collect();
     assert_eq!(positions, [(0, 0), (1, 1)]);
 
-    // A series with a ref from another session could not be included in the message, so nothing is sent.
+    // If one series has a ref from another session, the message cannot include it, so `push_part` sends nothing at all.
     let (sent, stale) = (
         client.counts().samples.load(Ordering::Relaxed),
         SeriesRef(one.0 + (1 << 32)),
@@ -518,7 +519,7 @@ async fn pushes_are_rejected_while_unanswered_bytes_exceed_the_queue_limit() {
     // The first push has timed out, but its message still counts against the limit.
     let third = client.push(&batch, NOW).await;
     assert!(third.unwrap_err().to_string().contains("bytes are queued"));
-    // Eventually the session is closed, which releases the message.
+    // The client eventually closes the session, which frees the queue space of the unanswered message.
     for _ in 0..100 {
         if client.counts().sessions.load(Ordering::Relaxed) == 2 {
             break;

@@ -263,7 +263,8 @@ proptest! {
         let _ = proto::histogram::decode(&body);
     }
 
-    /// Label fields that are split by a sample give the same bytes as contiguous ones.
+    /// If a sample lies between the label fields of a series, gathering the labels gives the same bytes as when they
+    /// are contiguous.
     #[test]
     fn label_fields_separated_by_a_sample_are_gathered_into_one_run(sent in sent(), cut in any::<prop::sample::Index>()) {
         let fields: Vec<Vec<u8>> = sent.labels().map(|(name, value)| {
@@ -285,9 +286,9 @@ proptest! {
         prop_assert_eq!(labels, sent.labels);
     }
 
-    /// `Series::divided` agrees with `Series::new`, and rejects an offset that another label follows.
+    /// `Series::divided` agrees with `Series::new`, and returns `None` if another label follows the given end offset.
     #[test]
-    fn splitting_at_a_known_label_end_matches_a_full_scan(sent in sent()) {
+    fn series_built_from_a_known_end_offset_of_its_labels_equals_a_fully_scanned_one(sent in sent()) {
         let body = encode_v1(std::slice::from_ref(&sent));
         let mut entries = v1::entries(&body);
         let Some(v1::Entry::Series(bytes)) = entries.next_with(Ok).unwrap() else { panic!("a series was encoded") };
@@ -302,7 +303,7 @@ proptest! {
     }
 }
 
-/// The example that the specification of 2.0 gives for the symbol table.
+/// Uses the symbol table example from the remote write 2.0 specification.
 #[test]
 fn symbols_are_written_once_and_the_first_is_empty() {
     let mut encoder = V2Encoder::default();

@@ -144,7 +144,8 @@ impl Generator {
     }
 
     fn fields(&mut self, schema: &MessageDescriptor, mut bytes: &[u8]) -> Vec<Vec<u8>> {
-        // Some messages stay as they are, so that fast and general paths alternate.
+        // Leave a quarter of the messages in their usual encoding, so that the decoder alternates between its fast and
+        // general paths.
         if self.below(4) == 0 {
             return vec![bytes.to_vec()];
         }
@@ -172,7 +173,8 @@ impl Generator {
 
     /// Returns one or more occurrences of `field`, as wire type and bytes, that together decode to `value`.
     fn occurrences(&mut self, field: &FieldDescriptor, wire: WireType, mut value: &[u8]) -> Vec<(WireType, Vec<u8>)> {
-        // Go's generated decoders replace a oneof member where prost merges it, so those are never split.
+        // Never split a oneof member into two occurrences: Go's generated decoders keep only the last one, whereas
+        // prost merges them.
         let singular = !field.is_list() && !field.is_map() && field.containing_oneof().is_none();
         let twice = singular && self.below(3) == 0;
         if let Kind::Message(schema) = field.kind() {

@@ -16,11 +16,11 @@ use std::{collections::BTreeMap, fmt};
 /// A summary of the corrections that made classic buckets monotonic, merged over all steps and series of a metric.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Repair {
-    /// First and last evaluation time.
+    /// The first and last evaluation time at which buckets were corrected.
     pub(crate) times: (Timestamp, Timestamp),
     /// Lowest and highest upper bound of the corrected buckets.
     pub(crate) bounds: (f64, f64),
-    /// Largest correction of a bucket count.
+    /// The largest amount by which a bucket's count was raised to make the histogram monotonic.
     pub(crate) difference: f64,
     /// Number of computed quantiles whose input buckets had to be corrected.
     pub(crate) count: usize,
@@ -41,11 +41,11 @@ pub(crate) struct Annotations {
     /// Index of each note in `entries`.
     indexes: HashMap<Note<'static>, usize, foldhash::fast::RandomState>,
     entries: Vec<Entry>,
-    /// Notes received from other processes.
+    /// Warnings and infos received from other processes, already rendered as text.
     rendered: Vec<RenderedNote>,
 }
 
-/// A note in the form that is sent between processes.
+/// A warning or info, in the form that is sent between processes.
 #[derive(Debug)]
 pub(crate) struct RenderedNote {
     pub(crate) text: String,
@@ -55,7 +55,8 @@ pub(crate) struct RenderedNote {
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// The part of the query that the note refers to. A note raised several times keeps its most recent span.
+    /// The part of the query that the warning or info refers to. If it is raised several times, the most recent
+    /// position is kept.
     span: Span,
     repair: Option<Repair>,
     occurrences: usize,
@@ -91,7 +92,8 @@ impl Annotations {
         let render = |(note, entry): (Note<'_>, Entry)| {
             let text = match (&note, entry.repair) {
                 (Note::StartOverlap(_), _) => return None,
-                // Send only the metric name: the receiver rebuilds the note and merges the repairs.
+                // Send only the metric name. The receiving process rebuilds the note from it and merges the summaries
+                // of the bucket corrections.
                 (Note::ForcedMonotonicity(metric), Some(_)) => metric.to_string(),
                 _ => note.to_string(),
             };
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn monotonicity_repairs_of_one_metric_are_merged() {
+    fn notes_about_forced_bucket_monotonicity_are_merged_per_metric() {
         let mut notes = Annotations::default();
         let repair = Repair {
             times: (1000, 1000),

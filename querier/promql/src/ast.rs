@@ -74,9 +74,9 @@ impl Span {
 pub enum ValueType {
     /// One number per step.
     Scalar,
-    /// One sample per series and step.
+    /// An instant vector: one sample per series and step.
     Vector,
-    /// A window of samples per series and step.
+    /// A range vector: a window of samples per series and step.
     Matrix,
     /// A string.
     String,
@@ -134,7 +134,7 @@ pub enum Expr {
 /// An aggregation over the series of a vector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Aggregate {
-    /// From the operator to the last parenthesis or modifier.
+    /// Position in the query, from the operator to the last parenthesis or modifier.
     pub span: Span,
     /// The aggregation operator.
     pub op: AggregateOp,
@@ -151,7 +151,7 @@ pub struct Aggregate {
 /// A binary operation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Binary {
-    /// From the start of `left` to the end of `right`.
+    /// Position in the query, from the start of `left` to the end of `right`.
     pub span: Span,
     /// The operator.
     pub op: BinaryOp,
@@ -170,7 +170,7 @@ pub struct Binary {
 /// A function call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
-    /// From the name to the closing parenthesis.
+    /// Position in the query, from the function name to the closing parenthesis.
     pub span: Span,
     /// The function called.
     pub function: Function,
@@ -181,7 +181,7 @@ pub struct Call {
 /// An instant vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VectorSelector {
-    /// From the name or brace to the last modifier.
+    /// Position in the query, from the name or opening brace to the last modifier.
     pub span: Span,
     /// The metric name, if written before the braces. The last matcher then repeats it.
     pub name: Option<String>,
@@ -209,7 +209,7 @@ pub enum At {
     Time(Timestamp),
     /// `@ start()`: the first step of the query.
     Start,
-    /// `@ end()`: the last step of the query.
+    /// `@ end()`: the query's requested end time, which may be later than its last step.
     End,
 }
 
@@ -235,7 +235,7 @@ impl Extension {
 /// A range vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MatrixSelector {
-    /// From the selector to the last modifier.
+    /// Position in the query, from the selector to the last modifier.
     pub span: Span,
     /// The inner selector, which also holds the modifiers written after the brackets.
     pub selector: VectorSelector,
@@ -246,7 +246,7 @@ pub struct MatrixSelector {
 /// A subquery: an expression evaluated at regular steps over a window.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Subquery {
-    /// From the expression to the last modifier.
+    /// Position in the query, from the inner expression to the last modifier.
     pub span: Span,
     /// The inner expression.
     pub expr: Expr,
@@ -309,7 +309,7 @@ impl StringLiteral {
 /// A unary plus or minus.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unary {
-    /// From the sign to the end of the expression.
+    /// Position in the query, from the sign to the end of the expression.
     pub span: Span,
     /// Whether the sign is `-` (else `+`).
     pub negative: bool,
@@ -320,13 +320,13 @@ pub struct Unary {
 /// Switches for the language features that Prometheus has behind feature flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ParserOptions {
-    /// Experimental functions and aggregations.
+    /// Whether to accept experimental functions and aggregations.
     pub experimental_functions: bool,
-    /// Arithmetic in durations; on by default.
+    /// Whether to accept arithmetic in durations; on by default.
     pub duration_expressions: bool,
-    /// `anchored` and `smoothed`.
+    /// Whether to accept the `anchored` and `smoothed` modifiers.
     pub extended_range_selectors: bool,
-    /// `fill`, `fill_left` and `fill_right`.
+    /// Whether to accept the `fill`, `fill_left` and `fill_right` modifiers.
     pub fill_modifiers: bool,
 }
 

@@ -84,7 +84,7 @@ pub(crate) enum Keyword {
 /// All tokens of a query.
 #[derive(Debug)]
 pub(crate) struct Tokens {
-    /// Ends with [`Kind::Eof`] or [`Kind::Error`].
+    /// The tokens in order. The last is [`Kind::Eof`] or [`Kind::Error`].
     pub(crate) tokens: Vec<Token>,
     /// The error message, if the last token is [`Kind::Error`].
     pub(crate) error: String,
@@ -290,8 +290,8 @@ impl Lexer<'_> {
                 return self.number_or_duration();
             }
             _ if is_alpha(c) => return self.duration_word(c, seen_duration, seen_colon),
-            // Once a duration has been seen, Prometheus lexes any token inside brackets and leaves it to the parser to
-            // reject it.
+            // Inside brackets, once a duration has been seen, Prometheus accepts any token here and leaves it to the
+            // parser to reject it.
             _ if seen_duration => return self.plain(c),
             _ => {
                 return Err(format!(
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn skips_comments_and_lexes_colons_by_context() {
+    fn lexer_skips_comments_and_tells_colons_in_metric_names_from_subquery_colons() {
         check(
             "a:b # not this\n[1h:STEP()]",
             &[

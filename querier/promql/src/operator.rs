@@ -122,7 +122,8 @@ pub(crate) struct Scratch {
     pub(crate) notes: Annotations,
     /// Cached window positions, for functions that compute all steps in one pass.
     pub(crate) window_cache: sweep::WindowCache,
-    /// Queryable and read samples not yet added to [`Shared::counts`]. Batching them avoids contention between threads.
+    /// The numbers of queryable samples and of samples read that have not yet been added to [`Shared::counts`].
+    /// Batching them avoids contention between threads.
     pending_counts: [u64; 2],
 }
 
@@ -144,7 +145,8 @@ const PARALLEL_SERIES_PER_ROUND: usize = 4096;
 /// Minimum number of series per parallel task.
 const PARALLEL_SERIES_CHUNK: usize = 32;
 
-/// Target number of tasks per round: enough for work stealing to balance the load.
+/// Target number of tasks for each group of series submitted to the thread pool: enough for work stealing to balance
+/// the load.
 const PARALLEL_PARTS: usize = 64;
 
 impl Evaluator<'_> {
@@ -232,8 +234,9 @@ impl Evaluator<'_> {
         Ok(parts.into_iter().flatten().collect())
     }
 
-    /// Like [`Self::par_map`], but applies `work` to chunks of items. Each chunk except the last of a round has at
-    /// least `chunk_min` items. Chunk boundaries do not depend on the number of threads.
+    /// Like [`Self::par_map`], but applies `work` to chunks of items. Items are submitted to the thread pool in rounds,
+    /// and each chunk except the last of a round has at least `chunk_min` items. Chunk boundaries do not depend on the
+    /// number of threads.
     pub(crate) fn par_map_chunks<T: Sync, R: Send>(
         &mut self,
         items: &[T],
@@ -281,7 +284,8 @@ impl Evaluator<'_> {
     fn matrix_of_selected(&self, columns: Vec<column::Column>) -> Result<Matrix, QueryError> {
         let samples = columns.iter().map(|column| column.cells.samples()).sum();
         let mut charge = self.shared.budget.charge_samples(samples)?;
-        // With a single step, the column structs take more memory than their samples.
+        // Also charge the `Column` structs themselves, which in a single-step query take more memory than their
+        // samples.
         charge.grow_bytes(columns.len() * size_of::<column::Column>())?;
         // Absent cells are not samples but still take memory, so charge the bytes that the sample charge does not
         // cover.
@@ -297,7 +301,8 @@ impl Evaluator<'_> {
             columns.iter_mut().for_each(|column| column.drop_name = true);
             return self.matrix(columns);
         }
-        // Series of a single metric already differ in other labels, so they cannot collide.
+        // Series of a single metric differ in labels other than the name, so dropping the name cannot make their label
+        // sets equal.
         let one_metric = column::same_metadata(&columns);
         let copies = self.charge_labels(&columns)?;
         columns
@@ -328,7 +333,8 @@ pub(crate) fn uncharged(columns: Vec<Option<(column::Column, Charge)>>) -> Vec<c
 }
 
 impl Shared<'_> {
-    /// Charges a new column, so that the budget is enforced while columns accumulate, before they form a matrix.
+    /// Charges a new column to the query's budget, so that the limits apply while columns are being collected and not
+    /// only once they form a matrix.
     pub(crate) fn charged(
         &self,
         column: Option<column::Column>,
@@ -375,8 +381,9 @@ fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
     any_nan || !buffer.histograms.is_empty()
 }
 
-/// Reduces histograms to count and sum, recording the resets detected from their buckets in the reset hint. Gauge
-/// histograms keep their buckets, because their hint cannot also record a reset for counter functions.
+/// Reduces histograms to count and sum. Counter resets are first detected from the buckets and recorded in the reset
+/// hint. Gauge histograms keep their buckets: their hint must stay `Gauge`, so counter functions need the buckets to
+/// detect resets.
 fn strip_buckets(buffer: &mut SampleBuffer) {
     let mut before: Option<Arc<Histogram>> = None;
     for sample in &mut buffer.histograms {

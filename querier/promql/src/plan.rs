@@ -45,8 +45,8 @@ pub(crate) struct Selection {
     pub(crate) hints: Hints,
     /// Whether only the count and sum of histograms are needed, so that buckets can be dropped on read.
     pub(crate) stats_only: bool,
-    /// If set, the labels listed in `hints` are enough only when all series belong to one metric; otherwise the
-    /// selection is read again with all labels.
+    /// If set, loading only the labels listed in `hints` is valid only when all selected series belong to one metric.
+    /// If they do not, the selection is read again with all labels.
     pub(crate) one_metric: bool,
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct Instant {
     pub(crate) selection: usize,
     /// The `offset` and `@` modifiers.
     pub(crate) shift: Shift,
-    /// Whether values are interpolated.
+    /// Whether the selector has the `smoothed` modifier, which interpolates values between samples.
     pub(crate) smoothed: bool,
     /// The part of each sample that is returned.
     pub(crate) yields: Yield,
@@ -156,11 +156,14 @@ pub(crate) struct Info {
     pub(crate) base: Node,
     /// Index of the info series in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// The shifts from the evaluation time to the lookup time of the info series, outermost first.
+    /// The `offset` and `@` modifiers that map the evaluation time to the time at which info series are looked up,
+    /// outermost first.
     pub(crate) shifts: Vec<Shift>,
-    /// Matchers on the names of the info metrics. A base series that matches them is itself an info series.
+    /// Matchers on the names of the info metrics. An input series of `info()` that matches them is itself an info
+    /// series.
     pub(crate) names: Vec<Matcher>,
-    /// Matchers on data labels. Only the labels they name are copied, or all if this is empty.
+    /// The matchers of `info()` on data labels. Only the labels that they name are copied from the info series; without
+    /// such matchers, all data labels are copied.
     pub(crate) data: Vec<Matcher>,
 }
 

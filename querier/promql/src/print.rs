@@ -114,8 +114,9 @@ impl Display for Call {
     }
 }
 
-/// Returns the argument of `absent` or `absent_over_time` if the result's labels depend on the order of its matchers. A
-/// label with several matchers is set only if its sole equality matcher comes last.
+/// Returns the argument of `absent` or `absent_over_time` if the result's labels depend on the order of its matchers.
+/// Order matters because a label with several matchers appears in the result only if it has exactly one equality
+/// matcher and that one comes last.
 fn ordered_argument(call: &Call) -> Option<&Expr> {
     let argument = call
         .args
@@ -273,14 +274,16 @@ fn write_seconds(seconds: f64, f: &mut Formatter<'_>) -> fmt::Result {
 impl Display for DurationExpr {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            // A literal on its own is printed as a duration even if it was written as a number.
+            // A literal that is not part of a larger expression is printed as a duration, even if it was written as a
+            // number.
             DurationKind::Number(number) if !self.parens => write_seconds(number.value, f),
             _ => write_part(self, f),
         }
     }
 }
 
-/// Writes a node of a duration expression. Numbers stay numbers here: in `60 * 5m` only one factor is a time.
+/// Writes a node of a duration expression. Plain numbers are not printed as durations here, because in `60 * 5m` only
+/// one factor is a duration.
 fn write_part(part: &DurationExpr, f: &mut Formatter<'_>) -> fmt::Result {
     if part.parens {
         f.write_char('(')?;

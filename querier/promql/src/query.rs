@@ -64,7 +64,7 @@ impl Default for EngineOptions {
 
 impl EngineOptions {
     /// Returns options with all language features enabled, as the language test suite requires. Counters are still
-    /// recognised by name.
+    /// recognised by their metric name, not by the `__type__` label.
     pub fn everything() -> Self {
         Self {
             delayed_name_removal: true,
@@ -76,7 +76,7 @@ impl EngineOptions {
         }
     }
 
-    /// Returns the matching parser options.
+    /// Returns the parser options that correspond to these engine options.
     pub fn parser_options(&self) -> ParserOptions {
         ParserOptions {
             experimental_functions: self.experimental_functions,
@@ -279,7 +279,7 @@ impl std::panic::UnwindSafe for Claim {}
 impl std::panic::RefUnwindSafe for Claim {}
 
 impl Claim {
-    /// Creates an empty claim on `pools` and on the lease of the [current read](quota::current).
+    /// Creates a reservation of zero bytes in `pools` and in the memory lease of the [current read](quota::current).
     pub fn new(pools: Vec<Arc<Pool>>) -> Self {
         Self {
             pools,
@@ -288,7 +288,7 @@ impl Claim {
         }
     }
 
-    /// Grows or shrinks the claim to `bytes`. Fails if that exceeds a limit.
+    /// Grows or shrinks this reservation to `bytes`. Fails if that exceeds a limit.
     pub fn set(&mut self, bytes: usize) -> Result<(), QueryError> {
         for pool in &self.pools {
             pool.bytes.add(bytes);

@@ -32,7 +32,7 @@ pub enum Item {
     Float(f64),
     /// A native histogram.
     Histogram {
-        /// The histogram, not compacted.
+        /// The histogram as written, with any empty buckets kept.
         histogram: Arc<Histogram>,
         /// Whether the description sets `counter_reset_hint`.
         hint_stated: bool,
@@ -321,7 +321,8 @@ impl Scan<'_> {
         found
     }
 
-    /// Returns how many of `more` values to expand after `before` others. Fails if the total would exceed `VALUES_MAX`.
+    /// Returns how many of the next `more` values to expand, given that `before` values are already expanded and at
+    /// most `self.count` are wanted. Fails if the total would exceed `VALUES_MAX`.
     fn reserve(&self, before: usize, more: usize) -> Scanned<usize> {
         match more.min(self.count - before) {
             more if before + more > VALUES_MAX => Err(self.error(format!("more than {VALUES_MAX} values"))),

@@ -212,7 +212,8 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
     let stop = AtomicBool::new(false);
     let before = peak_mib();
     thread::scope(|scope| {
-        // Stop the bystander thread even if an assertion fails; otherwise it would run forever.
+        // Stop the thread that runs the small concurrent query even if an assertion fails; otherwise it would run
+        // forever.
         let stopping = SetOnDrop(&stop);
         let bystander = scope.spawn(|| {
             let (mut slowest, mut successes) = (Duration::ZERO, 0);
@@ -260,8 +261,8 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
         );
     });
     let grown = peak_mib().saturating_sub(before);
-    // The sample limit (16 bytes each) plus the byte limit, doubled for data under construction, plus 64 MiB for query
-    // text.
+    // The bound is the sample limit at 16 bytes per sample plus the byte limit, doubled to allow for data under
+    // construction, plus 64 MiB for query text.
     let bound = 2 * ((SAMPLES_MAX * 16 + BYTES_MAX) as u64 >> 20) + 64;
     assert!(grown < bound, "memory grew by {grown} MiB, more than {bound}");
 

@@ -39,7 +39,7 @@ fn rate() {
         stats_by_step: false,
     };
     let engine = Engine::new(EngineOptions::everything());
-    // Run everything on one thread, because the gate does not count the work of other threads.
+    // Run everything on one thread, because `make gate` does not count the instructions of other threads.
     let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().unwrap();
     let result = pool.install(|| counted_rate(&engine, &memory, &query));
     assert!(format!("{:?}", result.value).contains("7"), "{:?}", result.value);

@@ -13,7 +13,8 @@ use model::{
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
 
-/// A stream without points for this long is forgotten, and starts again from its next delta.
+/// Time in milliseconds after which the running total of a series without new points is forgotten. The total then
+/// restarts from the next delta.
 const IDLE_MS: Timestamp = 3_600_000;
 
 /// Interval between scans that remove idle streams.
@@ -51,9 +52,9 @@ impl Accumulator {
         }
     }
 
-    /// Updates the memory charge when the size of all totals changes from `before` to `after` bytes. `own` is the new
-    /// size of the current tenant's totals. Growth fails if `own` would exceed seven times the memory still free for
-    /// totals, which leaves room for other tenants.
+    /// Updates the memory charge when the size of all running totals changes from `before` to `after` bytes. `own` is
+    /// the new size of the current tenant's totals. To leave room for other tenants, growth fails if `own` would exceed
+    /// seven times the memory that remains free for totals.
     fn resize(&self, before: usize, after: usize, own: usize) -> Result<(), String> {
         let budget = self.charge.as_ref().map(Charge::budget);
         let max = budget.map_or(BYTES_MAX, |budget| budget.share(Consumer::Series) / 2);

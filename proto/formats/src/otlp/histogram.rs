@@ -66,7 +66,7 @@ pub(super) fn custom(point: &Point) -> Result<Histogram, String> {
         ..Histogram::default()
     };
     if length == 0 {
-        // A histogram without buckets has only a count and a sum.
+        // The data point has no buckets, only a count and a sum, so put all its observations into one unbounded bucket.
         histogram.custom_values.clear();
         histogram.positive_spans[0].length = 1;
         histogram.positive_buckets.push(point.count as f64);

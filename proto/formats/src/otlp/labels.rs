@@ -54,7 +54,7 @@ impl<K: PartialEq, V> Memo<K, V> {
 
 /// The labels that a resource gives to its series.
 struct Resource {
-    /// `job` and `instance`, which replace attributes of the same name.
+    /// The resource's `job` and `instance` labels, which replace attributes of the same name.
     identity: Attributes,
     /// Promoted resource attributes. A data point's attribute of the same name takes precedence.
     promoted: Attributes,

@@ -15,7 +15,7 @@ const UNITS: [(&str, &str); 26] = [
     ("KiBy", "kibibytes"),
     ("MiBy", "mebibytes"),
     ("GiBy", "gibibytes"),
-    // Misspelled on purpose, to match Prometheus.
+    // The unit name is misspelled on purpose, to match Prometheus.
     ("TiBy", "tibibytes"),
     ("KBy", "kilobytes"),
     ("MBy", "megabytes"),

@@ -18,7 +18,7 @@ pub struct Options {
     pub histograms_to_nhcb: bool,
     /// Add the scope's name, version, schema URL and attributes as `otel_scope_*` labels.
     pub promote_scope: bool,
-    /// Prefix `key` to a label name that begins with one underscore.
+    /// Prepend `key` to a label name that begins with a single underscore.
     pub prefix_underscore_labels: bool,
     /// Keep runs of underscores in label names.
     pub preserve_underscores: bool,
@@ -26,8 +26,8 @@ pub struct Options {
     pub delta: Delta,
     /// Use `host.name` as `instance` where `service.instance.id` is missing.
     pub host_as_instance: bool,
-    /// The lookback delta of queries. `target_info` gets enough samples that one is within this time of every data
-    /// point.
+    /// The lookback delta of queries. `target_info` gets enough samples that every data point has one within this
+    /// duration.
     pub lookback: Duration,
 }
 
@@ -67,7 +67,7 @@ impl Promoted {
     }
 }
 
-/// The treatment of delta temporality.
+/// How metrics with delta temporality are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delta {
     /// Reject the data points.

@@ -113,7 +113,7 @@ impl Point {
                 (_, 3) => self.time_nanos = fixed64(tag, &mut reader)?,
                 (Kind::Gauge | Kind::Sum, 4) => self.value = Some(double(tag, &mut reader)?),
                 (Kind::Gauge | Kind::Sum, 6) => self.value = Some(fixed64(tag, &mut reader)? as i64 as f64),
-                // An attribute whose tag is not in its shortest encoding.
+                // An attribute reaches this general path only if its protobuf tag is not in the shortest encoding.
                 (_, field) if field == kind.attributes_field() => {
                     bytes(tag, &mut reader)?;
                     attributes(&before[..before.len() - reader.rest().len()]);

@@ -30,14 +30,14 @@ use std::sync::{
 /// shorter.
 const TARGET_INFO_STEP_MS: Timestamp = 150_000;
 
-/// No `target_info` samples are generated between two points that are further apart than this.
+/// Maximum gap between two data points that is filled with generated `target_info` samples.
 const TARGET_INFO_GAP_MS_MAX: Timestamp = 600_000;
 
 /// Number of point timestamps collected for a resource before its `target_info` samples are generated.
 const TIMES_MAX: usize = 8_192;
 
-/// How far in the future a point may be. A later one will probably be rejected, so it affects neither `target_info` nor
-/// a delta's total.
+/// How far in the future a data point's timestamp may be. A later point will probably be rejected, so it affects
+/// neither `target_info` nor the running total of a delta metric.
 const AHEAD_MS_MAX: Timestamp = 600_000;
 
 /// Earliest plausible timestamp (2001-09-09). An earlier point affects neither `target_info` nor a delta's total.
@@ -100,7 +100,8 @@ impl<'a> Document<'a> {
         })
     }
 
-    /// Like [`Self::new`], but with [`Delta::Cumulative`] the caller adds up the deltas; see [`Self::fingerprints`].
+    /// Like [`Self::new`], but without an accumulator: with [`Delta::Cumulative`], the caller must convert deltas to
+    /// running totals itself. See [`Self::fingerprints`].
     pub fn with_deltas(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
         let metrics = index::metrics(body)
             .map_err(|error| format!("{error}; expected OTLP metrics, not logs, traces or remote write"))?;

@@ -271,7 +271,8 @@ proptest! {
         prop_assert!(bounds[0] < exponent.exp2() && exponent.exp2() <= bounds[1], "{}", line);
     }
 
-    /// `decode` asserts that keys are consistent, histograms are valid and pausing does not change the result.
+    /// The `decode` helper makes the main assertions: series keys are consistent, histograms are valid, and pausing the
+    /// decoder does not change the result.
     #[test]
     fn corrupted_protobuf_decodes_to_valid_samples_or_fails_as_invalid_protobuf(
         body in damaged(encode(&[("service.name", "api"), ("a", "b")], &every_kind())),

@@ -22,7 +22,8 @@ const FIELDS_MAX: usize = 10_000;
 /// Limit on the bytes that are parsed again after errors, as a multiple of the body's length.
 const REREADS_MAX: usize = 2;
 
-/// Without `precision`, a timestamp below this (March 1973 in nanoseconds) is rejected as probably having another unit.
+/// The lowest timestamp accepted when the request has no `precision` parameter: March 1973 in nanoseconds. A lower one
+/// is rejected, because it is probably in another unit.
 const NANOSECONDS_MIN: i64 = 100_000_000_000_000_000;
 
 /// A body of line protocol.
@@ -46,7 +47,7 @@ pub(crate) struct Cursor {
     offset: usize,
     /// The fields of the current line: the byte range of the name, and the value unless it is a string.
     fields: Vec<(Range<usize>, Option<f64>)>,
-    /// Bytes of invalid multi-line entries that were read a second time.
+    /// Number of bytes that were parsed a second time after an error in an entry that spans several lines.
     reread: usize,
     /// Whether a sample or an invalid line was reported.
     has_result: bool,
@@ -118,9 +119,11 @@ impl<'a> Document<'a> {
                         false => "",
                     };
                     sink.reject(|| format!("line {}: {cause}{hint}", line_number(body, start)));
-                    // Drop only this physical line, so that a stray quote does not also discard the lines after it.
+                    // Skip only to the next line feed, even inside quotes, so that a stray quote does not also discard
+                    // the following lines.
                     cursor.offset = line_end(body, start) + 1;
-                    // To avoid quadratic time, skip the whole multi-line entry once too much has been parsed twice.
+                    // Resuming at the next line parses the rest of a multi-line entry again. To avoid quadratic time,
+                    // skip the whole entry once the bytes parsed twice exceed their limit.
                     let reached = cursor.fields.last().map_or(0, |(name, _)| name.end);
                     cursor.reread += reached.saturating_sub(cursor.offset);
                     if cursor.reread > REREADS_MAX * body.len() && reached > cursor.offset {
@@ -129,8 +132,8 @@ impl<'a> Document<'a> {
                 }
             }
         }
-        // Report a body that yields no samples, unless it is empty: clients test their connection with an empty write,
-        // which InfluxDB accepts.
+        // Reject a non-empty body that yields no samples. An empty body is accepted, as in InfluxDB, because clients
+        // send one to test their connection.
         if !std::mem::replace(&mut cursor.has_result, true) && !body.trim_ascii().is_empty() {
             sink.reject(|| match first_entry(body) {
                 [] => "nothing was stored: the body has only comments".to_owned(),
@@ -257,8 +260,8 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Whether a tag value has an unescaped `=` after an escaped comma. It is then probably two tags, of which the first
-/// ends in a backslash.
+/// Whether a tag value has an unescaped `=` after an escaped comma. The sender then probably meant two tags, and the
+/// first tag's value ends in a backslash that escaped the separating comma.
 fn hides_a_tag(value: &[u8]) -> bool {
     let comma = memchr::memchr(b',', value);
     comma.is_some_and(|comma| !token(&value[comma..], |byte| byte == b'=').1.is_empty())

@@ -100,7 +100,7 @@ impl<'a> Document<'a> {
         Ok(document)
     }
 
-    /// Fails if the body has no sample line, for requests whose only purpose is to store samples.
+    /// Fails if the body has no sample line. Use it for requests whose only purpose is to store samples.
     pub fn require_samples(self) -> Result<Self, String> {
         match first_entry(self.body) {
             [] => Err("nothing was stored: the body has no samples".to_owned()),
@@ -256,7 +256,8 @@ impl<'a> Document<'a> {
 /// Describes why `line`, at the offset `start`, is invalid.
 fn line_error(body: &[u8], start: usize, line: &[u8], cause: String) -> String {
     let is_sample = line.first().is_some_and(|first| *first != b'#');
-    // An error in the labels also makes the value unparsable, so it is reported first.
+    // If the labels are invalid, report that error instead of `cause`, because invalid labels also make the value
+    // unparsable.
     let cause = is_sample.then(|| labels(line).err()).flatten().unwrap_or(cause);
     let hint = match is_sample && !line.contains(&b'{') && word(word(line).1).0.contains(&b'=') {
         true => "; if this is Influx line protocol, send it to /write",
@@ -313,7 +314,7 @@ fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
 }
 
 fn seconds(text: &[u8]) -> Result<Timestamp, String> {
-    // Rounding, because the float nearest to a whole millisecond may lie just below it.
+    // Round instead of truncating, because the float nearest to a whole millisecond may lie just below it.
     let milliseconds = float(text).map(|seconds| (seconds * 1000.0).round());
     match milliseconds.filter(|milliseconds| milliseconds.abs() < i64::MAX as f64) {
         Some(milliseconds) => Ok(milliseconds as Timestamp),

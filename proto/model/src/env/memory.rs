@@ -22,7 +22,7 @@ use surviving::{Content, Directory, NameChange, SplitMix};
 #[derive(Clone)]
 pub struct MemoryFs {
     state: Arc<Mutex<State>>,
-    /// The simulated process that owns this handle. Handles from before a restart return errors.
+    /// Identifies the simulated process that owns this handle. Handles from before a restart return errors.
     epoch: u64,
 }
 
@@ -501,7 +501,7 @@ impl Fs for MemoryFs {
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.change(|state| {
             let id = state.find(from)?;
-            // The size is counted once per link, because removing each link subtracts it.
+            // Count the file's size as used again for the new link, because removing any link subtracts the size.
             let size = state.content(id)?.visible.len() as u64;
             let (parent, name) = state.parent(to)?;
             let directory = state.directory(parent)?;
@@ -565,8 +565,8 @@ impl Fs for MemoryFs {
             }
             if state.faults.failing_syncs > 0 {
                 state.faults.failing_syncs -= 1;
-                // Unlike a failed sync of one file, a failed `sync_all` drops no dirty pages here: on a real system, a
-                // later sync of each file would also report the error.
+                // Unlike a failed sync of one file, a failed `sync_all` discards no unsynced data in this simulation. A
+                // real system would report such a loss again when each file is synced, so it could not go unnoticed.
                 return Err(io::Error::other("the disk refuses to sync"));
             }
             for node in &mut state.nodes {

@@ -20,13 +20,13 @@ use tokio::time::Instant;
 pub enum Sleep {
     /// Waits on Tokio's timer, which also drives the monotonic time.
     Tokio,
-    /// Waits on Tokio's timer, while the monotonic time stands still.
+    /// Waits on Tokio's timer, but the clock's monotonic time does not advance.
     Frozen,
     /// Returns at once.
     Skip,
-    /// Returns at once and advances the monotonic time.
+    /// The sleep completes immediately and advances the monotonic time.
     Advance,
-    /// Returns at the second poll.
+    /// The sleep yields once, and completes when it is polled again.
     Yield,
     /// Never returns.
     Forever,
@@ -98,7 +98,8 @@ impl Clock for TestClock {
 pub enum TestSpawn {
     /// Runs tasks on Tokio, and blocking work on Tokio's blocking threads.
     Tokio,
-    /// Tasks on Tokio, blocking work in the awaiting task. With one thread and paused time, a run is deterministic.
+    /// Runs tasks on Tokio, and blocking work inside the task that awaits it. With one thread and paused time, a test
+    /// run is deterministic.
     Deterministic,
     /// Runs both tasks and blocking work on the calling thread, without a runtime.
     Inline,

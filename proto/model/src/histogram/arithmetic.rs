@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_hints_are_merged_and_collisions_reported() {
+    fn combining_histograms_merges_reset_hints_and_reports_contradicting_ones() {
         use ResetHint::{Gauge, NotReset, Reset, Unknown};
         let check = |left, right, expected, collides| {
             let mut histogram = Histogram {

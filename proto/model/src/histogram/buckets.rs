@@ -236,23 +236,24 @@ pub fn bound(index: i64, schema: i32) -> f64 {
     }
 }
 
-/// `value * 2^exponent` for a value in [0.5, 1].
+/// Returns `value * 2^exponent`, for a value in [0.5, 1].
 fn scaled(value: f64, exponent: i64) -> f64 {
-    // Two factors keep the largest results from overflowing midway. Below 2^-1022, only the second multiplication
-    // rounds.
+    // Apply the power of two as two factors, so that it cannot overflow when the result would not. For results below
+    // 2^-1022, only the second multiplication rounds, which avoids rounding twice.
     let exponent = exponent.clamp(-1200, 1200) as i32;
     let first = exponent.clamp(-1000, 1000);
     value * 2f64.powi(first) * 2f64.powi(exponent - first)
 }
 
-/// For each i, the number of ULPs by which the bound in Prometheus's client libraries lies below the float nearest to
-/// 2^(i/256 - 1); `+` means one ULP above. Clients bucket by those bounds and the API prints them, so ours must match
-/// bit for bit.
+/// Corrections to the computed bucket bounds. Character i is the number of ULPs by which the bound in Prometheus's
+/// client libraries lies below the float nearest to 2^(i/256 - 1); `+` means one ULP above. Clients assign observations
+/// by those bounds and the API prints them, so ours must match bit for bit.
 const FRACTION_ERRORS: &[u8; 256] = b"0000001000100000001200111111111100100010011100110011\
 0+11001100110000001111221021001000100001000000010+0010220011011100101022111110101122112110111111112121222122001100101122\
 102211221011212211211132112122322232222222333344324311211222213311222132112222432233";
 
-/// Bounds of the finest schema within one power of two, in [0.5, 1).
+/// Returns the bucket bounds of the finest schema that lie in [0.5, 1). All other bounds are these times a power of
+/// two.
 fn fractions() -> &'static [f64; 256] {
     static FRACTIONS: OnceLock<[f64; 256]> = OnceLock::new();
     FRACTIONS.get_or_init(|| {
@@ -297,7 +298,7 @@ mod tests {
         check(&[(0, 3)], &[1.0, 2.0, 3.0], &[0, 1, 2]);
         check(&[(-2, 2), (3, 1)], &[1.0, 2.0, 3.0], &[-2, -1, 3]);
         check(&[(1, 0), (1, 0), (0, 1), (1, 0), (2, 2), (5, 0)], &[1.0; 3], &[2, 6, 7]);
-        // Fewer counts than the spans describe, then more.
+        // First with fewer bucket counts than the spans describe, then with more.
         check(&[(0, 2), (1, 4)], &[1.0; 3], &[0, 1, 3]);
         check(&[(0, 1)], &[1.0; 3], &[0]);
         check(&[(0, u32::MAX), (7, u32::MAX)], &[1.0; 2], &[0, 1]);

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn every_histogram_field_is_compensated() {
+    fn compensated_sum_preserves_small_terms_in_every_histogram_field() {
         let mut sum = HistogramSum::new(sample(0, 1.0, &[1.0, 1e100]));
         sum.add(&sample(0, 1e100, &[1e100, 3.0])).unwrap();
         sum.add(&sample(1, 1.0, &[1.0, 0.0, -1e100])).unwrap();

@@ -116,9 +116,9 @@ pub(super) fn merged<A: Copy, B: Copy, C>(
 pub(super) struct SharedZero {
     /// The zero threshold. It splits no populated bucket of either histogram.
     pub(super) threshold: f64,
-    /// The left histogram's zero count at this threshold.
+    /// The left histogram's zero count after its zero bucket is widened to `threshold`.
     pub(super) left: f64,
-    /// The right histogram's zero count at this threshold.
+    /// The right histogram's zero count after its zero bucket is widened to `threshold`.
     pub(super) right: f64,
 }
 
@@ -126,7 +126,8 @@ pub(super) struct SharedZero {
 pub(super) fn shared_zero(left: &Histogram, right: &Histogram) -> SharedZero {
     let mut mine = (left.zero_count, left.zero_threshold);
     let mut theirs = (right.zero_count, right.zero_threshold);
-    // Each iteration absorbs a bucket of one histogram, so the loop ends. A NaN threshold ends it at once.
+    // Widen the narrower zero bucket until the thresholds are equal. Each iteration merges another bucket into a zero
+    // bucket, so the loop terminates. A NaN threshold skips the loop.
     while mine.1 > theirs.1 || theirs.1 > mine.1 {
         if mine.1 > theirs.1 {
             theirs = right.zero_count_within(mine.1);
@@ -182,11 +183,13 @@ impl Histogram {
     /// bound.
     pub(super) fn zero_count_within(&self, threshold: f64) -> (f64, f64) {
         if threshold == self.zero_threshold {
-            // An unchanged threshold may lie inside a populated bucket; both counts already account for that.
+            // The threshold is unchanged, so return the zero count as it is. Even if the threshold lies inside a
+            // populated bucket, the zero count and that bucket's count already split the observations there.
             return (self.zero_count, threshold);
         }
         let mut threshold = threshold;
-        // Each restart absorbs a populated negative bucket, so the loop ends.
+        // The loop restarts only after widening the threshold to include another populated negative bucket, so it
+        // terminates.
         'wider: loop {
             let mut count = self.zero_count;
             for bucket in self.positive() {
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn widened_zero_bucket_absorbs_whole_buckets() {
+    fn widening_the_zero_bucket_into_a_populated_bucket_merges_that_whole_bucket() {
         let mut histogram = sample(0, 0, &[1.0, 2.0, 4.0]);
         histogram.zero_count = 10.0;
         histogram.zero_threshold = 0.25;

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn infinities_of_both_signs_are_not_nan_observations() {
+    fn nan_sum_from_infinities_of_both_signs_is_not_mistaken_for_nan_observations() {
         let histogram = Histogram {
             sum: f64::NAN,
             ..exponential(0.0, &[1.0], &[1.0])

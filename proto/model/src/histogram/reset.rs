@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_buckets_are_compared_at_their_common_bounds() {
+    fn reset_detection_compares_custom_buckets_at_their_common_bounds() {
         let before = custom(&[2.0, 4.0, 6.0], 15.0, &[1.0, 2.0, 5.0, 7.0]);
         let after = custom(&[2.0, 3.0, 4.0, 6.0], 15.0, &[1.0, 0.0, 1.0, 5.0, 8.0]);
         assert!(after.is_reset_since(&before), "3 observations in (2,4] became 1");

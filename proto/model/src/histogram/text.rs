@@ -65,7 +65,7 @@ mod tests {
     use crate::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 
     #[test]
-    fn populated_buckets_are_printed() {
+    fn histogram_text_lists_only_populated_buckets() {
         let histogram = Histogram {
             count: 20.0,
             sum: 10.0,

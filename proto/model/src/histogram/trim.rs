@@ -5,12 +5,12 @@
 
 use super::{Histogram, buckets::Bucket};
 
-/// Which observations to keep.
+/// Which observations trimming keeps: those below or those above the cut value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// Observations below the cut.
+    /// Keep the observations below the cut value.
     Below,
-    /// Observations above the cut.
+    /// Keep the observations above the cut value.
     Above,
 }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn trimming_keeps_or_drops_an_unbounded_bucket_whole() {
+    fn trimming_splits_an_unbounded_bucket_only_if_it_is_assumed_to_start_at_zero() {
         use Keep::{Above, Below};
         let at_zero = custom(&[0.0], &[1.0, 100.0], 33.0);
         check(&at_zero, Below, 10.0, 1.0, 0.0);

@@ -24,7 +24,7 @@ pub enum HistogramFault {
     /// A span other than the first has a negative offset.
     #[error("{side} span {index} has the negative offset {offset}")]
     NegativeOffset {
-        /// `positive` or `negative`.
+        /// Which buckets are invalid: `positive` or `negative`.
         side: &'static str,
         /// Index of the span.
         index: usize,
@@ -37,7 +37,7 @@ pub enum HistogramFault {
     /// The span lengths do not add up to the number of buckets.
     #[error("{side} spans have {spans} buckets, but {buckets} are given")]
     BucketNumber {
-        /// `positive` or `negative`.
+        /// Which buckets are invalid: `positive` or `negative`.
         side: &'static str,
         /// Sum of the spans' lengths.
         spans: u64,
@@ -77,7 +77,7 @@ pub enum HistogramFault {
     /// The spans describe buckets outside the custom bounds.
     #[error("spans reach custom bucket {last}, but {bounds} bounds make {} buckets", bounds + 1)]
     BeyondBounds {
-        /// Highest index of a bucket.
+        /// The highest bucket index that the spans reach.
         last: i64,
         /// Number of bounds.
         bounds: usize,
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_above_2_pow_53_tolerate_rounding() {
+    fn total_count_above_2_pow_53_may_differ_from_the_bucket_sum_by_rounding() {
         let large = 2f64.powi(60);
         check(good(), |h| (h.count, h.positive_buckets[0]) = (large, large), "");
         check(

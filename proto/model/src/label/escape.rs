@@ -37,7 +37,7 @@ fn escape(bytes: &[u8], valid_len: usize) -> String {
 
 /// Finds the greatest character below U+10FFFF whose UTF-8 encoding sorts before `bytes`, by binary search.
 fn greatest_char_before(bytes: &[u8]) -> char {
-    // Surrogates count as the last character before them.
+    // Surrogate code points are not valid characters, so map them to U+D7FF, the character just before them.
     let character = |code| char::from_u32(code).unwrap_or('\u{D7FF}');
     let (mut low, mut high) = (0, u32::from(char::MAX));
     while high - low > 1 {

@@ -2,13 +2,15 @@
 
 use triomphe::ThinArc;
 
-/// Concatenated strings. The layout is their number, their end offsets, and their bytes zero-padded to a whole word.
+/// Several strings in one allocation, stored as their count, their end offsets, and their concatenated bytes
+/// zero-padded to a whole word.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Packed(ThinArc<usize, u32>);
 
 impl Packed {
-    /// Packs `count` strings (at least one) that total `len` bytes. `write` fills the zeroed end offsets and bytes.
-    /// Returns `None` unless every string is valid UTF-8 and the last one ends at `len`.
+    /// Packs `count` strings (at least one) with a total of `len` bytes. `write` gets zeroed buffers to fill with the
+    /// strings' end offsets and their bytes. Returns `None` unless every string is valid UTF-8 and the last one ends at
+    /// `len`.
     pub(super) fn build(count: usize, len: usize, write: impl FnOnce(&mut [u32], &mut [u8])) -> Option<Self> {
         let words = count + len.div_ceil(size_of::<u32>());
         let (mut stack, mut heap) = ([0; 128], Vec::new());

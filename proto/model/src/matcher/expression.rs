@@ -46,8 +46,8 @@ const MATCH_COST_MAX: u64 = 1 << 35;
 /// Total size in bytes of all live automata.
 static TOTAL_SIZE: AtomicUsize = AtomicUsize::new(0);
 
-/// Patterns longer than this many bytes are parsed under one of `LONG_PARSE_LOCKS`, because parsing them needs up to
-/// 150 MB.
+/// Pattern length in bytes above which parsing takes one of `LONG_PARSE_LOCKS`, because parsing such a pattern needs up
+/// to 150 MB.
 const LONG_BYTES_MIN: usize = 32 << 10;
 
 /// Limits how many long patterns are parsed concurrently. Others wait, typically a second or two.

@@ -3,17 +3,19 @@
 use super::{Matcher, TooCostly};
 use futures::FutureExt as _;
 
-/// Amount of matching work between two yields, measured as automaton bytes times text bytes. At worst it takes tens of
-/// milliseconds.
+/// Amount of regex matching work between two yields, measured as automaton bytes times text bytes. That much work takes
+/// tens of milliseconds at worst.
 const WORK_PER_YIELD: usize = 1 << 29;
 
-/// The fixed cost of visiting one label value, excluding the regex match, in the unit of `WORK_PER_YIELD`.
+/// The fixed cost of visiting one label value, excluding the regex match. Like `WORK_PER_YIELD`, it is measured as
+/// automaton bytes times text bytes.
 const VISIT: usize = WORK_PER_YIELD / 8192;
 
-/// Size of the largest automaton that may be run on values without checking their length.
+/// Size in bytes of the largest regex automaton that may be run on label values without first checking their length.
 const BRIEF_BYTES_MAX: usize = 128 << 10;
 
-/// Counts the work of a scan to decide when it should yield. It uses no clock, so simulations are deterministic.
+/// Tracks how much work a scan over label values has done, to decide when it should yield to other tasks. It uses no
+/// clock, so simulations are deterministic.
 #[derive(Debug, Default)]
 pub struct Pace {
     spent: usize,
@@ -23,8 +25,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Creates a pace for a read, which skips matches that are [too costly](Matcher::check_cost). The result of a scan
-    /// is valid only if [`Self::check`] succeeds afterwards.
+    /// Creates a `Pace` for a read. It skips matches that are [too costly](Matcher::check_cost), so the result of a
+    /// scan is valid only if [`Self::check`] succeeds afterwards.
     pub fn bounded() -> Self {
         Self {
             is_bounded: true,
@@ -60,20 +62,21 @@ impl Pace {
         scan(&mut pace).now_or_never().expect("the scan awaits only its pace")
     }
 
-    /// Whether `matcher` can be tried on `count` values of usual length without yielding.
+    /// Whether matching `count` label values of typical length against `matcher` is quick enough to do without
+    /// yielding.
     pub fn is_brief(matcher: &Matcher, count: usize) -> bool {
         let size = matcher.automaton_bytes();
         size <= BRIEF_BYTES_MAX && size.saturating_mul(count) <= WORK_PER_YIELD / 8
     }
 
-    /// Counts a visit to `count` values or series. Returns whether [`Self::pause`] is due.
+    /// Adds the work of visiting `count` label values or series. Returns whether it is time to call [`Self::pause`].
     #[inline]
     pub fn visit(&mut self, count: usize) -> bool {
         self.spent = self.spent.saturating_add(VISIT.saturating_mul(count));
         self.spent >= WORK_PER_YIELD
     }
 
-    /// Counts trying `matcher` on `value`. Returns whether [`Self::pause`] is due.
+    /// Adds the work of matching `value` against `matcher`. Returns whether it is time to call [`Self::pause`].
     #[inline]
     pub fn spend(&mut self, matcher: &Matcher, value: &str) -> bool {
         self.spent = (self.spent).saturating_add(matcher.automaton_bytes().saturating_mul(value.len()));
@@ -89,7 +92,8 @@ impl Pace {
     }
 }
 
-/// Whether the regular expressions in `text`, a pattern or a whole query, certainly compile within milliseconds.
+/// Whether the regular expressions in `text` are certain to compile within a few milliseconds. `text` is a pattern or a
+/// whole query.
 pub fn compiles_quickly(text: &str) -> bool {
     const EXPANDED_BYTES_MAX: usize = 16 << 10;
     let mut expanded = text.len();
@@ -102,7 +106,7 @@ pub fn compiles_quickly(text: &str) -> bool {
             false => expanded.saturating_add(count.saturating_mul(8) - count.min(1) * 8),
         };
     }
-    // A Unicode class is as large as hundreds of characters.
+    // A Unicode class compiles to as much as hundreds of literal characters do, so lower the limit if there is one.
     let has_classes = text.contains("\\p") || text.contains("\\P");
     expanded <= EXPANDED_BYTES_MAX / if has_classes { 128 } else { 1 }
 }
@@ -124,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_large_automaton_on_a_long_value_is_refused() {
+    fn match_is_refused_as_too_costly_only_for_a_large_regex_on_a_long_value() {
         let try_on = |pattern: &str, bytes: usize| {
             let (matcher, mut pace) = (Matcher::new(MatchOp::Regex, "a", pattern).unwrap(), Pace::bounded());
             let matches = pace.matches(&matcher, &"a".repeat(bytes));

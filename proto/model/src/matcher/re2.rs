@@ -76,9 +76,9 @@ pub(super) fn translate(pattern: &str, anchoring: Anchoring) -> Result<String, R
 /// The operand that a following repetition operator would apply to.
 #[derive(Clone, Copy)]
 enum Operand {
-    /// None: this is the start of the pattern, a group or an alternative.
+    /// There is no operand, because this is the start of the pattern, a group or an alternative.
     Missing,
-    /// An item that can be repeated.
+    /// There is a preceding item, which can be repeated.
     Present,
     /// A repetition whose operator starts at this offset. It cannot be repeated again.
     Repetition(usize),

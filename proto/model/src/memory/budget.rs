@@ -83,13 +83,14 @@ pub enum Demand {
     LargeRead,
     /// Out-of-order samples and backfill.
     Backfill,
-    /// A new series of the tenants and metrics that grow fastest.
+    /// A new series of one of the tenants and metrics whose number of series grows fastest.
     GrowingSeries,
     /// Any other new series.
     NewSeries,
-    /// A read that holds at most `Budget::small_bytes`, as most alerting rules do.
+    /// A read that holds at most `Budget::small_bytes`, as the queries of most alerting rules do.
     SmallRead,
-    /// A write request or a connection, which may carry current samples of existing series.
+    /// Memory for a write request or a connection. It is refused last, because the request may carry current samples of
+    /// existing series.
     Write,
 }
 
@@ -196,13 +197,13 @@ impl Budget {
         self.limit
     }
 
-    /// The default bound for a consumer, in bytes. The consumer enforces it, so that an explicit setting can replace
-    /// it.
+    /// Returns the default memory limit for `consumer`, in bytes. The consumer enforces this limit itself, so that an
+    /// explicit setting can replace it.
     pub fn share(&self, consumer: Consumer) -> usize {
         self.limit / 100 * consumer.share_percent()
     }
 
-    /// The use in bytes above which a demand is refused.
+    /// Returns the memory usage in bytes above which requests of the kind `demand` are refused.
     pub fn threshold(&self, demand: Demand) -> usize {
         self.limit / 100 * demand.threshold_percent()
     }
@@ -259,7 +260,8 @@ impl Budget {
         Err(Exhausted { demand, used, limit })
     }
 
-    /// Counts a refusal by a consumer that has reached its [share](Self::share).
+    /// Counts a refusal in the statistics. A consumer calls this when it refuses work because it has reached its
+    /// [share](Self::share) of the budget.
     pub fn count_refusal(&self, demand: Demand) {
         self.refusals[demand as usize].fetch_add(1, Relaxed);
     }
@@ -336,7 +338,8 @@ impl Charge {
     pub fn try_grow(&self, demand: Demand, bytes: usize) -> Result<(), Exhausted> {
         self.budget.check(demand, bytes)?;
         self.grow(bytes);
-        // Check again after growing, because another thread may have passed the first check concurrently.
+        // Check the threshold again after charging, because another thread may have passed the first check at the same
+        // time.
         self.budget.check(demand, 0).inspect_err(|_| self.shrink(bytes))
     }
 
@@ -374,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn demands_are_refused_in_priority_order_as_the_budget_fills() {
+    fn memory_requests_are_refused_in_priority_order_as_the_budget_fills() {
         let budget = Budget::new(100 * MIB);
         let series = budget.charge(Consumer::Series);
         for (index, demand) in Demand::ALL.iter().enumerate() {
@@ -407,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn used_is_the_charges_plus_any_resident_memory_beyond_them() {
+    fn memory_in_use_is_the_charged_bytes_plus_uncharged_resident_memory() {
         let budget = Budget::new(1000);
         let read = budget.charge(Consumer::Reads);
         read.grow(300);
@@ -428,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn read_may_use_memory_held_by_caches_which_then_shrink() {
+    fn read_may_use_memory_held_by_caches_and_the_caches_then_evict_entries() {
         let budget = Budget::new(1000);
         let caches = [10, 290].map(|bytes| {
             let cache = Arc::new(budget.charge(Consumer::Caches));

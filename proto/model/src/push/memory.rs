@@ -43,7 +43,7 @@ pub struct StoredSeries {
 struct State {
     series: BTreeMap<(Tenant, Labels), StoredSeries>,
     metadata: BTreeMap<(Tenant, String), Metadata>,
-    /// The series for each ref issued since the last restart.
+    /// Maps each series ref that was issued since the last restart to its tenant and labels.
     refs: BTreeMap<SeriesRef, (Tenant, Labels)>,
     refs_by_series: BTreeMap<(Tenant, Labels), SeriesRef>,
     /// Counter from which refs are assigned. It survives restarts, so that a ref is never reused for another series.
@@ -280,7 +280,7 @@ fn ranges(starts: &mut [usize; 3], series: &BatchSeries) -> [Range<usize>; 3] {
     ranges
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use MemorySink as MemoryTaker;
 

@@ -180,7 +180,8 @@ mod tests {
         let all = [0, 1, 2, 3];
         assert_eq!(whole.part(&all, ids(&all)).series, whole.series);
         assert_eq!(values(&all), [0, 0, 2, 3, 3, 3]);
-        // The same number of series as the whole batch, but a different selection.
+        // This sub-batch has as many series as the whole batch, but in another order, so it must not be treated as the
+        // whole batch.
         assert_eq!(values(&[3, 2, 1, 0]), [3, 3, 3, 2, 0, 0]);
         assert_eq!(values(&[0, 0, 0, 0]), [0; 8]);
         assert_eq!(values(&[0, 1, 2]), [0, 0, 2]);
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_with_out_of_range_indexes_is_rejected() {
+    fn sub_batch_outcome_with_out_of_range_indexes_is_rejected() {
         let whole = whole();
         let invalid = [exception(2, 0), exception(0, 2), exception(1, 1), exception(1, 5)];
         for bad in invalid {

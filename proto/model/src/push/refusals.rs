@@ -1,20 +1,21 @@
-//! Stores a per-tenant explanation of why new series were refused, since a verdict carries no text.
+//! Stores, for each tenant, a text that explains why its new series were refused. The per-sample result of a push has
+//! only a reason code.
 
 use crate::tenant::Tenant;
 use parking_lot::Mutex;
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// Number of tenants' notes after which the current map replaces the previous one, whose notes are dropped. Old notes
-/// can be lost safely, because a note is read right after it is written.
+/// Maximum number of tenants in the newer of the two maps of explanations. When it is full, it replaces the older map,
+/// whose entries are dropped. That is safe because an explanation is read right after it is written.
 const TENANTS_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 600;
 
-/// The latest explanation for each tenant; see [`super::Push::explain_refusal`].
+/// For each tenant, the latest explanation of why its new series were refused; see [`super::Push::explain_refusal`].
 #[derive(Debug, Default)]
 pub struct RefusalNotes(Mutex<[HashMap<Tenant, Arc<str>>; 2]>);
 
 impl RefusalNotes {
-    /// Replaces the tenant's note. `None` removes it.
+    /// Replaces the tenant's explanation of why its series were refused. `None` removes it.
     pub fn set(&self, tenant: &Tenant, note: Option<&str>) {
         let [young, old] = &mut *self.0.lock();
         old.remove(tenant);

@@ -40,7 +40,7 @@ impl SelectRequest {
         })
     }
 
-    /// [`Self::includes_block`] for a block in the bucket.
+    /// Like [`Self::includes_block`], for a block that is read from the bucket.
     pub fn includes_bucket_block(&self, ulid: &str) -> bool {
         self.blocks.iter().all(|matcher| match &*matcher.name {
             BLOCK_ID => matcher.matches(ulid),
@@ -64,8 +64,8 @@ pub struct Catalog {
     pub warnings: Vec<String>,
     /// The state of the bucket that the source reads. Older versions do not report it.
     pub bucket: Option<BucketStatus>,
-    /// The blocks of all resolutions from which a querier may choose instead of `bucket_blocks`. Older versions do not
-    /// report them.
+    /// The bucket's blocks at all resolutions, each with its source blocks. A querier may choose among these instead of
+    /// reading `bucket_blocks`. Older versions do not report them.
     pub lineage: Vec<Lineage>,
 }
 
@@ -87,17 +87,18 @@ impl Catalog {
 pub struct BucketStatus {
     /// A hash of the bucket's name and of the settings that determine its blocks' tenants and visible labels.
     pub name: u64,
-    /// The smallest hashes of the blocks' source IDs. Listings of the same bucket share some of them, even across a
-    /// compaction, so they distinguish buckets that have the same name.
+    /// A fingerprint of the bucket's contents: the smallest hashes of the IDs of its blocks' source blocks. Two
+    /// listings of one bucket share some of these hashes, even across a compaction, so they tell apart different
+    /// buckets that have the same name.
     pub anchors: Vec<u64>,
     /// Whether the gateway serves all blocks of the bucket, rather than only a time range or a shard.
     pub is_whole: bool,
     /// Whether the bucket responds and was listed recently.
     pub is_current: bool,
-    /// Whether the gateway's process still has on its local disk all the samples that it received for the requested
-    /// time range.
+    /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
+    /// for the requested time range.
     pub is_covered: bool,
-    /// The [`Catalog::bucket_blocks`] that current ring members wrote. Set only if `is_covered`.
+    /// The IDs of those [`Catalog::bucket_blocks`] that current ring members wrote. Set only if `is_covered` is true.
     pub ring_blocks: Vec<String>,
     /// Those of [`Catalog::warnings`] that concern the bucket.
     pub warnings: Vec<String>,
@@ -120,17 +121,17 @@ pub struct CatalogBlock {
 pub struct Lineage {
     /// The block.
     pub block: CatalogBlock,
-    /// The block's downsampling window in milliseconds; 0 for raw samples.
+    /// The block's downsampling interval in milliseconds; 0 for raw samples.
     pub resolution: i64,
-    /// Hashes of the ULIDs of its source blocks, ascending.
+    /// Hashes of the ULIDs of the block's source blocks, in ascending order.
     pub sources: Vec<u64>,
-    /// The time ranges in which backfilled samples were merged into the block's downsampled windows, each with the
-    /// hashes of the backfill's source blocks. An entry without sources marks a gap in the block's data.
+    /// The time ranges in which backfilled samples were merged into the block's downsampled data, each with the hashes
+    /// of the backfill's source blocks. An entry without source blocks marks a gap in the block's data.
     pub backfill: Vec<(TimeRange, Vec<u64>)>,
 }
 
 impl Lineage {
-    /// A block without backfill.
+    /// Creates the lineage of a block into which no backfilled samples were merged.
     pub fn new(block: CatalogBlock, resolution: i64, mut sources: Vec<u64>) -> Self {
         sources.sort_unstable();
         Self {
@@ -142,13 +143,13 @@ impl Lineage {
     }
 }
 
-/// The part of a bucket that a source serves.
+/// Identifies which blocks of a bucket a source serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BucketView {
     /// Identifies the set of blocks served. It is equal for store gateways that serve the same blocks of the same
     /// bucket.
     pub id: u64,
-    /// Whether these bucket blocks are all the data that the source has, so that another source with the same `id` can
+    /// Whether the source has no data other than these bucket blocks, so that another source with the same `id` can
     /// replace it.
     pub is_all: bool,
 }
@@ -164,21 +165,23 @@ pub type Offered = (Option<Catalog>, Option<Box<dyn Session>>);
 
 /// A source that supports dividing a read among processes. See [`Select::distributed`].
 pub trait DistributedSource: Send + Sync {
-    /// Returns a catalog of what [`Select::select`] would read, and the session used to fetch it, which can be reused
-    /// to save a call. A source with a catalog honours [`SelectRequest::origin`], and knows
-    /// [`super::SeriesSet::blocks`] by its first batch.
+    /// Returns a catalog of the local data and bucket blocks that [`Select::select`] would read. Also returns the
+    /// session that fetched the catalog, which can be reused to save a call. A source that returns a catalog must
+    /// honour [`SelectRequest::origin`], and must know [`super::SeriesSet::blocks`] by the time it returns its first
+    /// batch.
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
 
-    /// The part of a bucket that this source serves, as last known.
+    /// Returns the most recently known description of which blocks of a bucket this source serves.
     fn view(&self) -> Option<BucketView>;
 
-    /// A new session with the process behind this source; `None` for a source of this process.
+    /// Opens a session with the remote process that this source reads from. Returns `None` if the source is local.
     fn open_session(&self) -> Option<Box<dyn Session>> {
         None
     }
 
-    /// Like [`LabelQuery::run`], but omits the items if their [digest](LabelQuery::digest) equals `known`, which saves
-    /// transferring a list that the caller already has. Returns `None` if that would save nothing for this source.
+    /// Like [`LabelQuery::run`], but omits the names or values if their [digest](LabelQuery::digest) equals `known`,
+    /// which saves transferring a list that the caller already has. Returns `None` if this source gains nothing from
+    /// that.
     fn labels_unless(
         &self,
         _query: &LabelQuery,
@@ -196,7 +199,7 @@ pub struct LabelQuery {
     pub name: Option<String>,
     /// Matchers that select the series to look at; empty for all series.
     pub matchers: Vec<Matcher>,
-    /// The time in which series must have samples.
+    /// The time range in which a series must have samples to be included.
     pub range: TimeRange,
     /// Maximum number of names or values to return; 0 for no limit.
     pub limit: usize,
@@ -234,18 +237,19 @@ impl LabelQuery {
     }
 }
 
-/// An aggregation of which the processes that hold the series may each compute a part.
+/// An aggregation that can be split up, so that each process computes a partial result over the series that it holds.
 pub trait Aggregation: Send + Sync {
     /// Returns the aggregation encoded for another process to evaluate, or `None` if it cannot be sent.
     fn task(&self) -> Option<&[u8]>;
 
-    /// Returns a label such that series differing only in that label must be aggregated by the same process, such as
-    /// `le` for the buckets of a histogram.
+    /// Returns the label, if any, across whose values a group of series must not be split: series that differ only in
+    /// it must be aggregated by the same process. An example is `le` for the buckets of a histogram.
     fn inseparable_label(&self) -> Option<&str> {
         None
     }
 
-    /// Adds a partial result from another process. The read does not return the series that it summarises.
+    /// Adds a partial aggregation result from another process. The series that went into it are left out of the read's
+    /// response.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
 }
 
@@ -257,13 +261,13 @@ pub type JoinReplicas = Arc<dyn Fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples> + 
 pub struct Deduplication {
     /// The labels in which replicas differ.
     pub labels: Arc<[String]>,
-    /// The name of the algorithm, for other processes.
+    /// The name of the deduplication algorithm, which is sent to other processes.
     pub algorithm: &'static str,
-    /// The implementation of the algorithm, for this process.
+    /// The function that runs the deduplication algorithm in this process.
     pub join: JoinReplicas,
 }
 
-/// Work that a distributed read takes over from its caller.
+/// Work that the caller delegates to a distributed read: deduplication and aggregation.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct PushDown {
@@ -274,7 +278,7 @@ pub struct PushDown {
     pub aggregation: Option<Arc<dyn Aggregation>>,
 }
 
-// Hidden aliases that keep the original public names working.
+// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 impl SelectRequest {
     #[doc(hidden)]
     #[inline]

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// Overhead per string in bytes: its entries in the set and the list, and allocator rounding.
 const TEXT_BYTES: usize = 80;
 
-/// Memory is charged in steps of this size.
+/// Granularity in bytes with which the memory of the collected strings is charged.
 const STEP_BYTES: usize = 8 << 10;
 
 /// Keeps the smallest distinct strings that were added. Their memory is charged to the current read.

@@ -20,12 +20,14 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Returns an identifier for series whose labels are symbol ids.
+    /// Returns an `Identifier` with this listing's settings. It computes the identities of series whose labels are
+    /// stored as symbol ids.
     pub fn identifier(&self) -> Identifier {
         Identifier::describing(self.key, self.replica_labels.clone(), self.shown.clone())
     }
 
-    /// Summarises a label set whose identity is already known and whose labels are all returned.
+    /// Returns the identity, replica hash and label size of a series whose `identity` is already known. All of `labels`
+    /// count towards the size.
     pub fn describe(&self, labels: &Labels, identity: Identity) -> Description {
         let is_replica = |(name, _): &(&str, &str)| self.replica_labels.iter().any(|label| label == name);
         let replica = match self.replica_labels.is_empty() {
@@ -64,7 +66,7 @@ impl Contents {
 /// An inventory's entry for one series, which summarises its labels and chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
-    /// The identity and size of the labels.
+    /// The hashes and size of the series' labels.
     pub labels: Description,
     /// A summary of the series' chunks in the requested time range.
     pub contents: Contents,

@@ -24,19 +24,19 @@ type Join = Box<dyn Fn(Parts) -> Box<dyn Samples> + Send>;
 /// A label change to apply to a [`SeriesSet`].
 pub struct Regroup {
     relabel: Box<dyn Fn(Labels) -> Labels + Send>,
-    /// The first changed label name in sort order. Series are buffered in groups that agree on all labels before this
-    /// name. If it is empty, all series form one group.
+    /// The first label name, in sort order, that the change affects. Series are buffered in groups that agree on all
+    /// labels before this name. If it is the empty string, all series form one group.
     pivot: String,
     /// Whether series that agree on the labels before `pivot` stay distinct and keep their order after the change.
     keeps_order: bool,
     join: Option<Join>,
-    /// Describes the change in errors.
+    /// A description of the label change, for error messages.
     description: String,
 }
 
 impl Regroup {
-    /// Removes labels from sorted input. With `sorted` the output is sorted too, which buffers all series: the last
-    /// input series may be the first of the output.
+    /// Removes the labels `names` from sorted input. If `sorted` is set, the output is sorted too. That requires
+    /// buffering all series, because the last input series may become the first of the output.
     pub fn without(names: &[String], sorted: bool) -> Self {
         let names = names.to_vec();
         Self {
@@ -54,7 +54,8 @@ impl Regroup {
         }
     }
 
-    /// Adds labels whose names no input series has. With `sorted` the input is sorted, and so is the output.
+    /// Adds the labels `added`, whose names must not occur in any input series. If `sorted` is set, the input must be
+    /// sorted and the output is sorted too.
     pub fn adding(added: Labels, sorted: bool) -> Self {
         let last = added.iter().next_back().filter(|_| sorted);
         Self {
@@ -63,8 +64,8 @@ impl Regroup {
         }
     }
 
-    /// Adds labels to sorted input, replacing those of the same name; no name before `first_replaced` may be
-    /// replaced. The output is sorted.
+    /// Adds the labels `added` to sorted input, replacing labels of the same name. The caller guarantees that no label
+    /// whose name sorts before `first_replaced` gets replaced. The output is sorted.
     pub fn overriding(added: Labels, first_replaced: &str) -> Self {
         Self {
             pivot: first_replaced.to_owned(),
@@ -102,7 +103,7 @@ type Charged = (Series, usize);
 
 /// Buffered series that have the same prefix, meaning the same labels before the pivot name.
 struct Group {
-    /// Input labels of the first member; the prefix is the first `prefix_len` of them.
+    /// The labels of the group's first series before the change. All its series share the first `prefix_len` of them.
     first: Labels,
     prefix_len: usize,
     members: Vec<Charged>,
@@ -112,7 +113,8 @@ struct Regrouped {
     change: Regroup,
     input: Box<dyn SeriesSet>,
     input_ended: bool,
-    /// Groups that may still grow. Each group's prefix is a prefix of the next group's.
+    /// Groups of buffered series to which later input may still add. The labels shared within each group are a prefix
+    /// of those shared within the next.
     open: Vec<Group>,
     ready: VecDeque<Charged>,
     /// Number of series that may still be returned before the request's limit is reached.
@@ -154,8 +156,8 @@ impl Regrouped {
                 .take(group.prefix_len)
                 .eq(group.first.iter().take(group.prefix_len))
         });
-        // A series with no labels beyond its prefix comes before longer prefixes in the input, but after them in the
-        // output.
+        // A series that has only the labels of its prefix sorts before series with longer prefixes in the input, but
+        // after them once labels are added. Its group must therefore stay open.
         let is_final = self.change.keeps_order && prefix_len < own.len();
         match self.open.last_mut() {
             Some(group) if group.prefix_len == prefix_len => group.members.push((series, bytes)),
@@ -172,7 +174,7 @@ impl Regrouped {
 
     fn close_while(&mut self, is_complete: impl Fn(&Group) -> bool) {
         while let Some(Group { mut members, .. }) = self.open.pop_if(|group| is_complete(group)) {
-            // Stable, so that the parts of a series keep their input order.
+            // The sort is stable, so that series with equal labels keep their input order.
             members.sort_by(|a, b| a.0.labels.cmp(&b.0.labels));
             let mut members = members.into_iter().peekable();
             while let Some((mut series, mut bytes)) = members.next() {

@@ -14,10 +14,10 @@ const TWO_SAMPLE_FUNCTIONS: [&str; 8] = [
     "double_exponential_smoothing",
 ];
 
-/// The resolutions that a read accepts, as window widths in milliseconds; raw data has width 0.
+/// The resolutions that a read accepts, as downsampling intervals in milliseconds; raw data has interval 0.
 ///
-/// A read uses the coarsest level up to the preferred one, and finer levels where that is missing. Only where all of
-/// those are missing does it fall back to a coarser level, up to the maximum.
+/// A read uses the coarsest resolution up to the preferred one, and finer ones where that is missing. Only where all of
+/// those are missing does it fall back to a coarser resolution, up to the maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resolution {
     preferred_ms: i64,
@@ -28,7 +28,7 @@ impl Resolution {
     /// Raw data only.
     pub const RAW: Self = Self::at_most(0);
 
-    /// Prefers `width_ms` and accepts nothing coarser.
+    /// Creates a resolution that prefers the downsampling interval `width_ms` and accepts nothing coarser.
     pub const fn at_most(width_ms: i64) -> Self {
         Self {
             preferred_ms: width_ms,
@@ -36,7 +36,7 @@ impl Resolution {
         }
     }
 
-    /// Also accepts levels up to `max_ms` where nothing finer exists.
+    /// Also accepts downsampling intervals up to `max_ms`, for times at which no finer data exists.
     pub fn with_fallback(self, max_ms: i64) -> Self {
         Self {
             max_ms: self.max_ms.max(max_ms),
@@ -44,7 +44,8 @@ impl Resolution {
         }
     }
 
-    /// Lowers the preferred level until the range selector described by `hints` holds enough samples.
+    /// Lowers the preferred downsampling interval so that the range selector described by `hints` contains as many
+    /// samples as its function needs.
     pub fn for_selector(self, hints: &Hints) -> Self {
         Self {
             preferred_ms: self.preferred_ms.min(Self::coarsest_for(hints).unwrap_or(i64::MAX)),
@@ -52,18 +53,19 @@ impl Resolution {
         }
     }
 
-    /// The coarsest level at which a range selector holds enough samples; `None` for an instant selector.
+    /// Returns the largest downsampling interval at which a range selector contains as many samples as its function
+    /// needs, or `None` for an instant selector.
     pub fn coarsest_for(hints: &Hints) -> Option<i64> {
         let samples = 1 + i64::from(TWO_SAMPLE_FUNCTIONS.contains(&hints.function.as_str()));
         (hints.range_ms > 0).then_some(hints.range_ms / samples)
     }
 
-    /// Returns the preferred window width: the coarsest level that is used even where finer data exists.
+    /// Returns the preferred downsampling interval: the coarsest one that is used even where finer data exists.
     pub fn preferred_ms(self) -> i64 {
         self.preferred_ms
     }
 
-    /// Returns the maximum window width: the coarsest level accepted as a fallback.
+    /// Returns the maximum downsampling interval: the coarsest one that is accepted where no finer data exists.
     pub fn max_ms(self) -> i64 {
         self.max_ms
     }

@@ -13,25 +13,27 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WindowUse {
-    /// The newest sample, unless it is a stale marker: an instant selector.
+    /// The selector uses only the newest sample, or none if that is a stale marker. This is the case for instant
+    /// selectors.
     Newest,
-    /// The two newest values, as `irate` does.
+    /// The function uses the two newest values, like `irate`.
     NewestTwo,
-    /// All values, where a decrease is a counter reset, as `rate` does.
+    /// The function uses all values and treats a decrease as a counter reset, like `rate`.
     Counter,
-    /// All values, of which at least two are needed, as `deriv` does.
+    /// The function uses all values and needs at least two, like `deriv`.
     Trend,
     /// All values.
     All,
 }
 
-/// Samples that depend on the window in which they are evaluated.
+/// The samples of a series whose values depend on the PromQL window in which they are evaluated, such as a deduplicated
+/// series.
 pub trait WindowedSamples {
     /// Decodes `range`, which covers every window that will be read.
     fn open(&self, range: TimeRange) -> Result<Box<dyn WindowReader>, SelectError>;
 }
 
-/// Reads the windows of one series.
+/// Reads the samples of one series, one PromQL evaluation window at a time.
 pub trait WindowReader {
     /// Appends the samples for `window` to `buffer`, without stale markers. Returns a time, at or after the window's
     /// end, up to which the result stays valid: the same samples serve every later window of equal width that ends by

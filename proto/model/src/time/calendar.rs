@@ -62,7 +62,7 @@ impl Date {
 
     /// Days from 1970-01-01 to a date, or `None` if there is no such date.
     pub fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
-        // Years begin in March here, so that the leap day is the last one.
+        // Count years from March here, so that the leap day is the last day of the year.
         let shifted = year - i64::from(month <= 2);
         let leap_days = shifted.div_euclid(4) - shifted.div_euclid(100) + shifted.div_euclid(400);
         let days = shifted * 365 + leap_days + (153 * ((month + 9) % 12) + 2) / 5 + day - 719_469;

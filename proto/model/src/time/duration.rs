@@ -70,7 +70,7 @@ mod tests {
         }
 
         #[test]
-        fn a_valid_query_duration_is_a_valid_setting(text in "[0-9a-zµ .-]{0,6}") {
+        fn every_valid_query_duration_parses_to_the_same_value_as_a_setting(text in "[0-9a-zµ .-]{0,6}") {
             let setting = parse_duration_setting(&text);
             prop_assert!(parse_duration(&text).is_err() || parse_duration(&text) == setting);
         }

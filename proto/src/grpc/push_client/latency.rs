@@ -21,7 +21,8 @@ impl Latency {
         }
     }
 
-    /// Returns a latency that is rarely exceeded, or `None` before the first observation.
+    /// Returns a high estimate of the peer's latency (the smoothed latency plus four deviations), or `None` before the
+    /// first observation.
     pub(super) fn usual_max(&self) -> Option<Duration> {
         let seconds = self.smooth? + 4.0 * self.deviation;
         Duration::try_from_secs_f64(seconds).ok()

@@ -1,7 +1,7 @@
 //! The queue of pushes to one peer that have no response yet.
 //!
-//! A session is one ordered stream, so each message delays all later ones. Each tenant may therefore have only a window
-//! of bytes in flight. Its further messages wait here while those of other tenants are sent.
+//! A session is one ordered stream, so each message delays all later ones. Each tenant may therefore have only a
+//! limited number of bytes in flight. Its further messages wait here while those of other tenants are sent.
 
 use bytes::Bytes;
 use futures::channel::{mpsc::UnboundedSender, oneshot};
@@ -17,7 +17,8 @@ use std::{
     time::Duration,
 };
 
-/// A tenant's next message is sent while it has fewer bytes than this in flight: about 200,000 samples of known series.
+/// Limit on a tenant's bytes in flight: its next message is sent only while it has fewer. This is about 200,000 samples
+/// of known series.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// A push that is awaiting its response. It stays queued after its caller gives up, because its message still uses
@@ -56,8 +57,8 @@ impl Queue {
         }
     }
 
-    /// Queues a message and sends it on `stream` once the tenant's window has room. Fails if the session has ended or
-    /// the queue is full.
+    /// Queues a message, and sends it on `stream` once the tenant has fewer than `WINDOW_BYTES` in flight. Fails if the
+    /// session has ended or the queue is full.
     pub(super) fn push(
         &mut self,
         id: u64,
@@ -76,7 +77,8 @@ impl Queue {
             true => self.bytes_max,
             false => self.bytes_max.min(budget.share(Consumer::Writes) / 4),
         };
-        // A tenant with a backlog may not use the last quarter, which is kept for other tenants.
+        // A tenant that already has over a sixteenth of the limit queued may not use the last quarter, which is kept
+        // for other tenants.
         let max = if before > max / 16 { max - max / 4 } else { max };
         if all > max {
             return Err(format!("{all} bytes are queued for it, the limit is {max}"));
@@ -114,8 +116,8 @@ impl Queue {
         }
     }
 
-    /// Removes the push `id` after its response has arrived, and sends the tenant's next messages if they now fit in
-    /// its window.
+    /// Removes the push `id` after its response has arrived, and sends the tenant's held-back messages while it has
+    /// fewer than `WINDOW_BYTES` in flight.
     pub(super) fn finish(&mut self, id: u64, now: Duration) -> Option<Waiting> {
         let push = self.waiting.remove(&id)?;
         self.charge.shrink(push.bytes);

@@ -94,8 +94,8 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         };
         let response = response.map_err(refused)?;
         let identity = response.metadata().get(IDENTITY_KEY).map(|value| value.as_bytes());
-        // A response without an identity needs no confirmation here, because older versions check the ring ID
-        // themselves.
+        // Only an explicit rejection fails the session. A response without an identity header comes from an older
+        // version, which checks the ring ID itself, so no confirmation request is needed.
         let check = shared
             .verifier
             .as_ref()

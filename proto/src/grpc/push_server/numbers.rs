@@ -1,7 +1,8 @@
 //! Assigns the numbers that the client of a push session sends in place of series labels.
 //!
-//! Numbers are assigned in generations of four hours. A number is forgotten after two generations, so that ended series
-//! do not accumulate, and is never reused. A client that uses a forgotten number is told to send the labels again.
+//! Numbers are assigned in four-hour periods, called generations. A number is forgotten after two generations, so that
+//! series that no longer get samples do not accumulate, and is never reused. A client that uses a forgotten number is
+//! told to send the labels again.
 
 use model::{
     memory::{Budget, Charge, Consumer},
@@ -11,8 +12,9 @@ use model::{
 };
 use std::{collections::HashMap, mem, sync::Arc};
 
-/// The memory limit divided by this value is the maximum number of series that a session may number in one generation.
-/// That is more than the head accepts in that time. At the maximum the session ends, and the client opens a new one.
+/// Bytes of the memory limit per series number: the limit divided by this value is the most series that a session may
+/// assign numbers to in one generation. That is more than the head accepts in that time. At the maximum the session
+/// ends, and the client opens a new one.
 const BUDGET_BYTES_PER_NUMBER: usize = 256;
 
 /// Memory per entry of [`SeriesNumbers::numbers`], including the hash table's spare capacity.
@@ -34,14 +36,15 @@ pub(super) struct SeriesNumbers {
     /// Maximum number of series numbered in one generation.
     max: usize,
     tenants: HashMap<Tenant, u32>,
-    /// The series of the current generation, numbered from `first`.
+    /// The series that got their numbers in the current generation (four-hour period), numbered from `first`.
     young: Vec<Series>,
-    /// The series of the previous generation, whose numbers end just before `first`.
+    /// The series that got their numbers in the previous generation (four-hour period). Their numbers end just before
+    /// `first`.
     old: Vec<Series>,
     first: usize,
     /// Maps each series in `young` to its number, so that a series that is sent with labels again keeps that number.
     numbers: HashMap<Series, u32>,
-    /// When the young generation began, by the client's clock.
+    /// When the current generation of series numbers began, by the client's clock.
     began: Option<Timestamp>,
     charge: Option<Charge>,
 }
@@ -186,7 +189,8 @@ mod tests {
             let expected = [1, 99 + generation].map(|reference| SeriesId::Known(SeriesRef(reference)));
             assert!(generation == 0 || known.eq(expected));
 
-            // Number one series that occurs in every generation, and one that is new.
+            // Assign numbers to two series: one that occurs in every generation, and one that is new in this
+            // generation.
             let mut outcome = WriteOutcome {
                 refs: vec![(0, SeriesRef(1)), (1, SeriesRef(100 + generation))],
                 ..WriteOutcome::default()

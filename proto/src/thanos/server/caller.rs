@@ -10,15 +10,15 @@ use tonic::{Status, metadata::MetadataMap};
 
 pub(super) struct Caller {
     pub(super) tenant: Tenant,
-    /// Whether the caller is a Narthex process. Its matchers refer only to labels that queries can see, so none are
-    /// removed.
+    /// Whether the caller is a Narthex process. Unlike Thanos, such a caller adds no matchers to select the tenant or
+    /// store, so none of its matchers are removed.
     pub(super) is_native: bool,
     /// Whether the caller reads the series of all tenants, which the tenant label then distinguishes.
     pub(super) sees_all_tenants: bool,
 }
 
-/// Whether the caller is a Narthex process. The first release sends no marker and is recognised by its gRPC library's
-/// user agent.
+/// Whether the caller is a Narthex process. Narthex marks its calls with `NATIVE_KEY`; callers of the first release
+/// lack that key and are recognised by the user agent of their gRPC library.
 fn is_native(metadata: &MetadataMap) -> bool {
     let agent = metadata.get("user-agent");
     metadata.contains_key(NATIVE_KEY) || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))

@@ -63,29 +63,30 @@ impl Shard {
 
 /// Produces the frames of a response one at a time.
 pub(super) struct Frames {
-    /// `None` after the set is exhausted.
+    /// The source of the remaining series; `None` once it is exhausted.
     set: Option<Box<dyn SeriesSet>>,
     batch: vec::IntoIter<Series>,
-    /// The unsent parts of the current series.
+    /// The unsent parts of the current series, which is split if its chunks do not fit in one frame.
     parts: VecDeque<(Labels, Vec<Chunk>)>,
     range: TimeRange,
     labels_only: bool,
     /// The encoder for chunks that the caller could misread, and the kind of caller. If `None`, all chunks are sent as
     /// stored.
     encode: Option<(EncodeChunks, Reader)>,
-    /// The aggregates to send of downsampled chunks.
+    /// Which aggregates of downsampled chunks to send.
     aggregates: Vec<i32>,
     shard: Option<Shard>,
-    /// Number of series that the limit still allows.
+    /// Number of series that may still be sent before the request's limit is reached.
     left: usize,
     frame_series: usize,
     strategy: i32,
     warnings: vec::IntoIter<String>,
-    /// Whether the response ends with the queried blocks.
+    /// Whether the response ends with a frame that lists the queried blocks.
     reports_blocks: bool,
     /// The queried blocks, once they are known.
     blocks: Option<Vec<String>>,
-    /// Counters of the bucket requests that this call causes, if the response must end by reporting them.
+    /// Counters of the object store requests that this call causes. Set only if the response must report them at its
+    /// end.
     usage: Option<Arc<BucketUsage>>,
     /// The concurrency slot, held until the response ends.
     _permit: Permit,
@@ -262,8 +263,8 @@ fn wanted(
         .extract_if(.., |chunk| chunk.encoding == aggregate::ENCODING)
         .collect();
     chunks.retain(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time)));
-    // If the series also has aggregate chunks, a Narthex querier gets the raw ones as stored, because it compares the
-    // two.
+    // If the series also has downsampled chunks, do not re-encode its raw chunks for a Narthex querier, which compares
+    // the raw chunks with the downsampled ones.
     if let Some(encode) = encode.filter(|(_, reader)| *reader == Reader::Thanos || downsampled.is_empty()) {
         chunks = portable(chunks, samples, range, encode).map_err(|error| convert::status_of(&error))?;
     }

@@ -56,7 +56,7 @@ impl StoreService {
     }
 }
 
-/// A frame that keeps its lease alive while the connection buffers it.
+/// A response frame that keeps its request's memory lease alive while the connection buffers the frame.
 struct Sent {
     bytes: Bytes,
     _lease: Arc<Lease>,
@@ -75,7 +75,8 @@ pub(super) async fn lease(State(service): State<StoreService>, request: Request,
         return next.run(request).await;
     };
     let lease = quota.lease(&caller.tenant);
-    // Request bytes stay charged until the next response frame, since a session sends many requests in one call.
+    // Keep the bytes of a request charged only until the next response frame, because a session sends many requests in
+    // one call.
     let received = Arc::new(Mutex::new(Hold::on(&lease)));
     let receiving = received.clone();
     let charge = move |bytes| receiving.lock().grow(bytes * DECODED_BYTES_PER_BYTE);
@@ -90,8 +91,8 @@ pub(super) async fn lease(State(service): State<StoreService>, request: Request,
         let frames = stream::unfold(state, |(mut body, mut buffered, lease, received)| async move {
             let frame = lease.clone().scope(body.frame()).await?.map(|frame| {
                 frame.map_data(|bytes| {
-                    // Ignore a refusal: these bytes are already allocated, and the source's next charge will fail
-                    // instead.
+                    // Ignore a refused memory charge: these bytes are already allocated, and the source's next charge
+                    // will fail instead.
                     let _ = buffered.set(BUFFERED_BYTES_MAX.min(buffered.bytes() + bytes.len()));
                     let _lease = lease.clone();
                     Bytes::from_owner(Sent { bytes, _lease })

@@ -13,7 +13,7 @@ impl QueueTimer {
         Self(Arc::new(move || Box::new(start())))
     }
 
-    /// Measures `wait` if the request had a timer.
+    /// Awaits `wait`, and records how long that took if `timer` is set.
     pub(super) async fn measure<T>(timer: Option<&Self>, wait: impl Future<Output = T>) -> T {
         let _guard = timer.map(|timer| timer.0());
         wait.await

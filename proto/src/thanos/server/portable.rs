@@ -1,4 +1,4 @@
-//! Re-encodes chunks that a querier would read differently from this process.
+//! Re-encodes chunks from which a querier would read other samples than this process does.
 //!
 //! StoreAPI defines three encodings, while imported blocks may hold others. Thanos also skips the samples of a chunk
 //! that precede the end of the previous one, so overlapping chunks would hide late samples. A Narthex querier merges
@@ -14,7 +14,8 @@ use std::ops::RangeInclusive;
 /// Packs samples into non-overlapping XOR, histogram and float histogram chunks.
 pub type EncodeChunks = fn(&SampleBuffer) -> Vec<Chunk>;
 
-/// XOR, histogram and float histogram, as encoding bytes of the block format.
+/// The chunk encodings that StoreAPI defines (XOR, histogram and float histogram), as encoding bytes of the block
+/// format.
 const ENCODINGS: RangeInclusive<u8> = 1..=3;
 
 /// Number of chunks that are decoded and re-encoded as one group for Thanos. A group grows beyond this only while its
@@ -29,7 +30,8 @@ pub(super) enum Reader {
     Narthex,
 }
 
-/// Re-encodes the groups of `chunks` that `reader` could misread. `chunks` are those of `samples` in `range`.
+/// Re-encodes those groups of consecutive `chunks` that the querier `reader` could misread, because they overlap or
+/// have an encoding that it does not know. `chunks` must be the chunks of `samples` in `range`.
 pub(super) fn portable(
     chunks: Vec<Chunk>,
     samples: &dyn Samples,
@@ -77,7 +79,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
     use std::collections::BTreeSet;
 
-    /// Chunks with one sample at each end.
+    /// Mock samples whose chunks each hold two samples, one at the chunk's start time and one at its end time.
     struct Ends(Vec<Chunk>);
 
     fn chunk(min_time: i64, max_time: i64, encoding: u8) -> Chunk {

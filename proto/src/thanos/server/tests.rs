@@ -133,8 +133,8 @@ async fn unknown_hints_are_ignored_and_malformed_ones_rejected() {
     assert_eq!(broken.code(), tonic::Code::InvalidArgument, "{broken}");
 }
 
-/// A mock source with an endless stream of series. Each has one label, named by the field, and reports 64 MiB of
-/// chunks.
+/// A mock source with an endless stream of series. Each series has one label, whose name is this struct's field, and
+/// reports 64 MiB of chunks.
 struct Endless(&'static str);
 
 struct Large;

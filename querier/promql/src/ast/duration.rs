@@ -27,7 +27,7 @@ pub enum DurationKind {
     Binary(DurationOp, Box<DurationExpr>, Box<DurationExpr>),
     /// `step()`: the step of the query.
     Step,
-    /// `range()`: the time from the first to the last step of the query.
+    /// `range()`: the query's end time minus its start time.
     Range,
     /// `min_of(a, b)`
     MinOf(Box<DurationExpr>, Box<DurationExpr>),

@@ -22,7 +22,8 @@ const SERIES_BYTES: usize = 160;
 /// Maximum number of series to preallocate for.
 const PREALLOCATED_SERIES_MAX: usize = 1 << 20;
 
-/// A reduction aggregates its buffered series once they reach this count or `BUFFERED_BYTES_MAX` bytes.
+/// Number of buffered series at which an aggregation that runs during loading consumes them. It also does so once they
+/// take `BUFFERED_BYTES_MAX` bytes.
 const BUFFERED_SERIES_MAX: usize = 8192;
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 

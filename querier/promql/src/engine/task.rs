@@ -1,7 +1,7 @@
-//! Serialises an aggregation for another process, which computes it over a subset of the series.
+//! Serialises an aggregation as a task for another process, which computes it over a subset of the series.
 //!
-//! A task holds the whole query, the querier's language options and the position of the aggregation. Notes therefore
-//! refer to the user's text, and the two processes need not be configured alike.
+//! A task holds the whole query, the querier's language options and the position of the aggregation. Warnings and infos
+//! therefore refer to the user's query text, and the two processes need not be configured alike.
 
 use super::{Engine, Prepared};
 use crate::{

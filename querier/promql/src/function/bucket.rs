@@ -17,11 +17,11 @@ const TOLERANCE: f64 = 1e-12;
 /// A summary of the corrections that made bucket counts monotonic.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Correction {
-    /// Lowest upper bound of a corrected bucket.
+    /// The lowest upper bound among the buckets whose count was raised to make the histogram monotonic.
     pub(crate) lowest: f64,
-    /// Highest upper bound of a corrected bucket.
+    /// The highest upper bound among the buckets whose count was raised to make the histogram monotonic.
     pub(crate) highest: f64,
-    /// Largest correction of a count.
+    /// The largest amount by which a bucket's count was raised.
     pub(crate) difference: f64,
 }
 

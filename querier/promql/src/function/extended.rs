@@ -211,7 +211,8 @@ fn histogram_change(
     };
     on_combined(change.subtract(&left)?, HistogramOperation::Subtraction);
     if counter {
-        // Interpolation at the left edge already accounts for a reset before the first uninterpolated sample.
+        // Correct for counter resets, starting after the first sample that is used without interpolation. A reset
+        // before that sample is already included in the value interpolated at the left edge.
         for index in *uninterpolated.start() + 1..=last {
             let before = &samples[index - 1].histogram;
             if samples[index].histogram.is_reset_since(before) {
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn window_edges_are_anchored_to_or_interpolated_from_neighbours() {
+    fn edge_values_come_from_the_previous_sample_if_anchored_and_are_interpolated_if_smoothed() {
         let values: Vec<_> = (1..6).chain(9..14).map(|value| Some(f64::from(value))).collect();
         for (end, expected) in [(5, 0.0), (20, 1.0), (35, 2.0), (50, 3.0)] {
             check(&values, 15, (end, 60), INCREASE, false, Some(expected));
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_increase_restarts_from_zero_after_a_reset_but_delta_does_not() {
+    fn anchored_and_smoothed_increase_corrects_for_counter_resets_but_delta_does_not() {
         let some = |values: &[f64]| values.iter().copied().map(Some).collect::<Vec<_>>();
         check(&some(&[5.0, 10.0, 3.0]), 30, (75, 75), INCREASE, false, Some(8.0));
         check(&some(&[5.0, 3.0]), 30, (30, 30), INCREASE, false, Some(3.0));

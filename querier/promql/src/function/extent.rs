@@ -36,8 +36,8 @@ pub(crate) struct Extent {
     /// The counter's start timestamp, if it is inside the window and before the first sample. The counter was zero at
     /// that time.
     pub(crate) known_start: Option<Timestamp>,
-    /// The first value and the total increase, used to find the time at which backward extrapolation reaches zero.
-    /// `None` if the first value is negative.
+    /// The counter's first value and its total increase, used to find the time at which backward extrapolation reaches
+    /// zero. `None` if the first value is negative.
     pub(crate) from_zero: Option<(f64, f64)>,
 }
 

@@ -51,8 +51,8 @@ struct Increase<'a> {
     counter: bool,
     /// For each pair of consecutive samples, whether the counter was reset between them.
     resets: Vec<bool>,
-    /// The operations (one slot each for subtraction and addition) that had to reconcile differing custom bucket
-    /// bounds. Each yields an annotation.
+    /// Records whether a subtraction and whether an addition had to reconcile differing custom bucket bounds. Each
+    /// recorded operation yields an annotation.
     reconciled: [Option<HistogramOperation>; 2],
 }
 
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_adds_the_preceding_value_to_the_increase() {
+    fn counter_reset_adds_the_value_before_the_reset_to_the_increase() {
         check(&[(1.0, 0), (4.0, 0), (9.0, 0)], true, false, Some(8.0), &[]);
         check(&[(1.0, 0), (4.0, 0), (3.0, 0), (5.0, 0)], true, false, Some(8.0), &[]);
         check(&[(4.0, 0), (3.0, 0), (5.0, 0)], true, false, Some(5.0), &[]);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn known_start_includes_the_first_histogram_in_the_increase() {
+    fn increase_includes_the_first_histogram_if_the_counter_is_known_to_start_at_zero() {
         check(&[(7.0, 0)], true, true, Some(7.0), &[]);
         check(&[(1.0, 0), (4.0, 0)], true, true, Some(4.0), &[]);
         check(&[(4.0, 0), (3.0, 0)], true, true, Some(7.0), &[]);

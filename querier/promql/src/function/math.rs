@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn min_and_max_prefer_infinity_to_nan() {
+    fn min_with_negative_infinity_and_max_with_positive_infinity_ignore_nan() {
         assert_eq!(greatest(f64::NAN, f64::INFINITY), f64::INFINITY);
         assert_eq!(least(f64::NEG_INFINITY, f64::NAN), f64::NEG_INFINITY);
         assert!(greatest(f64::NAN, f64::NEG_INFINITY).is_nan() && least(1.0, f64::NAN).is_nan());

@@ -23,7 +23,7 @@ pub(crate) fn count(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(window.samples.len() as f64)
 }
 
-/// Returns 1; kernels are only called for non-empty windows.
+/// Returns 1. This function is called only for windows that contain samples.
 pub(crate) fn present(_: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
     float(1.0)
 }
@@ -251,7 +251,8 @@ impl HistogramTotal {
         }
     }
 
-    /// Adds another total; `None` if their schemas are incompatible or the sum would overflow.
+    /// Adds the sum and count of `other` to this total. Returns `None` if their schemas are incompatible, the sum
+    /// overflows, or either has switched to an incremental mean.
     pub(crate) fn join(&mut self, other: Self) -> Option<()> {
         let (sum, count, [reset, not_reset, bounds_reconciled]) = other.into_parts()?;
         let combined = self.sum.add(&sum).ok()?;
@@ -518,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn mixed_windows_ignore_histograms_or_yield_a_warning() {
+    fn with_floats_and_histograms_in_a_window_sum_warns_and_max_ignores_the_histograms() {
         let mut mixed = buffer(&[1.0, 2.0]);
         mixed.histograms.push(HistogramSample {
             at: 5000,

@@ -152,7 +152,7 @@ pub(crate) struct Window<'a> {
     pub(crate) end: Timestamp,
     /// The range as written in the query.
     pub(crate) range_ms: i64,
-    /// Scalar arguments at this step.
+    /// The values of the function's scalar arguments at this step.
     pub(crate) params: [f64; 2],
     /// Whether start timestamps are used to detect counter starts and resets.
     pub(crate) use_start_timestamps: bool,
@@ -223,7 +223,7 @@ impl HintsSeen {
         }
     }
 
-    /// Returns a warning if the hints conflict.
+    /// Returns a warning if both the `Reset` and the `NotReset` hint were seen.
     pub(crate) fn conflict(&self) -> Option<Note<'static>> {
         (self.reset && self.not_reset).then_some(Note::ConflictingResets(HistogramOperation::Aggregation))
     }

@@ -101,7 +101,7 @@ impl Scan<'_> {
             self.accept(b"s");
         }
         let ended = !self.at_word() || (self.in_series && self.peek() == Some(b'x'));
-        // Error messages quote the text up to and including the offending byte.
+        // If the literal is malformed, consume the offending byte too, so that the error message quotes it.
         self.position += usize::from(!ended);
         ended
     }

@@ -92,8 +92,8 @@ fn equality_labels(arg: &Node) -> Labels {
         Kind::Invariant(inner) => return equality_labels(inner),
         _ => &[],
     };
-    // Matcher order matters: any matcher after a label's first equality matcher removes the label, and those before it
-    // are ignored.
+    // Matcher order matters. A label's first equality matcher sets the label, and any later matcher on that label
+    // removes it again. Earlier matchers are ignored.
     let mut fixed: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for matcher in matchers.iter().filter(|matcher| &*matcher.name != METRIC_NAME) {
         match fixed.entry(&matcher.name) {
@@ -118,7 +118,7 @@ mod tests {
     };
 
     #[test]
-    fn absent_labels_omit_repeated_and_non_equality_matchers() {
+    fn absent_keeps_a_label_only_if_its_single_equality_matcher_is_its_last_matcher() {
         let matchers = vec![
             Matcher::equal("__name__", "x"),
             Matcher::equal("job", "a"),

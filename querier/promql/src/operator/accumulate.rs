@@ -134,7 +134,7 @@ impl Accumulator {
         }
     }
 
-    /// Merges in the floats that `other` accumulated from later series.
+    /// Merges in the float state of `other`, which was accumulated from series that come later in the input.
     pub(super) fn join(&mut self, other: &Self) {
         match (self, other) {
             (Self::Sum(totals, sums), Self::Sum(others, more)) => {

@@ -27,8 +27,8 @@ use crate::{
 use model::{cpu::yield_in_loop, label::Labels, select::Series};
 use std::sync::Arc;
 
-/// Returns how many series to evaluate per batch. Small batches do not pay for waking threads, and large ones fall out
-/// of the CPU cache before they are accumulated.
+/// Returns how many series to evaluate per batch. For small batches, waking threads costs more than it saves; large
+/// ones fall out of the CPU cache before they are accumulated.
 pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
@@ -233,8 +233,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns whether dropping metric names can be skipped: the grouping does not use them, and all series belong to one
-/// metric, so none collide.
+/// Returns whether the aggregation can skip dropping metric names from its input. It can if the grouping does not use
+/// the name and all series belong to one metric, so that dropping it would not make any label sets equal.
 fn names_do_not_matter<'l>(aggregate: &Aggregate, labels: impl Iterator<Item = &'l Labels> + Clone) -> bool {
     let by_name = !aggregate.without && aggregate.grouping.iter().any(|name| is_metadata(name));
     let pairs = labels.clone().zip(labels.skip(1)).inspect(|_| yield_in_loop());
@@ -265,7 +265,7 @@ pub(super) struct Accumulation {
     span: Span,
     grid: Grid,
     finder: GroupFinder,
-    /// Indexed by the group's index in `finder`.
+    /// The state of each group, indexed by the group's index in `finder`.
     groups: Vec<Group>,
     /// An empty accumulator, cloned for each new group.
     blank: Accumulator,
@@ -282,7 +282,7 @@ const GROUP_BYTES: usize = 256;
 struct Group {
     /// Whether any series of the group is marked for name removal.
     drop_name: bool,
-    /// `None` until a series contributes a value.
+    /// The group's running aggregate; `None` until a series contributes a value.
     total: Option<Accumulator>,
     /// Bytes charged for histograms received from other processes.
     histogram_bytes: usize,
@@ -342,7 +342,7 @@ impl Accumulation {
             .try_for_each(|column| self.add(&column.labels, column.drop_name, &column.cells, notes))
     }
 
-    /// Merges in a thread's partial result.
+    /// Merges into the groups the partial result that one thread computed.
     fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
         for (group_index, share) in part.take_shares() {
             yield_in_loop();

@@ -15,18 +15,18 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Working memory reserved per evaluation step. It covers one cell of a column on each of a few threads, or one step of
-/// an empty accumulator.
+/// Bytes of working memory reserved per evaluation step. That is enough for one column value on each of a few threads,
+/// or for one step of an empty accumulator.
 const STEP_BYTES: usize = 32;
 
 /// Cap on a single charge: more memory than any process has, yet small enough that sums cannot overflow.
 const WORKING_BYTES_MAX: usize = usize::MAX >> 20;
 
-/// Label text up to this length is covered by the fixed charge for each selected series and each column.
+/// Bytes of label text that are included in the fixed memory charge for each selected series and each column.
 const SHORT_LABELS_BYTES: usize = 256;
 
-/// Returns the bytes to charge for a label set of `text_len` bytes, beyond those that the fixed charge per series
-/// covers.
+/// Returns how many bytes of a label set with `text_len` bytes must be charged in addition to the fixed charge per
+/// series.
 #[inline]
 pub(crate) fn label_bytes(text_len: usize) -> usize {
     text_len.saturating_sub(SHORT_LABELS_BYTES)
@@ -86,7 +86,7 @@ impl Budget {
         }
     }
 
-    /// Fails if `samples` more would exceed the limit. Updates the peak but charges nothing.
+    /// Fails if holding `samples` more would exceed the sample limit. Updates the recorded peak but charges nothing.
     #[inline]
     pub(crate) fn check(&self, samples: usize) -> Result<(), QueryError> {
         let would_hold = self.samples.used().saturating_add(samples);
@@ -131,7 +131,8 @@ impl Budget {
         self.lease(steps.saturating_sub(self.steps.fetch_max(steps, Ordering::Relaxed)) * STEP_BYTES)
     }
 
-    /// Returns the pool error that made a source fail, if there was one, and otherwise `error`.
+    /// If a source failed because a shared memory pool was exhausted, returns that pool's error. Otherwise returns
+    /// `error`.
     pub(crate) fn underlying_error(&self, error: QueryError) -> QueryError {
         self.pool_error.get().cloned().unwrap_or(error)
     }
@@ -221,7 +222,7 @@ impl Charge {
         budget.lease(bytes)
     }
 
-    /// Charges a new label set, or a key derived from one, of `text_len` bytes.
+    /// Charges the memory of a new label set with `text_len` bytes of text, or of a key derived from one.
     #[inline]
     pub(crate) fn grow_labels(&mut self, text_len: usize) -> Result<(), QueryError> {
         match label_bytes(text_len) {

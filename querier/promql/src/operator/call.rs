@@ -32,7 +32,8 @@ impl Evaluator<'_> {
                 let matrix = self.vector(vector, grid)?;
                 self.map_cells(matrix, |step, _| Some(Point::Float(grid.at(step) as f64 / 1000.0)))
             }
-            // Computed expressions have no start timestamps, so the result is empty.
+            // The argument is a computed expression, not a selector. It has no start timestamps, so the result is
+            // empty.
             (F::StartTimestamp, [vector]) => self.vector(vector, grid).map(|_| Matrix::default()),
             (F::Clamp, [vector, low, high]) => {
                 let matrix = self.vector(vector, grid)?;
@@ -104,7 +105,8 @@ impl Evaluator<'_> {
     ) -> Result<Matrix, QueryError> {
         let matrix = self.vector(vector, grid)?;
         let scalars = scalar.map(|scalar| self.scalar(scalar, grid)).transpose()?;
-        // The argument order matters only for `round(value, to)`; minimum and maximum are symmetric.
+        // The scalar is always the second argument. That order matters for `round(value, to)`, but not for the minimum
+        // or maximum of two numbers.
         self.map_floats(matrix, |step, value| {
             function(value, scalars.as_ref().map_or(otherwise, |scalars| scalars.at(step)))
         })

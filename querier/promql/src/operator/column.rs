@@ -58,14 +58,15 @@ impl Cell<'_> {
     }
 }
 
-/// The cells of one series.
+/// The values of one series, one per step.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cells {
     /// Step of the first cell.
     first: usize,
-    /// Floats, and the markers `ABSENT` and `HISTOGRAM`.
+    /// One entry per step: its float, or the marker `ABSENT` or `HISTOGRAM`.
     values: Vec<f64>,
-    /// Parallel to `values`, or empty if there are no histograms.
+    /// The histogram at each position of `values`, or `None` where there is none. Empty if the series has no
+    /// histograms.
     histograms: Vec<Option<Arc<Histogram>>>,
 }
 
@@ -155,7 +156,7 @@ impl Cells {
         self.values.is_empty()
     }
 
-    /// Returns the range of steps from the first value to the last.
+    /// Returns the range of steps from the series' first value to its last.
     pub(crate) fn steps(&self) -> std::ops::Range<usize> {
         self.first..self.first + self.values.len()
     }
@@ -193,7 +194,8 @@ impl Cells {
     /// Returns the values as a slice if every one of [`Self::steps`] has a float other than NaN.
     #[inline]
     pub(crate) fn plain_floats(&self) -> Option<&[f64]> {
-        // Markers are NaNs. The fold does not short-circuit, so it vectorises.
+        // The markers for absent steps and histograms are NaNs, so one NaN check finds them too. The fold does not
+        // short-circuit, so it vectorises.
         let all = !self.values.iter().fold(false, |any, value| any | value.is_nan());
         all.then_some(&self.values)
     }
@@ -288,12 +290,13 @@ impl Cells {
         cells
     }
 
-    /// Returns the allocated bytes, excluding the shared histograms.
+    /// Returns the allocated bytes, excluding the histograms themselves, which are reference-counted.
     pub(crate) fn bytes(&self) -> usize {
         (self.values.capacity() + self.histograms.capacity()) * size_of::<f64>()
     }
 
-    /// Returns the number of samples to charge while the cells are built, including memory allocated for absent cells.
+    /// Returns the number of samples to charge to the memory budget while the cells are built. Memory allocated for
+    /// steps without a value counts too.
     pub(crate) fn weight(&self) -> usize {
         // A sample is charged as 16 bytes and a cell takes 8, so two allocated cells count as one sample.
         self.samples().max(self.values.capacity() / 2)
@@ -333,12 +336,12 @@ pub(crate) struct Column {
     pub(crate) labels: Labels,
     /// Whether name, type and unit are to be dropped at the end of the query.
     pub(crate) drop_name: bool,
-    /// The values; at least one is present.
+    /// The series' values by step. At least one step has a value.
     pub(crate) cells: Cells,
 }
 
 impl Column {
-    /// Returns the column's memory in bytes, excluding the shared histograms.
+    /// Returns the column's memory in bytes, excluding the histograms themselves, which are reference-counted.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.labels.text_len() + self.cells.bytes()
     }

@@ -51,7 +51,7 @@ impl Evaluator<'_> {
                 let count = counts.steps.entry(step).or_default();
                 entries += usize::from(*count == 0.0);
                 *count += 1.0;
-                // Charge a group only when it is created.
+                // Charge memory for the group only if this value has just created it.
                 if counts.order == order {
                     charge.grow_bytes(GROUP_BYTES + text)?;
                 }
@@ -91,7 +91,7 @@ const ENTRY_BYTES: usize = 32;
 
 /// The number of series in a group at each step.
 struct Counts {
-    /// The group's rank in order of first occurrence.
+    /// The group's position when groups are ordered by first occurrence.
     order: usize,
     steps: BTreeMap<usize, f64>,
 }

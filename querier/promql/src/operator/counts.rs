@@ -66,7 +66,7 @@ impl Counts {
         self.add_at(0, 0, inner.read());
     }
 
-    /// Returns the total of queryable samples.
+    /// Returns the number of samples in the windows of all steps. A sample in several windows counts once for each.
     pub(crate) fn queryable(&self) -> u64 {
         self.queryable.load(Ordering::Relaxed)
     }

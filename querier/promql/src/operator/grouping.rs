@@ -68,7 +68,7 @@ pub(super) struct GroupFinder {
     groups: Vec<Labels>,
     /// Group indexes by the hash of their labels.
     indexes: HashMap<u64, SmallVec<[usize; 1]>, RandomState>,
-    /// Randomly seeded, so that labels cannot be crafted to collide.
+    /// The hasher for group labels. It is randomly seeded, so that labels cannot be crafted to collide.
     hashing: RandomState,
 }
 
@@ -83,7 +83,7 @@ impl GroupFinder {
         }
     }
 
-    /// Makes `without` ignore type and unit as well as the name.
+    /// Makes a `without` grouping exclude the `__type__` and `__unit__` labels, as it does the metric name.
     pub(super) fn ignore_metadata(&mut self) {
         for name in ["__type__", "__unit__"] {
             if self.without && !self.grouping.iter().any(|known| known == name) {

@@ -38,7 +38,7 @@ enum Statistic {
 
 /// A classic histogram.
 struct Classic<'a> {
-    /// Labels of its series without `le`.
+    /// The labels that the histogram's bucket series share, without `le`.
     labels: Labels,
     /// The buckets as pairs of upper bound and series, sorted by upper bound.
     buckets: Vec<(f64, &'a Column)>,

@@ -28,7 +28,7 @@ const IDENTIFYING: [&str; 2] = ["instance", "job"];
 struct InfoSeries {
     labels: Labels,
     times: Vec<Option<Timestamp>>,
-    /// Reserves the memory of `times` and of this series' entries in [`Current`].
+    /// The memory charged for `times` and for this series' entries in [`Current`].
     _charge: Charge,
 }
 
@@ -66,7 +66,7 @@ impl Evaluator<'_> {
         self.matrix(join_same_labels(columns)?)
     }
 
-    /// Reads the info series whose identifying labels may match a base series.
+    /// Reads the info series whose `instance` and `job` labels may match those of a series that `info()` enriches.
     fn info_series(
         &mut self,
         info: &Info,
@@ -162,7 +162,8 @@ fn identity(labels: &Labels) -> Labels {
     labels.filtered(|name| IDENTIFYING.contains(&name))
 }
 
-/// The current info series at each step, for each set of identifying labels and each info metric in name order.
+/// For each pair of `instance` and `job` and each info metric (in name order), the info series that applies at each
+/// step.
 struct Current<'a> {
     by_identity: HashMap<Labels, Vec<Vec<Option<&'a InfoSeries>>>, foldhash::fast::RandomState>,
 }

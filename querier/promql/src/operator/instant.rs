@@ -184,7 +184,8 @@ pub(super) fn single_sample_cell(
     true
 }
 
-/// Estimates how many steps have a sample within their lookback, so that short-lived series allocate little.
+/// Estimates at how many steps the series has a sample within the lookback. The estimate sizes the result, so that
+/// short-lived series allocate little.
 fn steps_reached(buffer: &SampleBuffer, grid: Grid, lookback_ms: i64) -> usize {
     let (floats, histograms) = (&buffer.timestamps, &buffer.histograms);
     let ends = |floats: Option<&i64>, histogram: Option<i64>| floats.copied().into_iter().chain(histogram);

@@ -24,7 +24,7 @@ use model::label::{Labels, METRIC_NAME};
 pub(super) struct Signatures {
     pub(super) left: Vec<u32>,
     pub(super) right: Vec<u32>,
-    /// Number of distinct ids.
+    /// Number of distinct match group ids.
     pub(super) count: usize,
 }
 
@@ -116,7 +116,7 @@ struct Group {
 struct Sides<'a> {
     binary: &'a Binary,
     /// Whether this is a `bool` comparison without delayed name removal. Its results lose their metric names
-    /// immediately, so they must differ in other labels.
+    /// immediately, so they must differ in labels other than the name.
     drops_names_now: bool,
     many: &'a [Column],
     one: &'a [Column],
@@ -187,7 +187,8 @@ impl<'a> Sides<'a> {
         } else {
             (signatures.left, signatures.right)
         };
-        // Prometheus 3.14 swaps the operands for `group_right`, but not the fill values.
+        // With `group_right`, Prometheus 3.14 swaps the operands but not the fill values. To match it, `fill_left`
+        // always applies to the "many" side.
         let (fill_many, fill_one) = (fill_left, fill_right);
         many_groups
             .iter()
@@ -297,7 +298,7 @@ impl<'a> Sides<'a> {
         element(self.binary.op, left, right, &mut |_| {}).is_some()
     }
 
-    /// Returns the cells of the "many" and "one" sides as `(left operand, right operand)`.
+    /// Reorders a pair of values from the "many" and "one" sides into `(left operand, right operand)`.
     fn in_order<'c>(&self, many: Cell<'c>, one: Cell<'c>) -> (Cell<'c>, Cell<'c>) {
         if self.is_swapped() { (one, many) } else { (many, one) }
     }
@@ -323,7 +324,8 @@ impl<'a> Sides<'a> {
         Ok(same.into_iter())
     }
 
-    /// Computes the results of all pairs in the order of the "many" side. Those that use `fill_many` come last.
+    /// Computes the results of all matched pairs, in the order of the series on the "many" side. Pairs that use a fill
+    /// value for that side come last.
     fn results(
         &self,
         (cancel, working): (&Cancel, &mut Charge),

@@ -14,18 +14,18 @@ pub(super) const PART_SERIES_MIN: usize = 64;
 /// The per-group partial aggregates of a few series.
 #[derive(Default)]
 pub(super) struct Part {
-    /// Indexes of the groups in this part; few enough for a linear search.
+    /// Indexes of the aggregation groups in this partial result. They are few enough for a linear search.
     indexes: Vec<usize>,
-    /// This part's contribution to each group, in the order of `indexes`.
+    /// This partial result's contribution to each group, in the order of `indexes`.
     shares: Vec<Share>,
     /// Series with histograms, and their group indexes. These are added during the merge, so that their notes are
     /// raised in series order.
     pub(super) histogram_series: Vec<(usize, Labels, Cells)>,
-    /// Reserves the memory of the cells held by this part, until the part is dropped.
+    /// The memory charged for the values that this part holds, released when the part is dropped.
     pub(super) charge: Charge,
 }
 
-/// A part's contribution to one group.
+/// One thread's partial result for one aggregation group.
 pub(super) enum Share {
     /// The floats of a single series.
     Series(Cells),

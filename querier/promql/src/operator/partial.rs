@@ -36,7 +36,7 @@ const HASH_BYTES: usize = 20;
 /// The state that an aggregation keeps for the series processed so far.
 pub(super) enum State {
     Totals(Box<Accumulation>),
-    /// For `topk` and `bottomk`, the best series of each batch.
+    /// For `topk` and `bottomk`, the best series of each batch so far, which are the candidates for the final result.
     Candidates(Matrix),
 }
 
@@ -52,13 +52,14 @@ pub(crate) struct Partial {
     pub(crate) series: usize,
     /// Whether aggregating in batches is valid only if all series belong to one metric.
     needs_one_metric: bool,
-    /// Name, type and unit of the first series.
+    /// The metric name, type and unit labels of the first series processed.
     metric: Option<Labels>,
     /// Hashes of the label sets that label functions have produced so far, used to detect collisions between batches.
     relabeled: HashSet<u64, foldhash::fast::RandomState>,
-    /// Reserves the memory of `relabeled`.
+    /// The memory charged for `relabeled`.
     charge: Charge,
-    /// Whether series of different batches may have collided, which requires evaluating them all together.
+    /// Whether series of different batches may have ended up with the same labels. Checking that requires evaluating
+    /// all series together.
     may_collide: bool,
 }
 
@@ -109,8 +110,8 @@ impl Partial {
     }
 
     /// Checks the labels of a new batch of series, and returns whether the aggregation can still be computed in
-    /// batches. That is impossible once series may collide, for example because they belong to several metrics whose
-    /// names are dropped.
+    /// batches. It cannot once different series may end up with the same labels, for example because they belong to
+    /// several metrics whose names are dropped.
     pub(crate) fn admits<'l>(&mut self, labels: impl Iterator<Item = &'l Labels>) -> bool {
         for labels in labels.filter(|_| self.needs_one_metric) {
             let metric = self.metric.get_or_insert_with(|| labels.filtered(is_metadata));
@@ -119,8 +120,8 @@ impl Partial {
         !self.may_collide
     }
 
-    /// Returns whether the estimated size of the partial result for series with these `labels` is within `chunk_bytes`
-    /// (the size of their chunks) or `SMALL_BYTES`, whichever is larger.
+    /// Returns whether sending a partial aggregation result is worthwhile for series with these `labels`: its estimated
+    /// size must be at most `chunk_bytes` (the size of their chunks) or `SMALL_BYTES`, whichever is larger.
     pub(crate) fn pays_off<'l>(
         reduction: &Reduction<'_>,
         mut labels: impl Iterator<Item = &'l Labels>,
@@ -132,7 +133,7 @@ impl Partial {
         labels.all(|labels| finder.group_index(labels) < groups_max)
     }
 
-    /// Evaluates series that were [admitted](Self::admits), and adds them to their groups.
+    /// Evaluates a batch of series that passed [`Self::admits`], and adds them to their groups.
     pub(crate) fn add_series(
         &mut self,
         (reduction, selection): (&Reduction<'_>, &Selection),

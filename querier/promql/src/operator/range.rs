@@ -49,12 +49,12 @@ pub(super) struct Frame {
     pub(super) shift: Shift,
     pub(super) range_ms: i64,
     pub(super) extension: Option<Extension>,
-    /// The part of the query that notes about these windows refer to.
+    /// The position in the query text that is reported in warnings and infos about this range vector.
     pub(super) span: Span,
 }
 
 impl Frame {
-    /// Returns how far an extended window reaches before its start and after its end.
+    /// Returns how many milliseconds an `anchored` or `smoothed` window reads before its start and after its end.
     fn margins(&self, lookback_ms: i64) -> (i64, i64) {
         match self.extension {
             None => (0, 0),
@@ -64,7 +64,7 @@ impl Frame {
     }
 }
 
-/// One series of a [`Source`].
+/// One series of a range vector's [`Source`]: a selected series or a column of a subquery's result.
 pub(super) enum Item<'a> {
     Selected(&'a Selected, &'a Series),
     Evaluated(&'a Column, Grid),
@@ -85,8 +85,9 @@ impl Item<'_> {
         }
     }
 
-    /// Loads the series' samples and calls `evaluate` for each run of steps that share those samples, like
-    /// [`Shared::for_each_run`]. Unless its samples are chosen per window, a series has one run that covers all steps.
+    /// Loads the series' samples and calls `evaluate` for each run of consecutive steps that use the same samples, like
+    /// [`Shared::for_each_run`]. Only a series whose samples are chosen per window, such as a deduplicated one, can
+    /// have more than one run.
     pub(super) fn for_each_run(
         &self,
         shared: &Shared<'_>,
@@ -144,8 +145,8 @@ impl Item<'_> {
     }
 }
 
-/// Clears a counter histogram's reset hint. Hints refer to the previous stored sample, which a subquery may skip or
-/// repeat.
+/// Clears a counter histogram's reset hint. A hint is relative to the previous stored sample, but a subquery may skip
+/// or repeat samples.
 fn without_reset_hint(histogram: &Arc<Histogram>) -> Arc<Histogram> {
     match histogram.reset_hint {
         ResetHint::Reset | ResetHint::NotReset => Arc::new(Histogram {
@@ -256,7 +257,8 @@ impl SampleCounter {
     }
 }
 
-/// Returns the number of samples that a window counts as, with histograms weighted by size.
+/// Returns how many samples the contents of a window count as in statistics and limits. A histogram counts as several,
+/// depending on its size.
 fn weight(samples: &Samples<'_>) -> usize {
     let histograms = samples.histograms.iter();
     let histograms: usize = histograms.map(|sample| histogram_samples(&sample.histogram)).sum();

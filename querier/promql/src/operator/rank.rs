@@ -19,7 +19,8 @@ use model::label::Labels;
 use std::cmp::Ordering;
 use xxhash_rust::xxh64::xxh64;
 
-/// Bytes of working memory per selected cell. `STEP_BYTES` is the same for each step's list of best candidates.
+/// Bytes of working memory per selected value. `STEP_BYTES` below is the working memory for one step's list of best
+/// candidates.
 const CHOICE_BYTES: usize = 16;
 const STEP_BYTES: usize = 64;
 

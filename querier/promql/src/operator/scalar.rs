@@ -11,7 +11,7 @@ use crate::{
 /// A number per step.
 #[derive(Debug, Clone)]
 pub(crate) enum Scalars {
-    /// The same at every step.
+    /// A scalar that has the same value at every step.
     Constant(f64),
     /// One for each step.
     Steps(Vec<f64>),

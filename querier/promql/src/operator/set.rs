@@ -74,8 +74,8 @@ impl Marks {
     }
 }
 
-/// Keeps the cells at whose step `marks` has a mark for the column's signature. If `keep_marked` is false, keeps the
-/// other cells instead.
+/// Keeps each column's values at the steps that `marks` has set for the column's match group (signature). If
+/// `keep_marked` is false, keeps the values at the other steps instead.
 fn filtered<'a>(
     columns: &'a [Column],
     signatures: &'a [u32],

@@ -17,7 +17,8 @@ use crate::{
 use model::{cpu::with_cpu_features, time::Timestamp};
 use std::ops::Range;
 
-/// Maximum number of timestamps cached for comparison with the next series.
+/// Maximum number of a series' timestamps that are kept to check whether the next series has the same ones and can
+/// reuse the cached windows.
 const KEPT_TIMES_MAX: usize = 1 << 16;
 
 /// Minimum average number of windows per `Run` for evaluation by runs to pay off. With shorter runs, it is cheaper to
@@ -56,9 +57,9 @@ pub(crate) enum Sweep {
     First,
     /// The number of samples.
     Count,
-    /// 1 for each non-empty window.
+    /// The value 1 for each window that contains a sample.
     Present,
-    /// An aggregate of all samples in the window.
+    /// An aggregate of all samples in the window: their sum, mean, minimum or maximum.
     Folded(Fold),
 }
 
@@ -95,7 +96,7 @@ pub(crate) struct WindowCache {
     times: Vec<Timestamp>,
     /// For each step, the start and exclusive end index of its window's samples.
     bounds: Vec<(usize, usize)>,
-    /// The windows that have a result, in step order.
+    /// The windows that have a result, in step order, grouped into runs of evenly spaced windows.
     runs: Vec<Run>,
     /// The steps that have a result, if their windows are evaluated individually; otherwise empty. This replaces `runs`
     /// when the runs would be short, as happens when scrape jitter moves samples across window edges.
@@ -121,14 +122,14 @@ struct Run {
     to: usize,
     /// Number of samples from the start of one window to the start of the next.
     stride: usize,
-    /// Whether the gap from the left edge to the first sample is at most the time between the first and last sample. If
-    /// so, a counter whose first value is at least its increase cannot be extrapolated below zero, and the cached
-    /// factor applies.
+    /// Whether the gap from the window's left edge to its first sample is at most the time between its first and last
+    /// sample. If so, a counter whose first value is at least its increase cannot be extrapolated below zero, so the
+    /// cached extrapolation factor is valid.
     short_lead: bool,
 }
 
 impl Run {
-    /// Returns whether the window `next` extends this run.
+    /// Returns whether the window `next` can be appended to this run of evenly spaced windows.
     fn is_continued_by(&self, next: &Run) -> bool {
         let last = self.from + (self.count - 1) * self.stride;
         let moved = next.from - last;
@@ -207,7 +208,8 @@ impl WindowCache {
             if let Sweep::Extrapolated(rate_kind) = spec.sweep {
                 let layout = Layout::new(&times[from..to], start, end);
                 short_lead = layout.before <= layout.between;
-                // While samples and steps are evenly spaced, consecutive windows share one factor.
+                // While samples and steps are evenly spaced, consecutive windows have the same extrapolation factor, so
+                // reuse it.
                 let factor = match known {
                     Some((same, factor)) if same == layout => factor,
                     _ => extent(&times[from..to], None).factor((start, end), spec.range_ms as f64 / 1000.0, rate_kind),
@@ -226,8 +228,8 @@ impl WindowCache {
         }
     }
 
-    /// Fills `bounds` and `stats`. Returns how many windows advanced by a different number of samples than their
-    /// predecessor.
+    /// Fills `bounds` and `stats`. Returns how many windows moved forward by a different number of samples than the
+    /// window before them did.
     fn find_bounds(&mut self, times: &[Timestamp], spec: SweepSpec) -> usize {
         let (mut from, mut to, mut moved, mut breaks) = (0, 0, (0, 0), 0);
         let mut stats = SweepStats::default();
@@ -330,8 +332,8 @@ impl WindowCache {
         }
     }
 
-    /// Appends one sample value per window to `cells`. Given a run, `first` returns the index of the sample to take
-    /// from the run's first window.
+    /// Appends to `cells` the value of one sample from each window. For each run of evenly spaced windows, `first`
+    /// returns the index of the sample to take from the run's first window.
     fn pick(&self, first: impl Fn(&Run) -> usize, values: &[f64], cells: &mut Cells) {
         for run in &self.runs {
             let values = &values[first(run)..];
@@ -343,7 +345,7 @@ impl WindowCache {
         }
     }
 
-    /// Emits the same value for all windows of each run.
+    /// Appends, for each run of evenly spaced windows, the result `value(run)` at every step of that run.
     fn fill(&self, value: impl Fn(&Run) -> f64, cells: &mut Cells) {
         for run in &self.runs {
             cells.extend_floats(run.step, std::iter::repeat_n(value(run), run.count));
@@ -391,7 +393,8 @@ impl WindowCache {
             resets = &resets[passed..];
             let in_window = resets.iter().take_while(|&&index| index < to);
             let increase = in_window.fold(last - first, |increase, &index| increase + values[index - 1]);
-            // For a gauge, or a counter too far above zero for extrapolation to reach zero, the cached factor applies.
+            // The cached extrapolation factor is valid for a gauge, and for a counter that starts so high that
+            // extrapolating backwards cannot reach zero.
             if !rate_kind.counter || all_short_lead && first >= increase {
                 cells.push_float(step, increase * factor);
                 continue;
@@ -420,8 +423,9 @@ fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
     }
 }
 
-/// Computes the results of a run for a series without resets. Returns `false` and appends nothing for a counter that
-/// comes close to zero.
+/// Computes the results for a run of evenly spaced windows of a series without resets. Returns `false` and appends
+/// nothing if the series is a counter and some window's first value is below its increase, because extrapolation could
+/// then go below zero.
 #[inline(always)]
 fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], rate_kind: RateKind, cells: &mut Cells) -> bool {
     let (firsts, lasts) = (&values[run.from..], &values[run.to - 1..]);
@@ -453,7 +457,7 @@ fn extrapolate_run(run: &Run, values: &[f64], factors: &[f64], rate_kind: RateKi
     true
 }
 
-/// The position of the samples within a window, which determines the extrapolation factor.
+/// The position of the samples within a window relative to its edges, which determines the extrapolation factor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Layout {
     before: i64,
@@ -575,7 +579,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn single_pass_evaluation_equals_window_by_window_evaluation(
+        fn evaluating_all_windows_in_one_pass_equals_evaluating_each_separately(
             gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 14_998i64..15_003, 1i64..60_000], 0..60),
             steps in prop::collection::vec(-5i64..50, 60),
             begin in 0.0f64..1e4,

@@ -20,14 +20,16 @@ const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
 pub(super) struct Reach<'a> {
     /// The `offset` and `@` modifiers, applied to the step's time in this order.
     pub(super) shifts: &'a [Shift],
-    /// How many milliseconds the range extends before the shifted time. This edge is exclusive.
+    /// How many milliseconds the range extends before the step's time, after `shifts` are applied. This edge is
+    /// exclusive.
     pub(super) before: i64,
-    /// How many milliseconds the range extends after the shifted time. This edge is inclusive.
+    /// How many milliseconds the range extends after the step's time, once `shifts` are applied. This edge is
+    /// inclusive.
     pub(super) after: i64,
     pub(super) usage: WindowUse,
 }
 
-/// Returns how a range function uses its window.
+/// Returns which samples of its window the range function `function` needs, and how it interprets them.
 pub(super) fn usage_of(function: Function) -> WindowUse {
     match function {
         Function::Rate | Function::Increase | Function::Resets => WindowUse::Counter,
@@ -83,7 +85,7 @@ impl Shared<'_> {
     }
 }
 
-/// Appends the cells of a run that starts at step `first`.
+/// Appends `run`, the values of consecutive steps starting at step `first`, to `cells`.
 pub(super) fn append_run(cells: &mut Cells, first: usize, run: Cells) {
     if first == 0 {
         *cells = run;

@@ -53,7 +53,7 @@ impl Parser<'_> {
             DurationFailure::Unexpected => self.unexpected(construct, expected),
             DurationFailure::Error(error) => error,
         })?;
-        // Parentheses around a whole literal are redundant.
+        // Drop parentheses that enclose nothing but a literal, because they are redundant.
         if matches!(duration.kind, DurationKind::Number(_)) {
             duration.parens = false;
         }
@@ -79,8 +79,8 @@ impl Parser<'_> {
             Kind::Op(BinaryOp::Add) => Some(false),
             Kind::LeftParen => {
                 let mut duration = self.duration(0, &mut operators)?;
-                // Keep a binary operation in parentheses, because an offset printed without them would parse
-                // differently.
+                // Keep the parentheses around a binary operation, because the printed offset would parse differently
+                // without them.
                 duration.parens |= matches!(duration.kind, DurationKind::Binary(..));
                 return Ok(duration);
             }

@@ -149,7 +149,7 @@ impl Parser<'_> {
         Ok((name, self.utf8_string(value)?))
     }
 
-    /// Returns whether a range, a subquery or a modifier follows.
+    /// Returns whether the next token starts a range, a subquery or a selector modifier.
     pub(super) fn at_modifier(&self) -> bool {
         matches!(
             self.kind(),

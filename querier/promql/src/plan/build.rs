@@ -82,7 +82,7 @@ struct Context {
     hints: Hints,
     /// Which parts of histograms the ancestors need.
     stats: Stats,
-    /// If set, the labels listed in `hints` are enough only when all selected series belong to one metric.
+    /// If set, loading only the labels listed in `hints` is valid only when all selected series belong to one metric.
     one_metric: bool,
 }
 
@@ -100,7 +100,7 @@ impl Context {
 /// Which parts of histograms a query needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stats {
-    /// Whole histograms, unless a function further down the tree needs only count and sum.
+    /// Whole histograms are needed, unless a function further down the tree needs only count and sum.
     Full,
     /// Only count and sum.
     CountAndSum,
@@ -183,7 +183,8 @@ impl Builder {
         yields: Yield,
     ) -> Result<Instant, QueryError> {
         let shift = self.shift(&selector.shift)?;
-        // Timestamps come from real samples and are never interpolated.
+        // Ignore `smoothed` if the selector yields timestamps, because those come from real samples and are never
+        // interpolated.
         let smoothed = selector.extension == Some(Extension::Smoothed) && yields == Yield::Value;
         let ends = shift.apply_span(context.span);
         let lookback = self.options.lookback_ms;
@@ -196,8 +197,8 @@ impl Builder {
             },
         );
         let mut context = context.clone();
-        // The newest sample is not enough if histograms are reduced to count and sum, because their reset hints are
-        // then derived from earlier samples.
+        // Tell the source if only the newest sample is needed. That is not the case if histograms are reduced to count
+        // and sum, because their reset hints are then derived from earlier samples.
         context.hints.newest_only = ends.first == ends.last && !smoothed && context.stats != Stats::CountAndSum;
         let selection = self.select(&selector.matchers, range, &context);
         Ok(Instant {

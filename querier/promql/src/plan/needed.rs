@@ -17,8 +17,9 @@ const METADATA: [&str; 3] = [METRIC_NAME, "__type__", "__unit__"];
 pub(super) struct Needed {
     /// The label names, sorted.
     pub(super) names: Arc<[String]>,
-    /// If set, `names` is enough only when all series belong to one metric. Series of several metrics may collide once
-    /// their names are dropped, and detecting that error takes all labels.
+    /// If set, loading only the labels in `names` is valid only when all series belong to one metric. Series of
+    /// different metrics may get the same labels once their names are dropped, and detecting that error requires all
+    /// labels.
     pub(super) one_metric: bool,
 }
 
@@ -42,7 +43,8 @@ pub(super) fn labels(aggregate: &Aggregate, delayed_name_removal: bool) -> Optio
         Some(Needed { names, one_metric })
     };
     match aggregate.expr.unwrap_parens() {
-        // The metric name is needed only for warnings about samples that cannot be added or interpolated.
+        // For a plain selector, the metric name is needed only to name the metric in warnings about samples that cannot
+        // be added or interpolated.
         Expr::Vector(selector) => needed(adds_up || selector.extension.is_some(), false),
         Expr::Call(call) if is_range_function(call.function) => {
             let selector = call.args.iter().find_map(|arg| match arg.unwrap_parens() {
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn aggregation_of_selector_or_range_function_needs_only_some_labels() {
+    fn aggregation_directly_over_a_selector_or_range_function_does_not_need_all_labels() {
         let metadata: &[&str] = &["__name__", "__type__", "__unit__"];
         let with_job: &[&str] = &["__name__", "__type__", "__unit__", "job"];
         check("count(up)", false, Some((&[], false)));
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn all_labels_are_needed_for_without_topk_quantile_and_complex_operands() {
+    fn all_labels_are_needed_by_without_clauses_and_by_topk_quantile_or_complex_operands() {
         for query in [
             "sum without (job) (up)",
             "topk(1, up)",

@@ -20,22 +20,23 @@ pub(crate) struct Reduction<'a> {
     pub(crate) operand: Operand,
 }
 
-/// An operand that is computed series by series.
+/// An aggregated expression that can be evaluated for each series of its selection separately.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Operand {
     /// Index in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// Whether the operand drops metric names. Series of several metrics may then collide, which a single batch cannot
-    /// detect.
+    /// Whether the aggregated expression drops metric names. Series of different metrics may then get the same labels,
+    /// which cannot be detected within a single batch.
     pub(crate) drops_name: bool,
-    /// Whether the operand rewrites labels, which can make series of any metric collide.
+    /// Whether the aggregated expression rewrites labels, which can give different series the same label set.
     pub(crate) relabels: bool,
     /// Whether the operand combines the buckets of classic histograms, which must then be evaluated together.
     pub(crate) joins_buckets: bool,
 }
 
 impl Plan {
-    /// Returns each selection's reduction, if it has one.
+    /// Returns, for each selection, the aggregation that can consume its series in batches as they load, if there is
+    /// one.
     pub(crate) fn reductions(&self, delayed_name_removal: bool) -> Vec<Option<Reduction<'_>>> {
         let mut found: Vec<Option<Reduction<'_>>> = self.selections.iter().map(|_| None).collect();
         let mut uses = vec![0usize; self.selections.len()];
@@ -82,8 +83,8 @@ impl Plan {
         found
     }
 
-    /// Restricts each reduction's selection to the labels that the aggregation needs, even if functions lie between the
-    /// two.
+    /// For each aggregation that runs while its series load, restricts its selection to the labels that it needs, even
+    /// if functions lie between the selector and the aggregation.
     pub(super) fn project_reductions(&mut self, delayed_name_removal: bool) {
         let project = |reduction: Reduction<'_>| {
             let (aggregate, operand) = (reduction.aggregate, reduction.operand);

@@ -1,5 +1,5 @@
-//! Evaluation times and time shifts. Arithmetic saturates, because a query may name any time whereas samples have
-//! realistic ones.
+//! Evaluation times, and the `offset` and `@` modifiers that shift them. Arithmetic saturates, because a query may name
+//! extreme times; real samples are far from those extremes.
 
 use model::time::Timestamp;
 
@@ -42,7 +42,7 @@ impl Grid {
         self.start.saturating_add((index as i64).saturating_mul(self.step_ms))
     }
 
-    /// Returns the maximum number of steps within an interval of `width_ms`.
+    /// Returns the maximum number of steps that can fall within `width_ms` milliseconds.
     pub(crate) fn within(&self, width_ms: i64) -> usize {
         self.count.min((width_ms.max(0) / self.step_ms) as usize + 1)
     }
@@ -66,7 +66,7 @@ pub(crate) struct Span {
 /// The resolved `@` and `offset` modifiers, which map an evaluation time to the time at which samples are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Shift {
-    /// A fixed time that replaces the evaluation time.
+    /// The time of the `@` modifier, if any, which replaces the evaluation time.
     pub(crate) at: Option<Timestamp>,
     /// The offset, subtracted from `at` or, if `at` is unset, from the evaluation time.
     pub(crate) offset_ms: i64,

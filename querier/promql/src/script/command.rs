@@ -38,7 +38,8 @@ pub(super) struct Eval {
 pub(super) struct Annotations {
     /// Whether the result must have no annotations of this kind.
     pub(super) none: bool,
-    /// Every condition must match an annotation, and every annotation a condition. Not checked if empty.
+    /// The expected annotations. Every condition must match an annotation, and every annotation must match a condition.
+    /// Nothing is checked if this list is empty.
     pub(super) some: Vec<TextMatch>,
 }
 
@@ -54,7 +55,7 @@ pub(super) enum Expected {
     Series(Vec<(Labels, Vec<Item>)>),
     Scalar(f64),
     String(String),
-    /// The samples of a range vector, with their own time range and step.
+    /// The expected samples of a range vector, with the time range and step at which they are listed.
     RangeVector {
         start: Timestamp,
         end: Timestamp,

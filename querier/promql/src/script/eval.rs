@@ -57,7 +57,7 @@ fn as_instant(eval: &Eval, target: &mut dyn Target, text: &str, at: Timestamp, r
     as_middle_step(eval, target, text, at).map_err(|reason| format!("as a range query: {reason}"))
 }
 
-/// Checks an instant query as the middle step of a range query.
+/// Evaluates an instant query as a three-step range query centred on `at`, and checks the result at the middle step.
 fn as_middle_step(eval: &Eval, target: &mut dyn Target, text: &str, at: Timestamp) -> Checked {
     // Range queries sort their results by labels and cannot return strings or range vectors.
     let single = matches!(eval.expected, Expected::String(_) | Expected::RangeVector { .. });

@@ -28,7 +28,7 @@ pub struct Memory {
 struct Column {
     /// The samples as loaded, with the reset hints that the script gave them.
     loaded: SampleBuffer,
-    /// The same samples, with the reset hints that chunk storage would return.
+    /// The same samples as `loaded`, with the reset hints that they would have when read from chunks.
     stored: SampleBuffer,
 }
 
@@ -139,7 +139,8 @@ fn set_hint(sample: &mut HistogramSample, hint: ResetHint) {
     }
 }
 
-/// Returns whether the counter histogram `next` would be appended to the chunk that holds `last`.
+/// Returns whether chunk storage would append the counter histogram `next` to the chunk that holds `last`, instead of
+/// starting a new chunk.
 fn shares_chunk(last: &Histogram, next: &Histogram) -> bool {
     if last.reset_hint == ResetHint::Gauge || next.reset_hint == ResetHint::Reset {
         return false;
@@ -203,8 +204,8 @@ impl Column {
 /// The samples of a selected series, shared with the store.
 struct Reader {
     column: Arc<Column>,
-    /// The requested range, if the request needs only its newest sample. Older samples are then withheld, so that
-    /// scripts catch a plan that requests too little.
+    /// The requested time range, if the request needs only the newest sample in it. Older samples are then withheld, so
+    /// that test scripts catch a query plan that wrongly sets that hint.
     newest_in: Option<TimeRange>,
 }
 

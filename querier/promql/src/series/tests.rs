@@ -105,7 +105,7 @@ fn start_timestamp_notation_parses_to_millisecond_offsets() {
 }
 
 #[test]
-fn invalid_descriptions_report_position_and_reason() {
+fn invalid_series_notation_reports_position_and_reason() {
     for (text, message) in [
         ("m 1foo", "1:3: parse error: unexpected \"1foo\" in series values"),
         ("m 1+2", "1:6: parse error: unexpected \"\" in series values"),

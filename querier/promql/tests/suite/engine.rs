@@ -82,7 +82,7 @@ impl Select for RecordingSource {
 }
 
 #[test]
-fn series_with_differing_metadata_are_reloaded_with_all_labels() {
+fn aggregation_over_series_with_different_type_labels_sums_them_and_detects_collisions() {
     let mut memory = Memory::new();
     for (kind, job) in [("counter", "x"), ("gauge", "y")] {
         let labels = Labels::new([("__name__", "metric"), ("__type__", kind), ("job", job)]).unwrap();
@@ -480,7 +480,7 @@ fn end_function_returns_the_requested_end_time_not_the_last_step() {
 }
 
 #[test]
-fn ambiguous_matches_fail_regardless_of_comparison_result() {
+fn ambiguous_vector_match_is_an_error_even_if_the_comparison_filters_it_out() {
     let mut source = Memory::new();
     for (name, label, value) in [("many", "a", 0.0), ("many", "b", 1.0), ("one", "", 1.0)] {
         let mut samples = SampleBuffer::default();

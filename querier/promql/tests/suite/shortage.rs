@@ -1,5 +1,5 @@
-//! A query fails temporarily when other queries hold all the memory for regular expressions. The test exhausts that
-//! process-wide budget.
+//! Tests that a query fails with a retryable error while other queries hold all the memory for regular expressions. The
+//! test uses up that memory for the whole process.
 
 use model::matcher::{MatchOp, Matcher};
 use promql::{

@@ -22,7 +22,7 @@ type Identity = Vec<(Vec<u8>, Vec<u8>)>;
 
 #[derive(Default)]
 pub(super) struct Lookahead {
-    /// The current family, if its type has start timestamps.
+    /// The name and type of the current metric family, if metrics of that type have start timestamps.
     family: Option<(Vec<u8>, MetricType)>,
     /// The offset up to which the body has been searched for `_created` lines, so that no line is searched twice.
     searched: usize,

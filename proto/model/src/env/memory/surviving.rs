@@ -32,7 +32,7 @@ pub(super) struct Content {
     pub(super) durable: Vec<u8>,
     /// Length of the common prefix of `visible` and `durable`.
     pub(super) common: usize,
-    /// Dirty ranges that a failed sync dropped. They never become durable.
+    /// Unsynced byte ranges that a failed sync discarded. They never become durable.
     pub(super) lost: Vec<(usize, usize)>,
     /// The byte range that can no longer be read.
     pub(super) unreadable: Option<Range<usize>>,

@@ -23,7 +23,7 @@ const TILE: usize = 64;
 /// Number of windows summed together in `accumulate_wide`; few enough that their sums fit in registers.
 const GROUP: usize = 8;
 
-/// Appends the results for a run of windows.
+/// Computes the aggregate `fold` for each of the evenly spaced windows in `run`, and appends the results to `cells`.
 pub(super) fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
     let width = run.to - run.from;
     // With a stride of 0, all windows of the run are identical.
