@@ -203,7 +203,8 @@ fn check_ring(release: &Release) -> anyhow::Result<()> {
         let launch = launch.with(&format!("--grpc.address={address}")).with(&format!(
             "--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}"
         ));
-        servers.push(launch.spawn()?);
+        // With a shared bucket, only a member that is asked to compact has the compactor's metrics.
+        servers.push(launch.with("--compact.enable=true").spawn()?);
     }
     for server in &mut servers {
         server.wait_ready(TIMEOUT)?;
