@@ -297,8 +297,8 @@ impl Select for TenantSelect {
             self.check_range(request.range)?;
             let range = self.core.retained(&self.tenant, request.range);
             let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
-            // Do not list a block whose oldest requested samples are past retention and hidden locally. The querier
-            // would skip the block's copy in the bucket, which still returns all of its samples.
+            // Omit a block if local retention hides some of its requested samples. Listing it would make the querier
+            // skip the bucket's copy, which still has them.
             blocks.retain(|local| range.min <= request.range.min.max(local.block.meta().min_time));
             blocks.retain(|local| !local.block.is_damaged());
             let mut catalog = Catalog::default();

@@ -170,7 +170,7 @@ impl Querier {
         self.auto_downsampling.store(enabled, Ordering::Relaxed);
     }
 
-    /// Puts a frontend before range queries. Only the first call has an effect.
+    /// Routes range queries through `frontend`, which splits and caches them. Only the first call has an effect.
     pub fn set_frontend(&self, frontend: Frontend) {
         self.frontend.get_or_init(|| frontend);
     }

@@ -175,26 +175,26 @@ fn walk() {
 
 #[test]
 #[ignore = "counted by `make gate`"]
-fn resolve_1() {
+fn write_cached_series_v1() {
     write(V1, Table::Same);
 }
 
 #[test]
 #[ignore = "counted by `make gate`"]
-fn resolve_2() {
+fn write_cached_series_v2() {
     write(V2, Table::Same);
 }
 
 #[test]
 #[ignore = "counted by `make gate`"]
-fn resolve_2_other_table() {
+fn write_cached_series_v2_with_another_symbol_table() {
     write(V2, Table::Other);
 }
 
 /// Measures series seen for the first time: decoding, validation, reference assignment and cache insertion.
 #[test]
 #[ignore = "counted by `make gate`"]
-fn new_series() {
+fn write_new_series() {
     let sink = Arc::new(NullSink::default());
     let receiver = Receiver::new(
         env(),

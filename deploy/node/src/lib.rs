@@ -15,6 +15,8 @@ mod backup;
 pub mod tools;
 pub mod cli;
 
+pub use config::Role;
+
 // Re-exports that keep the module paths of earlier releases working.
 #[doc(hidden)]
 pub use config::{reload as watch, role};

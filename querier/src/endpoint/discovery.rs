@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 /// Most files that one pattern may match.
 const FILES_MAX: usize = 1000;
 
-/// The number of consecutive failed DNS lookups of a name after which responses carry a warning. If the name has no
-/// records, its previous addresses are dropped then too.
+/// Consecutive failed lookups of a previously resolved name after which responses carry a warning. A name without known
+/// addresses causes a warning at once. If the name has no records, its old addresses are also dropped at this limit.
 const LOOKUP_FAILURES_MAX: u32 = 3;
 
 /// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.

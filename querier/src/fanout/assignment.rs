@@ -204,7 +204,8 @@ impl Assignment {
         })
     }
 
-    /// Whether any block would be read more than once if every source read all that it has.
+    /// Whether the assignment may avoid duplicate reads: several gateways offer blocks, or some blocks are assigned to
+    /// local copies.
     pub(super) fn saves_reads(&self) -> bool {
         self.gateways > 1 || self.inputs.iter().any(|input| input.is_needed() && !input.is_share)
     }

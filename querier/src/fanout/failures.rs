@@ -22,7 +22,7 @@ pub(super) struct Failures {
     pub(super) local_count: usize,
     /// Whether there is one source, whose failure is an error under every policy.
     pub(super) is_sole: bool,
-    /// What each source's catalog reported about its bucket; empty without catalogs.
+    /// The bucket status from each source's catalog. Empty if no catalogs were fetched.
     pub(super) buckets: Vec<Option<Bucket>>,
     /// What each source serves of a bucket; empty if all sources are of this process.
     pub(super) views: Vec<Option<BucketView>>,

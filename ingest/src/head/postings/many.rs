@@ -50,7 +50,7 @@ impl NewSeries {
         self.slots.iter().copied().zip(self.numbers.iter().copied())
     }
 
-    /// Returns the number and label pairs of each series.
+    /// Iterates over the series as (series number, label pairs).
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[(u32, u32)])> {
         (0..self.len()).map(|index| (self.numbers[index], self.pairs(index)))
     }

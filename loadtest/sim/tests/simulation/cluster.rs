@@ -5,7 +5,7 @@ use crate::{
     machine::{Crash, Machine, grpc_address},
     world,
 };
-use config::Role;
+use node::Role;
 use serde_json::json;
 use std::{
     cell::{Cell, RefCell},

@@ -13,7 +13,7 @@ use crate::{
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
-use config::Role;
+use node::Role;
 use std::{rc::Rc, time::Duration};
 
 /// Time allowed for the ring to notice an outage. Noticing a hanging bucket takes three sync periods plus 5 s.

@@ -7,7 +7,7 @@ use crate::{
     wire::{Series, write_request},
     world::{self, MINUTE},
 };
-use config::Role;
+use node::Role;
 use std::{rc::Rc, sync::atomic::Ordering};
 
 /// Maximum clock skew. It is less than `--write.future-max` and the compactor's delays.

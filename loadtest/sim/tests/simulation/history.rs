@@ -8,7 +8,7 @@ use crate::{
 };
 use anyhow::{Result, ensure};
 use axum::{extract::Request, http::StatusCode};
-use config::Role;
+use node::Role;
 use serde_json::Value;
 use std::{cell::Cell, time::Duration};
 

@@ -4,9 +4,9 @@ use crate::{bucket::Bucket, env, world};
 use anyhow::Context as _;
 use axum::{body::Body, extract::Request, http::StatusCode};
 use clap::{Args as _, FromArgMatches as _};
-use config::Role;
 use model::env::{Fs as _, memory::MemoryFs};
 use node::{
+    Role,
     assemble::{Addresses, assemble_compactor, assemble_on_bucket},
     settings::ServerSettings,
 };

@@ -10,8 +10,8 @@ use crate::{
     world,
 };
 use anyhow::{Result, anyhow, ensure};
-use config::Role;
 use futures::future::try_join_all;
+use node::Role;
 use serde_json::Value;
 use std::{fmt, rc::Rc, time::Duration};
 use tracing_subscriber::{EnvFilter, fmt::format::Writer};

@@ -10,8 +10,8 @@ use crate::{
 };
 use anyhow::{Context as _, Result, ensure};
 use axum::http::StatusCode;
-use config::Role;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use node::Role;
 use serde_json::Value;
 use std::{cell::RefCell, time::Duration};
 

@@ -87,9 +87,8 @@ impl Catalog {
 pub struct BucketStatus {
     /// A hash of the bucket's name and of the settings that determine its blocks' tenants and visible labels.
     pub name: u64,
-    /// A fingerprint of the bucket's contents: the smallest hashes of the IDs of its blocks' source blocks. Two
-    /// listings of one bucket share some of these hashes, even across a compaction, so they tell apart different
-    /// buckets that have the same name.
+    /// A MinHash-style fingerprint: the smallest hashes of all source block IDs in the bucket. Compaction preserves
+    /// those IDs, so two listings of one bucket share some hashes, while different buckets with the same name do not.
     pub anchors: Vec<u64>,
     /// Whether the gateway serves all blocks of the bucket, rather than only a time range or a shard.
     pub is_whole: bool,

@@ -44,8 +44,8 @@ pub(super) struct Disk {
     pub(super) repaired: bool,
     #[serde(default)]
     pub(super) repair: Progress,
-    /// The ring's record of under-replicated samples at the time when the owner's last repair upload began. Kept across
-    /// restarts.
+    /// The value of `Document::thin` when this disk's node began its last successful repair upload. If it equals the
+    /// current value, the node has uploaded those under-replicated samples. Kept across restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

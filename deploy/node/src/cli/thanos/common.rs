@@ -3,7 +3,8 @@
 
 use super::line::Line;
 
-/// Pairs of commands and the flags that those commands have under the same name in Narthex and in Thanos.
+/// Flags that have the same name in Narthex and Thanos. Each entry is (commands, flags), both space-separated; `*`
+/// means every command.
 #[rustfmt::skip]
 const FLAGS: [(&str, &str); 11] = [
     ("*", "log.level log.format"),
