@@ -189,7 +189,7 @@ pub(crate) fn commit_undecided(
 }
 
 /// Appends samples of known series that were copied from other replicas, and returns the number stored. Samples older
-/// than the newest of their series are skipped, because they would go to the out-of-order buffers.
+/// than their series' newest sample are skipped, because they would go to the out-of-order buffers.
 pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     let Some(wal) = core.wal() else { return 0 };
     let (durable, now, mut committed) = (wal.durable(), core.env.clock.now(), Committed::default());
@@ -326,7 +326,8 @@ impl Step<'_> {
         if pending.storable {
             return Some(ooo.sample(&mut shard, row, at, value));
         }
-        // Too old to store, but it may duplicate a sample of this batch that has been stored since.
+        // The sample is too old to store, but it may duplicate a sample of this batch that was stored after its first
+        // check.
         let verdict = out_of_order::known(&shard, row, at, &value).unwrap_or(exception.verdict);
         Some(Judged::Verdict(verdict))
     }
@@ -396,7 +397,8 @@ impl<'a> ShardWalk<'a> {
     }
 }
 
-/// Returns whether `row` holds a live series of this tenant and, if it was given by reference, of this generation.
+/// Returns whether `row` holds a live series of this tenant. If the series was given by reference, the low 32 bits of
+/// its number must also equal `generation`.
 #[inline(always)]
 fn is_series(shard: &Shard, row: usize, generation: Option<u32>, tenant: u32) -> bool {
     shard.hot.get(row).is_some_and(|hot| {

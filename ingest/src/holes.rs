@@ -36,10 +36,10 @@ use storage::chunk::{Chunks, is_histogram, sample_count};
 const PAGE_SERIES: usize = 1024;
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Missed samples that are newer than the newest of their series are committed in batches of about this size.
+/// The approximate batch size for committing missed samples that are newer than their series' newest sample.
 const BATCH_SAMPLES: usize = 1024;
 
-/// Decoding makes a chunk of histograms at most this many times larger.
+/// The assumed maximum ratio of a histogram chunk's decoded size to its encoded size.
 const HISTOGRAM_GROWTH: usize = 64;
 
 /// Access to the other replicas of an ingester's series. Peers are identified by index.

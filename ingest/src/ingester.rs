@@ -489,8 +489,8 @@ impl Ingester {
         Ok(wal)
     }
 
-    /// Looks up undecided samples in local blocks and gives a final verdict to those found. The others stay undecided,
-    /// for a second commit pass, only if at least one of them can be stored.
+    /// Looks up undecided samples in local blocks and gives a final verdict to those found. If any of the others can be
+    /// stored, they all stay undecided for a second commit pass. Otherwise their provisional verdicts become final.
     async fn check_blocks(&self, batch: &WriteBatch, committed: &mut Committed) {
         let mut undecided = std::mem::take(&mut committed.undecided);
         let known = self.known_in_blocks(batch, committed, &undecided).await;

@@ -67,7 +67,8 @@ const PERSISTENT_PRESSURE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause before retrying a failed checkpoint. It is long because every attempt starts a new WAL segment.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(60);
 
-/// Maximum windows cut as one group. Bounds the chunks that are marked but unwritten, and the length of the disk burst.
+/// The maximum number of two-hour windows cut as one group. It limits how many chunks are selected for a cut but not
+/// yet written, and how long the burst of disk writes lasts.
 const CUT_GROUP_MAX: usize = 256;
 
 /// The minimum number of two-hour windows that are cut as a group. Fewer are cut one by one, because a shared file
@@ -109,14 +110,14 @@ pub(crate) struct Maintenance {
     uploading: Arc<tokio::sync::Mutex<()>>,
     /// Signalled to cancel the bucket check and the uploads.
     cancel: watch::Sender<()>,
-    /// The tenant whose writes wait while a deletion copies its head.
+    /// The tenant whose writes are paused while a deletion copies that tenant's head samples to an undo block.
     frozen: watch::Sender<Option<Tenant>>,
     /// Notifies the running upload task that there may be new blocks.
     more_blocks: Notify,
     /// Blocks that the bucket check found safe to delete locally. The next round deletes their local copies.
     confirmed: Mutex<Vec<Arc<LocalBlock>>>,
-    /// Whether a round has looked for ended series to drop since startup. The first round must, because replay restores
-    /// the series that were dropped after the last checkpoint.
+    /// Whether any maintenance round since startup has looked for ended series to drop. The first round must look for
+    /// them, because replay restores the series that were dropped after the last checkpoint.
     has_collected_series: AtomicBool,
     /// After a failure, the monotonic time before which no checkpoint is attempted.
     checkpoint_not_before: Mutex<Duration>,
@@ -439,7 +440,7 @@ impl Maintenance {
             .collect()
     }
 
-    /// Cuts the due windows and returns the failures.
+    /// Cuts the two-hour windows that are due and returns the failures.
     async fn cut(&self, everything: bool, wal: &Wal) -> Vec<String> {
         let core = Arc::clone(&self.core);
         let due = self.background("cut", move || {
@@ -734,8 +735,9 @@ fn interrupted() -> AdminError {
     AdminError::Unavailable("interrupted: the ingester is shutting down".into())
 }
 
-/// Returns the blocks whose samples the head may drop: uploaded ones and, if a tenant has too many awaiting upload or
-/// memory is short, the oldest of those. The latter qualify only after full verification.
+/// Returns the blocks whose samples the head may drop. Uploaded blocks always qualify. Blocks that await upload
+/// qualify, after full verification, if memory is short or if they are the oldest ones beyond the tenant's limit on
+/// such blocks.
 fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
     let mut waiting: BTreeMap<_, Vec<Arc<LocalBlock>>> = BTreeMap::new();
     let mut safe = Vec::new();

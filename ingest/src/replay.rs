@@ -114,8 +114,8 @@ struct Replay<'a> {
     found: Replayed,
     /// The highest sequence number that a later record proves to have been synced.
     proven: u64,
-    /// How many more bytes of records can be replayed before the head's memory must be measured again. That many bytes
-    /// cannot exceed the memory limit, whatever they contain.
+    /// How many more bytes of records can be replayed before the head's memory must be measured again. Replaying that
+    /// many bytes cannot push the head over the memory limit, whatever they contain.
     unmeasured: usize,
 }
 
@@ -187,7 +187,8 @@ impl<'a> Replay<'a> {
             }
         }
         self.segments(&sources.segments, sources.first)?;
-        // Sequence numbers continue after a checkpoint, even if no record has followed it.
+        // If no record follows the checkpoint, take the last sequence number from the segment's header, so that
+        // numbering continues where it left off.
         if let (0, Some(last)) = (self.found.sequence, self.found.segments.last()) {
             self.found.sequence = last.first_sequence.saturating_sub(1);
         }
@@ -239,7 +240,8 @@ impl<'a> Replay<'a> {
         self.found.damage_stats.gaps += 1;
     }
 
-    /// Replays one file. For the last segment, keeps the records that must be written again.
+    /// Replays one file. If it is the last segment, keeps the records that may not have been synced, so that they can
+    /// be written again.
     fn file(&mut self, source: &Source, end: End) -> Result<(), Stopped> {
         let mut bytes = source.map(&*self.core.env.fs)?;
         let len = match end {
@@ -330,7 +332,8 @@ impl<'a> Replay<'a> {
         Ok(false)
     }
 
-    /// Records a file's damage and, for a segment, its extent and unsynced tail.
+    /// Records a file's damage. For a segment, also records its length and the trailing records that may not have been
+    /// synced.
     fn note_file(&mut self, file: &ReadFile<'_>, records: &Records<'_>, mut unproven: Vec<Unproven>) {
         let source = file.source;
         let mut damage_stats = records.damage_stats();

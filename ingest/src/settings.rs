@@ -17,16 +17,18 @@ pub enum ThanosRole {
 /// When accepted samples are fsynced, which determines what a crash can lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SyncPolicy {
-    /// Before each acknowledgement. No acknowledged sample is lost to a process crash, kernel crash or power failure.
+    /// Fsync before each acknowledgement. No acknowledged sample is lost to a process crash, kernel crash or power
+    /// failure.
     #[default]
     EveryWrite,
-    /// At least this often. A process crash loses nothing; a kernel crash or power failure loses at most this interval.
+    /// Fsync at least this often. A process crash loses nothing; a kernel crash or power failure loses at most this
+    /// interval.
     Interval(Duration),
-    /// Left to the kernel. A process crash loses nothing; a kernel crash or power failure may lose any amount.
+    /// Leave syncing to the kernel. A process crash loses nothing; a kernel crash or power failure may lose any amount.
     Never,
 }
 
-/// Each tenant's out-of-order window: how much older than the newest of its series a sample may be.
+/// Each tenant's out-of-order window: how much older a sample may be than the newest sample of its series.
 ///
 /// Tenant overrides may change at run time, so they are looked up for each push and never cached.
 #[derive(Clone)]
@@ -197,13 +199,14 @@ pub struct IngestSettings {
     /// `None`, the bound is two hours before the oldest uncut two-hour window, and there is no bound while the tenant
     /// has no newer samples.
     pub age_max: Option<Duration>,
-    /// How much older than the newest of its series a sample may be. Local blocks and the last samples of ended series
-    /// are kept this long to detect duplicates, so a window of days costs disk space.
+    /// How much older a sample may be than the newest sample of its series. Local blocks and the last samples of ended
+    /// series are kept this long to detect duplicates, so a window of days costs disk space.
     pub out_of_order: OutOfOrderWindows,
     /// The memory limit for out-of-order samples. At half of it they are cut early. Beyond it, pushes with such samples
     /// fail as unavailable until some are cut.
     pub out_of_order_bytes_max: usize,
-    /// How long samples for an already cut window wait for more, so that they share a block.
+    /// How long to wait before cutting a two-hour window again after it receives late samples, so that several of them
+    /// share a block.
     pub out_of_order_cut_delay: Duration,
     /// The maximum number of tenants in the head; pushes of further ones fail as unavailable. A tenant counts until the
     /// next start, even if nothing of it was stored.
@@ -223,9 +226,10 @@ pub struct IngestSettings {
     pub log_ahead_bytes_max: u64,
     /// The maximum WAL bytes waiting to be written. Beyond it, pushes fail as unavailable.
     pub pending_bytes_max: usize,
-    /// How long after a window's end its block is cut, so that delayed samples are still included.
+    /// How long after the end of a two-hour window its block is cut, so that delayed samples are still included.
     pub cut_delay: Duration,
-    /// How long a window must have received no new chunks before it is cut, which matters while a sender catches up.
+    /// How long a two-hour window must have received no new chunks before it is cut. This delays the cut while a sender
+    /// catches up.
     pub cut_quiet: Duration,
     /// How often the background loop looks for work.
     pub maintenance_interval: Duration,

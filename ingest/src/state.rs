@@ -48,11 +48,11 @@ use std::{
 use tokio::sync::watch;
 use ulid::Ulid;
 
-/// The maximum age of the oldest uncut two-hour window when computing the oldest acceptable timestamp. It bounds how
-/// far back a tenant can catch up after an outage.
+/// The furthest back that a tenant may write when it catches up after an outage. If its oldest uncut two-hour window is
+/// older than this, the oldest acceptable timestamp is computed from this age instead.
 const CATCH_UP_MAX_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
-/// A tenant whose newest sample arrives at least this late is treated as writing history, not as merely slow.
+/// The delay of a tenant's newest sample at which the tenant is treated as writing history, rather than as merely slow.
 const LAG_MIN_MS: i64 = BLOCK_RANGE_MS;
 
 /// The aligned ranges that compactors merge blocks into, longest first. A block that fits none is never merged.
@@ -61,7 +61,7 @@ const COMPACTION_RANGES_MS: [i64; 3] = [168 * BLOCK_RANGE_MS, 24 * BLOCK_RANGE_M
 /// The age beyond which several two-hour windows may be cut into one block.
 const HISTORY_AGE_MS: i64 = 24 * BLOCK_RANGE_MS;
 
-/// Timestamps and durations are clamped to this, so that their sums cannot overflow.
+/// The bound to which timestamps and durations are clamped, so that their sums cannot overflow.
 const TIME_MAX: i64 = i64::MAX / 4;
 
 /// The shared state of an ingester.
@@ -151,14 +151,14 @@ pub(crate) struct TenantState {
     pub(crate) tenant: Tenant,
     /// The two-hour windows with uncut chunks, keyed by their start.
     pub(crate) windows: BTreeMap<Timestamp, Window>,
-    /// Windows that are being cut: no longer in `windows`, and not yet in a block.
+    /// The two-hour windows that are being cut: no longer in `windows`, and not yet in a block.
     pub(crate) cutting: BTreeSet<Timestamp>,
     /// All two-hour windows before this time were cut at least once. New series that start long before it are rejected.
     /// `None` before the first cut.
     pub(crate) cut_until: Option<Timestamp>,
-    /// The start of the tenant's first window. Used instead of `cut_until` before the first cut.
+    /// The start of the tenant's first two-hour window. Used instead of `cut_until` before the first cut.
     pub(crate) since: Timestamp,
-    /// Windows that were partly cut before they ended.
+    /// The start times of the two-hour windows that were partly cut before they ended.
     pub(crate) partly_cut: BTreeSet<Timestamp>,
     /// The newest and oldest timestamp accepted since the process started.
     pub(crate) newest: Timestamp,
@@ -167,21 +167,23 @@ pub(crate) struct TenantState {
     pub(crate) ends: Ends,
     /// The writes and deletions that may invalidate cached query results.
     pub(crate) changes: Changes,
-    /// Missed samples up to this time are not copied from peers, which may still have samples that were deleted here.
-    /// Raised by a deletion that has no `DeletionRecord`, that failed, or whose request names no ring members.
+    /// The time up to which missed samples are not copied from peers, because the peers may still have samples that
+    /// were deleted here. It is raised by a deletion that has no `DeletionRecord`, that failed, or whose request names
+    /// no ring members.
     pub(crate) deleted_until: Timestamp,
     /// Number of series created since startup, including by replay.
     pub(crate) series_created: u64,
     /// The approximate bytes that replay has loaded for the tenant, excluding samples.
     pub(crate) replayed_bytes: usize,
-    /// Milliseconds by which the tenant's time lags the clock; see [`TenantState::update_lag`]. `None` until its first
-    /// write since the start.
+    /// Milliseconds by which the tenant's timestamps lag behind the clock; see [`TenantState::update_lag`]. `None`
+    /// until the tenant's first write since startup.
     lag_ms: Option<i64>,
-    /// The highest [`Acceptable::min`] so far. See [`TenantState::advance`].
+    /// The highest [`Acceptable::min`] so far. While backfill is enabled, it keeps that bound from decreasing. See
+    /// [`TenantState::advance`].
     backfill_before: Timestamp,
 }
 
-/// A window with uncut samples.
+/// A two-hour window with samples that have not been cut into a block yet.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Window {
     /// The number of chunks started in the window.
@@ -203,8 +205,8 @@ pub(crate) struct Acceptable {
     pub(crate) ooo_window_ms: i64,
     /// The time for which the bounds were computed.
     pub(crate) now: Timestamp,
-    /// Samples that are too old for the limits above are stored as backfill if they are at or after this time.
-    /// `i64::MAX` if backfill is disabled.
+    /// The oldest timestamp accepted as backfill, which applies to samples that are too old for `min` and the
+    /// out-of-order window. `i64::MAX` if backfill is disabled.
     pub(crate) backfill_from: Timestamp,
 }
 
@@ -254,7 +256,7 @@ impl TenantState {
         self.lag_ms = Some(if lag_ms < LAG_MIN_MS { 0 } else { lag_ms });
     }
 
-    /// Returns whether the lag has been measured since the start.
+    /// Returns whether the lag of the tenant's timestamps behind the clock has been measured since startup.
     pub(crate) fn has_lag_estimate(&self) -> bool {
         self.lag_ms.is_some()
     }
@@ -290,16 +292,18 @@ impl TenantState {
         TimeRange::new(self.oldest_window().map_or(cut, |window| cut.min(window)), self.newest)
     }
 
-    /// The start of the oldest window with samples that are in no block.
+    /// Returns the start of the oldest two-hour window with samples that are in no block.
     pub(crate) fn oldest_window(&self) -> Option<Timestamp> {
         let firsts = [self.windows.keys().next(), self.cutting.first()];
         firsts.into_iter().flatten().min().copied()
     }
 
-    /// Like [`Self::acceptable`], for a caller that relies on the result to store backfill or drop series.
+    /// Like [`Self::acceptable`], but also remembers `min` so that, with backfill enabled, it does not decrease
+    /// afterwards. For callers that rely on the result to store backfill or drop series.
     ///
-    /// Replay skips an in-order sample that is not newer than every sample of its series in the WAL and in local
-    /// blocks. The head drops series whose samples are all older than `min`, so `min` must never decrease afterwards.
+    /// The head drops series whose samples are all older than `min`. If `min` then decreased, an older sample of such a
+    /// series could be appended in order. Replay would skip it, because it skips in-order samples that are not newer
+    /// than every sample of their series in the WAL and in local blocks.
     pub(crate) fn advance(&mut self, now: Timestamp, settings: &IngestSettings) -> Acceptable {
         let acceptable = self.acceptable(now, settings);
         if !self.has_no_data() {
@@ -327,7 +331,8 @@ impl TenantState {
         let (window, backfill) = settings.out_of_order.policy(&self.tenant);
         let ooo_window_ms = millis(window);
         let min = min.min(time - ooo_window_ms);
-        // Backfill starts after `SECONDS`: a timestamp that small is zero or was given in seconds by mistake.
+        // Accept backfill only from the end of the `SECONDS` range on. A smaller timestamp is zero or was given in
+        // seconds by mistake.
         let (min, backfill_from) = match backfill && settings.age_max.is_none() {
             true => (min.max(self.backfill_before), SECONDS.end),
             false => (min, i64::MAX),
@@ -342,7 +347,7 @@ impl TenantState {
     }
 }
 
-/// The aligned time ranges within which a tenant's old windows may be cut into one block.
+/// The aligned time ranges within which several old two-hour windows of a tenant may be cut into one block.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BlockRanges {
     history_before: Timestamp,
@@ -350,7 +355,8 @@ pub(crate) struct BlockRanges {
 }
 
 impl BlockRanges {
-    /// The ranges at `now` of a tenant whose samples before `expired_before` are past retention.
+    /// Computes a tenant's block ranges at the time `now`. The tenant's samples before `expired_before` are past
+    /// retention.
     pub(crate) fn new(now: Timestamp, expired_before: Timestamp) -> Self {
         // A block expires as a whole, so it must be short compared with the retention.
         let longest = now.saturating_sub(expired_before) / 2;
@@ -447,7 +453,8 @@ impl Core {
         retention.map_or(i64::MIN, |retention| clamp_time(now) - millis(retention))
     }
 
-    /// The part of `range` that queries may see. Like blocks in the bucket, windows expire as a whole.
+    /// Returns the part of `range` that is within the tenant's retention. The start is rounded down to a two-hour
+    /// window, which expires as a whole, like a block in the bucket.
     pub(crate) fn retained(&self, tenant: &Tenant, range: TimeRange) -> TimeRange {
         match self.expired_before(tenant, self.env.clock.now()) {
             i64::MIN => range,

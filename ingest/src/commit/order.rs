@@ -9,10 +9,11 @@ use super::{ShardWalk, Step};
 use crate::head::shard::{Shard, row_of, shard_of};
 use model::push::{BatchSeries, SeriesId};
 
-/// Number of leading series examined to decide whether a batch is scattered.
+/// Number of leading series examined to decide whether a batch is scattered, meaning that its series keep switching
+/// between shards.
 const PROBE_SERIES: usize = 64;
 
-/// A batch is scattered if the shard changes more often than this among the examined series.
+/// The number of shard changes among the examined series above which a batch counts as scattered.
 const SHARD_CHANGES_MAX: usize = PROBE_SERIES / 8;
 
 /// Number of series prefetched at once. Their state takes 128 KiB, which fits a core's cache.
@@ -50,7 +51,7 @@ impl Step<'_> {
     }
 }
 
-/// The commit order of a scattered batch.
+/// The commit order of a scattered batch: one whose consecutive series are often in different shards.
 pub(super) struct Order {
     positions: Vec<u32>,
 }

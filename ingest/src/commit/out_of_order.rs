@@ -1,11 +1,11 @@
-//! Commits samples that are not newer than the newest of their series, and backfill.
+//! Commits backfill, and samples that are not newer than their series' newest sample.
 //!
 //! A sample whose timestamp is already in the head is a duplicate or a conflict. Any other sample may be in a local
 //! block. Blocks are not read under the commit lock, so the caller checks them and commits the remaining samples in a
 //! second pass.
 //!
-//! Backfill takes this path even when it is in order, because the head no longer has samples that old. Only this path
-//! compares samples with blocks, replays without relying on order, and counts their memory.
+//! Backfill takes this path even when it is in order, because the head no longer has samples that old. Only on this
+//! path are samples compared with blocks, replayed without relying on their order, and counted against a memory limit.
 
 use crate::{
     head::{
@@ -33,11 +33,11 @@ use std::{
     sync::Arc,
 };
 
-/// Limit on a tenant's uncut windows plus local blocks. Backfill that would exceed it is refused with a retryable
-/// error.
+/// Limit on the number of a tenant's uncut two-hour windows plus local blocks. Backfill that would exceed it is refused
+/// with a retryable error.
 const BACKFILL_WINDOWS_MAX: usize = 8760;
 
-/// The result of checking a sample that is not newer than the newest of its series.
+/// The result of checking a sample that is not newer than its series' newest sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Judged {
     /// The verdict is final.
@@ -52,22 +52,22 @@ pub(crate) struct OooStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
-    /// Set only in the second pass of a commit. The local blocks with sequence numbers up to this one were read and do
-    /// not contain the remaining samples. Those samples have already passed the age check.
+    /// The sequence number of the newest local block that was searched for the remaining samples without finding them.
+    /// Set only in the second pass of a commit, whose samples have already passed the age check.
     read_until: Option<u32>,
     /// Time ranges of the tenant's local blocks that were not yet searched for the samples, sorted by start. Each end
     /// is the maximum of all ends so far, which allows a binary search. Loaded on first use.
     unread: Option<Vec<TimeRange>>,
-    /// Number of the tenant's uncut windows before this commit.
+    /// Number of the tenant's uncut two-hour windows before this commit.
     open_windows: usize,
     /// The time before which the tenant's samples have expired. Loaded on first use.
     expired_before: Option<Timestamp>,
     pub(crate) encoder: OooEncoder,
-    /// Timestamps of the stored samples, whose windows need a cut.
+    /// Timestamps of the stored samples. The two-hour windows that contain them need a cut.
     pub(crate) taken: Vec<Timestamp>,
     /// Whether any sample was refused because the out-of-order memory or block limit was reached.
     pub(crate) refused: bool,
-    /// The tenant's use of its out-of-order limits. Loaded when the first sample is to be stored.
+    /// The tenant's current usage of the limits on out-of-order samples. Loaded when the first sample is to be stored.
     room: Option<Box<Room>>,
 }
 
@@ -118,13 +118,13 @@ impl<'a> OooStep<'a> {
         }
     }
 
-    /// Returns a step that stores nothing, because it treats every sample as too far in the future.
+    /// Returns an `OooStep` that stores nothing, because it treats every sample as too far in the future.
     pub(crate) fn refusing(core: &'a Core, tenant: &'a Tenant, mut acceptable: Acceptable) -> Self {
         acceptable.max = Timestamp::MIN;
         Self::new(core, tenant, acceptable, None, 0)
     }
 
-    /// Checks a sample that is not newer than the newest of its series, and stores it if it is new and acceptable.
+    /// Checks a sample that is not newer than its series' newest sample, and stores it if it is new and acceptable.
     pub(crate) fn sample(&mut self, shard: &mut Shard, row: usize, at: Timestamp, value: OooValue) -> Judged {
         match known(shard, row, at, &value) {
             Some(verdict) => Judged::Verdict(verdict),

@@ -32,7 +32,7 @@ const UNPOSTED_LABELS_MAX: usize = 8192;
 /// A series given by labels: its position in the batch, its hash and its labels.
 type Missing<'a> = (usize, u64, &'a Labels);
 
-/// The series of the current group that have not been admitted yet.
+/// The series of the current lookup group (a slice of the batch) that have not been admitted yet.
 struct Pending<'a> {
     series: &'a [Missing<'a>],
     returning: &'a [(usize, End)],
@@ -111,9 +111,9 @@ impl Step<'_> {
         missing
     }
 
-    /// Returns the record of the tenant's ended series if the batch needs to be checked against it. Returns `None` in
-    /// the common case that the batch has only floats, all newer than every ended series. Histograms and exemplars
-    /// always need the check: an invalid histogram or a lone exemplar leaves its series without a sample.
+    /// Returns the last samples of the tenant's ended series if the batch must be checked against them. Returns `None`
+    /// in the common case that the batch has only floats, all newer than those samples. Histograms and exemplars always
+    /// need the check, because an invalid histogram or a lone exemplar can create a series without giving it a sample.
     fn relevant_ends(&self, committer: &Committer) -> Option<Ends> {
         let ends = &committer.tenants[self.tenant as usize].ends;
         let newest = ends.newest()?;
@@ -157,8 +157,8 @@ impl Step<'_> {
             .unwrap_or(0)
     }
 
-    /// Adds pending series to the index under one write lock. Stops early when the admission `gate` needs their posting
-    /// lists to be updated first.
+    /// Adds pending series to the index under one write lock. Stops early if `gate` cannot decide on the next series
+    /// until those created so far are in the posting lists.
     fn create(
         &self,
         pending: &mut Pending<'_>,
@@ -175,8 +175,8 @@ impl Step<'_> {
             pending.series.len() as u64,
             pending.series.iter().map(bytes).sum(),
         );
-        // A series that ended and left the head is recreated even without a sample that could start a new series: its
-        // oldest acceptable timestamp depends on its last sample.
+        // Recreate a series that ended and left the head even if none of its samples is recent enough to start a new
+        // series. Its samples are checked against its remembered last sample instead.
         let returning = pending.returning;
         let is_returning = |position| {
             returning

@@ -32,7 +32,7 @@ const STAGGER_GROUP_SERIES: u64 = 64;
 /// Sample count at which a chunk ends regardless of the predicted end.
 const SAMPLES_MAX: u16 = (CHUNK_SAMPLES * 2) as u16;
 
-/// A chunk ends once it exceeds this size. Prometheus uses the same bound to keep chunks within 1 KiB.
+/// The size in bytes above which a chunk ends. Prometheus uses the same bound to keep chunks within 1 KiB.
 const BYTES_MAX: usize = 1024 - 19;
 
 /// While an open chunk has fewer 64-bit words than this, the next sample cannot take it past `BYTES_MAX`, so its exact
@@ -104,8 +104,8 @@ pub(crate) struct Paused {
     pub(crate) trailing: u8,
 }
 
-/// Cached hash of the complete words of an open chunk. They never change, so each digest scan hashes only the words
-/// appended since the previous scan.
+/// The cached hash of an open chunk's complete 64-bit words. Those words never change, so computing the chunk's digest
+/// again hashes only the words appended since the last time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Hashed {
     sum: u64,
@@ -265,8 +265,9 @@ impl Hot {
         self.put(blocks, bits, 64);
     }
 
-    /// Encodes a sample with an unchanged timestamp delta (one zero bit), the common case. That bit, the window codes
-    /// and, if they fit, the meaningful bits are written in one `put`, whose cost does not depend on the bit count.
+    /// Encodes a sample with an unchanged timestamp delta (one zero bit), the common case. That bit, the XOR's control
+    /// bits and, if they fit, its meaningful bits are written in one `put`, whose cost does not depend on the bit
+    /// count.
     #[inline(always)]
     fn put_with_same_delta(&mut self, blocks: &mut Blocks, xor: u64) {
         if xor == 0 {
@@ -432,7 +433,7 @@ impl Hot {
         }
     }
 
-    /// Prefetches what [`Self::outline`] will read.
+    /// Prefetches the part of the open chunk that [`Self::outline`] will read.
     pub(crate) fn prefetch_unhashed(&self, blocks: &Blocks, first: u32, hashed: &Hashed) {
         match hashed.words {
             0 => self.prefetch_open(blocks, first),

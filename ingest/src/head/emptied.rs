@@ -22,7 +22,8 @@ impl Head {
         }
     }
 
-    /// Series of the tenant that have no samples in the head, including all that a deletion emptied.
+    /// Returns the slots of the tenant's series that have no samples in the head. The result includes at least all
+    /// series that a deletion emptied.
     pub(crate) fn emptied_series(&self, tenant: &Tenant) -> RoaringBitmap {
         let is_known = self.emptied.lock().contains_key(tenant);
         let all = (!is_known).then(|| self.find(tenant, &[]).exact(self).0);

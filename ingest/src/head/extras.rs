@@ -66,7 +66,7 @@ impl Extras {
         self.bytes
     }
 
-    /// Returns the bytes used by this tenant's extras and by those of all tenants.
+    /// Returns the bytes used by the exemplars and metadata of this tenant, and by those of all tenants.
     pub(crate) fn bytes_of(&self, tenant: u32) -> (usize, usize) {
         (self.tenants.get(&tenant).map_or(0, |extras| extras.bytes), self.bytes)
     }

@@ -342,7 +342,7 @@ impl OooSamples {
             .for_each(|sealed| sealed.block = 0);
     }
 
-    /// Drops the chunks that are assigned to one of `blocks`.
+    /// Drops the chunks that are tagged as written to one of `blocks`.
     pub(crate) fn forget(&mut self, blocks: &HashSet<u32>, chunks: &mut SealedChunks) {
         let total = &self.total;
         self.series.retain(|_, series| {

@@ -24,7 +24,7 @@ pub(crate) struct Selection {
     tenant: u32,
     /// The index's count of dropped series at selection time. If it has changed, slots may hold other series.
     dropped: u64,
-    /// The highest series number at selection time. Later series are excluded, because a series that was dropped and
+    /// The highest series number at selection time. Series created later are excluded, because one that was dropped and
     /// recreated may already have been returned.
     number_max: u64,
 }
@@ -117,7 +117,8 @@ impl Selection {
                 if !by_series && !is_all && std::mem::replace(&mut dropped, index.dropped()) != index.dropped() {
                     slots = slots.iter().filter(|slot| self.holds(&index, *slot)).collect();
                 }
-                // Since the keys were listed, a symbol may have been reused for another text, even by another tenant.
+                // Check that the value still occurs: since the keys were listed, its symbol may have been reused for
+                // another text, even by another tenant.
                 let (postings, among) = (&index.tenants()[tenant].postings, (!is_all).then_some(&slots));
                 let value = |key: &u32| match by_series {
                     true => self.value_of(&index, *key, name),

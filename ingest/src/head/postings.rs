@@ -14,7 +14,7 @@ use model::matcher::{MatchOp, Matcher};
 use roaring::{MultiOps, RoaringBitmap};
 use std::sync::Arc;
 
-/// A sorted vector with more ids than this becomes a bitmap.
+/// The maximum number of ids in a posting list stored as a sorted vector. A longer list becomes a bitmap.
 const SORTED_MAX: usize = 64;
 
 /// The posting list of one label value.

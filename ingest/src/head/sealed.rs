@@ -19,7 +19,7 @@ use storage::{
     chunk::{checksum, digest::Outline},
 };
 
-/// Target size of a piece in bytes. A large chunk may extend a piece beyond it.
+/// Target size in bytes of a piece, a buffer of sealed chunks. A large chunk may extend a piece beyond this size.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Size of the checksum that follows each chunk.

@@ -66,8 +66,8 @@ struct Cold {
 }
 
 impl Cold {
-    /// Adds a sealed chunk. Grows from a capacity of one instead of `Vec`'s four, because a window that is cut early or
-    /// scraped rarely has only one chunk.
+    /// Adds a sealed chunk. The list starts with a capacity of one instead of `Vec`'s four, because a series that is
+    /// rarely scraped, or cut early, has only one chunk per two-hour window.
     fn push(&mut self, sealed: Sealed) {
         if self.sealed.len() == self.sealed.capacity() {
             self.sealed.reserve_exact(1 + self.sealed.len());
@@ -143,17 +143,18 @@ impl Shard {
         self.hot.get(row).inspect(|hot| hot.prefetch_end(&self.blocks));
     }
 
-    /// Prefetches for the rows after `row`, for callers that append in row order. Hot states are fetched further
-    /// ahead, because they hold the addresses of the chunk ends.
+    /// Prefetches the rows after `row`, for callers that append in row order. A row's `Hot` state is fetched earlier
+    /// than the end of its open chunk, because it holds the address of that end.
     #[inline(always)]
     pub(crate) fn prefetch_ahead(&self, row: usize) {
         self.prefetch_hot(row + 2 * PREFETCH_DISTANCE);
         self.prefetch_end(row + PREFETCH_DISTANCE);
     }
 
-    /// Fast path: appends a float that simply continues the open chunk of a series of this tenant and generation.
-    /// Returns the series number and the base for the WAL's XOR encoding: the previous value if it was logged in
-    /// `epoch`, else 0. Returns `None`, changing nothing, if the slow path is needed.
+    /// Fast path: appends a float that simply continues the open chunk, if `row` holds a series of `tenant` whose
+    /// number has `generation` as its low 32 bits. Returns the series number and the base for the WAL's XOR encoding:
+    /// the previous value if it was logged in `epoch`, else 0. Returns `None`, changing nothing, if the slow path is
+    /// needed.
     #[inline(always)]
     pub(crate) fn try_append_fast(
         &mut self,
@@ -367,7 +368,8 @@ impl Shard {
         self.ooo.insert(row, at, value, &mut self.sealed);
     }
 
-    /// See [`OooSamples::decodes_beyond`].
+    /// Returns whether the series' out-of-order samples would exceed `bytes` when decoded. See
+    /// [`OooSamples::decodes_beyond`].
     pub(crate) fn ooo_decodes_beyond(&self, row: usize, value: &OooValue, bytes: usize) -> bool {
         self.ooo.decodes_beyond(row, value, bytes)
     }

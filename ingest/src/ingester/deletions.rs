@@ -17,8 +17,9 @@ use storage::bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks};
 use ulid::Ulid;
 
 impl Ingester {
-    /// Deletes from the head and the local blocks, with an undo copy if the request can be cancelled. Selectors see the
-    /// visible external labels. Repeating the call also deletes what was written since.
+    /// Deletes samples from the head and the local blocks, and keeps a copy of them if the request can be cancelled.
+    /// Selectors also match the external labels that queries see. Repeating the call also deletes samples written since
+    /// the first call.
     pub async fn apply_deletion(&self, request: &DeletionRequest) -> Result<Deleted, AdminError> {
         self.apply_request(request, None).await
     }
@@ -43,7 +44,8 @@ impl Ingester {
         self.maintenance.apply_request(request.clone(), visible, missed).await
     }
 
-    /// Restores what a deletion removed, except what later deletions cover and `corrections` replace. Returns warnings.
+    /// Restores the samples that a deletion removed, except those that a later deletion also covers or that
+    /// `corrections` replace. Returns warnings.
     pub async fn restore_deletion(
         &self,
         request: &DeletionRequest,
@@ -67,8 +69,8 @@ impl Ingester {
         self.maintenance.amend(id, finalize).await
     }
 
-    /// Records that a deletion request in the bucket now reaches the blocks in [`DeletionRecord::uncovered`], by
-    /// clearing that field.
+    /// Clears [`DeletionRecord::uncovered`], to record that a deletion request in the bucket now applies to the blocks
+    /// listed there.
     pub async fn note_deletion_covered(&self, id: Ulid) -> Result<(), AdminError> {
         self.maintenance.amend(id, |record| record.uncovered = None).await
     }
@@ -119,7 +121,7 @@ impl Ingester {
         self.core.wal().is_some()
     }
 
-    /// Sets a check that must pass before waiting blocks are uploaded. It must not wait for this ingester.
+    /// Sets a check that must pass before blocks are uploaded. The check must not wait for this ingester.
     pub fn check_uploads_with(
         &self,
         check: impl Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync + 'static,

@@ -42,7 +42,7 @@ pub(super) fn follow_head(core: &Arc<Core>) {
     core.env.spawn.task("series-memory", Box::pin(follow));
 }
 
-/// Updates the head's charge to the memory budget during replay. Does nothing while replay holds the index lock.
+/// Updates the head's size in the memory budget during replay. Does nothing while replay holds the index lock.
 fn estimate(core: &Core) {
     let ledger = core.series_admission.ledger.lock();
     if let Some(index) = core.head.index.try_read() {

@@ -31,16 +31,17 @@ use std::{
 use storage::block::{BlockMeta, BlockWriter, extras::exemplar_span, name_blocks};
 use ulid::Ulid;
 
-/// The longest that a due window's cut is postponed because it still receives samples.
+/// The longest time that the cut of a two-hour window is postponed because the window still receives samples.
 const BUSY_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// A tenant with this many uncut windows is backfilling; they are cut without waiting for more samples.
+/// The number of uncut two-hour windows at which a tenant counts as backfilling. Its windows are then cut without
+/// waiting for more samples.
 const WINDOWS_MAX: usize = 1024;
 
-/// Adjacent windows are cut into one block only if the tenant has more than this many uncut windows.
+/// Adjacent two-hour windows are cut into one block only if the tenant has more than this many uncut windows.
 const SEPARATE_WINDOWS_MAX: usize = 12;
 
-/// Maximum number of chunks and out-of-order samples in a block that combines several windows.
+/// Maximum number of chunks and out-of-order samples in a block that combines several two-hour windows.
 const SHARED_CHUNKS_MAX: u64 = 1 << 22;
 
 /// A block that was cut.
@@ -75,17 +76,17 @@ impl CutBlock {
     }
 }
 
-/// One window, or several consecutive windows, to be cut.
+/// One two-hour window, or several consecutive ones, to be cut.
 #[derive(Debug, Clone)]
 pub(crate) struct Job {
     tenant_id: u32,
     tenant: Tenant,
     window: Timestamp,
-    /// The end of the last window.
+    /// The end of the job's last two-hour window.
     end: Timestamp,
-    /// Whether the window has ended, including the cut delay.
+    /// Whether the two-hour window has ended and the cut delay after its end has passed.
     over: bool,
-    /// Whether no part of the window was cut before. If it has also ended, its block spans the whole window.
+    /// Whether no part of the two-hour window was cut before. If the window has also ended, its block spans all of it.
     untouched: bool,
 }
 
@@ -113,7 +114,8 @@ impl Job {
     }
 }
 
-/// Returns the windows that are due for a cut, oldest first per tenant. With `everything`, returns all windows.
+/// Returns the two-hour windows that are due for a cut, oldest first per tenant. If `everything` is set, returns all
+/// uncut windows.
 pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
@@ -145,8 +147,8 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
         let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
         let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
         let has_many = tenant.windows.len() > SEPARATE_WINDOWS_MAX;
-        // Detect sparse backfill that is still arriving. It is not cut until the rest of its block's time range has
-        // arrived.
+        // Detect sparse backfill (with gaps between its two-hour windows) that is still arriving. Its cut is delayed,
+        // so that the rest of its block's time range can arrive first.
         let mut filling = tenant.windows.range(ranges.start(newest)..).map(|(window, _)| *window);
         let is_sparse = filling
             .next()
@@ -162,7 +164,8 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
                 (state.seen_chunks, state.changed) = (state.chunks, since);
             }
             let quiet = since.saturating_sub(state.changed) >= core.settings.cut_quiet;
-            // Samples for an already cut window wait for more, to avoid many small blocks.
+            // If the window was already cut, wait for more late samples before cutting it again, to avoid many small
+            // blocks.
             let is_recut = cut_until.is_some_and(|until| window < until);
             let waited = since.saturating_sub(noticed) >= core.settings.out_of_order_cut_delay;
             let shared = jobs.last_mut().filter(|job| {
@@ -200,7 +203,7 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
     jobs
 }
 
-/// A cut in progress, whose chunks are marked.
+/// A cut in progress. The head's chunks that belong to it are tagged with the number `mark`.
 pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
@@ -212,11 +215,12 @@ pub(crate) struct Marking {
     range: TimeRange,
     /// The exemplars that were written to the block of this cut.
     exemplars: Vec<StoredExemplar>,
-    /// The WAL sequence number that covers all marked samples.
+    /// The WAL sequence number up to which records must be durable for all samples of this cut to be on disk.
     pub(crate) logged: u64,
 }
 
-/// Marks the chunks of a window, sealing open ones. Must be followed by [`write()`] or [`give_up`].
+/// Tags the chunks of a two-hour window as belonging to this cut, sealing open ones. Must be followed by [`write()`] or
+/// [`give_up`].
 pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
     let begin = core.env.clock.monotonic();
     let windows = take_windows(core, job);
@@ -254,7 +258,8 @@ pub(crate) fn give_up(core: &Core, job: &Job, marking: &Marking, reason: &str) {
     requeue_windows(core, job, &marking.windows);
 }
 
-/// Divides the marked series into as many blocks as the memory requires.
+/// Splits the series selected for a cut into groups, one per block, so that writing each block fits the reserved
+/// memory.
 fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marking> {
     let mut parts = Vec::new();
     for at in workspace.divisions(&core.head, &marking.slots).into_iter().rev() {
@@ -277,7 +282,7 @@ fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marki
     parts
 }
 
-/// Writes the block of a window, unless there turns out to be nothing in it.
+/// Writes the block of a two-hour window, unless the window turns out to be empty.
 pub(crate) fn write(core: &Core, job: &Job, marking: Marking, workspace: &mut Workspace) -> Result<(), String> {
     let (folder, mut result) = (core.blocks.folder(), Ok(()));
     for mut marking in divide(core, marking, workspace) {
@@ -410,7 +415,7 @@ fn finish(writer: Option<BlockWriter>) -> Result<Option<Ulid>, String> {
     Ok(meta.map(|meta| meta.ulid))
 }
 
-/// Copies a window into a block in `folder`, leaving the window uncut.
+/// Copies a two-hour window into a block in `folder`, leaving the window uncut.
 pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &Path) -> Result<(), String> {
     let mut written = Ok(());
     for mut marking in divide(core, mark(core, job), workspace) {
@@ -424,7 +429,7 @@ pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &P
     written
 }
 
-/// Writes the marked chunks to an unfinished block in `folder`. Returns `None` if nothing is marked.
+/// Writes the chunks tagged for this cut to an unfinished block in `folder`. Returns `None` if there are none.
 fn fill(
     core: &Core,
     job: &Job,

@@ -1,7 +1,7 @@
 //! Applies, cancels and finishes deletions that have an id.
 //!
-//! The undo blocks and the record are durable before a sample is removed, so a crash at any point leaves a deletion
-//! that can be repeated or cancelled.
+//! The undo blocks (copies of the deleted samples) and the deletion's record are made durable before any sample is
+//! removed. After a crash at any point, the deletion can therefore be repeated or cancelled.
 
 use super::{Maintenance, interrupted, local_retention, rewrite::rewrite_with_hint, series_gc, undo};
 use crate::{
@@ -34,7 +34,7 @@ use storage::{
 use tokio::sync::watch;
 use ulid::Ulid;
 
-/// A ring member keeps a record for this long, for members that missed the deletion.
+/// How long a ring member keeps the record of a deletion, so that members that missed the deletion can learn of it.
 const RECORD_RETENTION_MS: i64 = 30 * 24 * 3_600_000;
 
 /// How long a purge waits to learn which uploaded blocks the bucket has.
@@ -196,9 +196,9 @@ impl Maintenance {
     ) -> Result<Deleted, AdminError> {
         let durable = self.core.wal().ok_or_else(interrupted)?.wait(sequence).await;
         durable.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
-        // Cancel running uploads, which would publish the samples after their deletion. A finished upload is in the
-        // bucket before the deletion request is, so the request covers it. Cancel only now, so that a deletion that
-        // fails earlier does not stop the uploads that free a full disk.
+        // Cancel running uploads, which would publish the samples after their deletion. An upload that has finished
+        // reaches the bucket before the deletion request does, so the request covers it. Do not cancel any sooner, or a
+        // deletion that fails early would stop the uploads that free a full disk.
         self.cancel_bucket_work().await;
         let in_blocks = self.with_core(move |core| delete::in_blocks(core, &deletion).map_err(AdminError::Storage));
         let in_blocks = in_blocks.await?;
@@ -238,7 +238,8 @@ impl Maintenance {
         }
     }
 
-    /// Uploads the undo blocks whose samples the bucket lacks to its staging area, for a backup.
+    /// For a backup, uploads undo blocks to the bucket's staging area. Skips those whose samples the bucket already
+    /// has.
     pub(crate) async fn stage_undo_blocks(self: &Arc<Self>) -> Result<BTreeMap<Ulid, UndoBlocks>, AdminError> {
         // Exclusive, so that no upload is running when a purge clears the staging area.
         let staged = self.run_exclusive(async move |this| {
@@ -422,11 +423,11 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
         .collect()
 }
 
-/// Rewrites the tenant's blocks that have tombstones, uploaded or not. Returns those to be deleted instead, because the
-/// bucket has a newer version of them.
+/// Rewrites the tenant's blocks that have tombstones, uploaded or not. Skips and returns the uploaded blocks that are
+/// `superseded` or `bucket_only`, whose local copies are to be deleted instead.
 ///
-/// If a block is `in_bucket`, its rewritten version is served locally in its place and is not uploaded. A second upload
-/// would have no link to the downsampled data made from the first, and would look like backfill.
+/// If a block is in `in_bucket`, its rewritten version is served locally in its place and is not uploaded. A second
+/// upload would have no link to the downsampled data made from the first, and would look like backfill.
 fn rewrite_blocks(
     core: &Core,
     tenant: &Tenant,

@@ -1,12 +1,13 @@
-//! Decides whether the head must be cut before its window ends.
+//! Decides whether the head must be cut before its two-hour window ends.
 //!
-//! A series is charged for typical chunks. Values that do not compress take several times as much, and only a cut frees
-//! that memory while writes continue.
+//! The memory budget charges each series for chunks of typical size. Values that do not compress take several times as
+//! much, and only a cut frees that memory while writes continue.
 
 use crate::{series_admission::CHUNK_BYTES, state::Core};
 use model::memory::{Consumer, Demand};
 
-/// Returns whether memory is short even without reads, writes and caches, and a cut would free much of it.
+/// Returns whether memory is short even after subtracting what reads, writes and caches use, and a cut would free a
+/// large amount.
 pub(super) fn is_due(core: &Core) -> bool {
     let budget = core.env.memory();
     let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));

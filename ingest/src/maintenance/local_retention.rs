@@ -15,7 +15,7 @@ pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 /// A disk with fewer free bytes than this counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// How long before a local block expires that queriers are told to read its copy in the bucket instead.
+/// How far in advance the expiry of a local block is announced, so that queriers read its copy in the bucket instead.
 const NOTICE_MS: i64 = 60_000;
 
 /// Maximum number of expired local blocks that one maintenance round deletes, so that cuts are not delayed for long.
@@ -25,8 +25,8 @@ const EXPIRED_MAX: usize = 4096;
 /// them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
-    // Announce in advance which blocks will be deleted locally: a running query that skips the bucket's copy must still
-    // find the local one.
+    // Announce in advance which blocks will be deleted locally, because a running query that skips the bucket's copy
+    // must still find the local one.
     let soon = expired_at(core, now.saturating_add(NOTICE_MS));
     core.blocks.announce_drop(newest_sample(&soon));
     expired_at(core, now)
@@ -133,9 +133,9 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
     Ok(())
 }
 
-/// Returns the expired blocks that the bucket is confirmed to have. If it lacks the most recent upload, the bucket was
-/// probably replaced, and all uploaded blocks are checked, as with `everything`. Missing blocks are queued for upload
-/// again.
+/// Returns the expired local blocks that the bucket is confirmed to have. All uploaded blocks are checked if
+/// `everything` is set, or if the bucket lacks the most recent upload, which suggests that it was replaced. Missing
+/// blocks are queued for upload again.
 pub(crate) async fn confirm(
     core: &Core,
     bucket: &dyn ObjectStore,

@@ -53,7 +53,8 @@ enum Failure {
 }
 
 impl Maintenance {
-    /// Replays the WAL. While it fits neither in memory nor on the disk, local blocks are uploaded to make room.
+    /// Replays the WAL. If its series do not fit in memory and cannot be written to blocks either, uploads local blocks
+    /// to free disk space and retries.
     pub(crate) async fn recover(self: &Arc<Self>) -> Result<Recovered, String> {
         loop {
             let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());

@@ -95,8 +95,8 @@ fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
         .warnings
         .extend(old.find_metadata(None, &mut metadata).map_err(text)?);
     found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
-    // Drop the exemplars of series that are left without chunks. Tombstones refer to series in the index, so a later
-    // deletion would miss them.
+    // Drop the exemplars of series that are left without chunks. Such series are not in the new index, and tombstones
+    // refer to series in the index, so a later deletion would miss their exemplars.
     let mut orphans = BTreeSet::from_iter(found.items.iter().map(|series| series.labels.clone()));
     each_series(old, false, |series| {
         let chunks = series.samples.chunks().map_err(|error| error.to_string())?;

@@ -1,8 +1,8 @@
-//! Removes series without samples from the head: ended ones after a cut, and at any time those too old to accept a
-//! sample.
+//! Removes series that have no samples from the head. Series that have stopped receiving samples are removed after a
+//! cut. Series that are too old to accept another sample are removed at any time.
 //!
-//! It runs under the maintenance lock, like cuts, deletions and checkpoints, so a series that is idle at two checks has
-//! not changed in between.
+//! This runs under the maintenance lock, like cuts, deletions and checkpoints, so a series that is idle at two checks
+//! has not changed in between.
 
 use crate::{
     head::shard::{SHARD_SLOTS, row_of, shard_of},
@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 /// Series examined or dropped per lock acquisition, during which pushes wait.
 const STEP: usize = 256;
 
-/// How far a series' newest sample must be behind its tenant's for the series to count as ended. It equals PromQL's
-/// default lookback.
+/// A series counts as ended once its newest sample is this much older than its tenant's newest sample. The value equals
+/// PromQL's default lookback.
 const ENDED_AFTER_MS: i64 = 5 * 60 * 1000;
 
 /// Thresholds for a tenant's idle series, compared with their newest timestamp.
@@ -28,7 +28,7 @@ struct Bounds {
     /// An idle series whose newest sample is older than this is forgotten entirely: not even its last sample is
     /// remembered.
     oldest: Timestamp,
-    /// Series older than this are dropped from the head.
+    /// An idle series whose newest sample is older than this is dropped from the head.
     ended: Timestamp,
 }
 
@@ -61,7 +61,8 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
         all_bounds.push(Bounds { oldest, ended });
     }
     let (slots, ends) = find(core, &all_bounds);
-    // Record the last samples before dropping any series, because a dropped series may be written to again immediately.
+    // Record each series' last sample before dropping any series, because a write to a dropped series may arrive
+    // immediately and must be checked against that sample.
     for (tenant, more) in ends {
         let known = core.committer.lock().tenants[tenant].ends.clone();
         let all = known.with(more, all_bounds[tenant].oldest);
@@ -76,8 +77,8 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
     }
 }
 
-/// Returns the time before which a series' newest sample must lie for the series to count as ended. If the tenant's
-/// samples lag behind the clock, the time lags with them, by at most the cut delay.
+/// Returns the cutoff for ended series: a series has ended if its newest sample is older than this. If the tenant's
+/// samples lag behind the clock, the cutoff lags with them, by at most the cut delay.
 fn ended_before(core: &Core, tenant: &TenantState, now: Timestamp) -> Timestamp {
     let time = tenant.time(now);
     let newest = tenant.newest.clamp(time - millis(core.settings.cut_delay), time);

@@ -267,12 +267,12 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
     }
 }
 
-/// Verifies each block left by an earlier process, since the disk may have damaged it and the uploaded copy replaces
-/// all others. Also verifies blocks that a reader found damaged, while the head or the WAL still has their samples. A
+/// Verifies each block left by an earlier process, because the disk may have damaged it and its upload will become the
+/// only copy. Also verifies blocks that a reader found damaged, if the head or the WAL still has their samples. A
 /// damaged block that is already uploaded is quarantined and then read from the bucket.
 ///
-/// Returns a failure for each block that is not in the bucket and cannot be uploaded now. Without `everything`, it
-/// stops at a deadline and leaves the rest to the uploads and later rounds.
+/// Returns a failure for each block that is not in the bucket and cannot be uploaded now. Unless `everything` is set,
+/// stops at a deadline and leaves the remaining blocks to the uploads and later rounds.
 pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, everything: bool) -> Vec<String> {
     let is_suspect = |local: &Arc<LocalBlock>| {
         let state = local.state();
@@ -317,7 +317,7 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
         }
     }
     for local in core.blocks.all().iter().filter(|local| local.state().awaits_restart) {
-        // The WAL grows until the restart, so keep counting failures for the alert.
+        // The WAL keeps growing until the process is restarted, so count a failure each time to keep the alert firing.
         core.metrics.ship_failures.inc();
         failures.push(format!("block {} is damaged: {IN_LOG}", local.ulid));
     }
@@ -339,7 +339,7 @@ async fn is_in_bucket(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
     }
 }
 
-/// Retains the WAL, so that the next start recovers the samples of a damaged block from it.
+/// Stops WAL truncation, so that the next start recovers the samples of a damaged block from the WAL.
 fn keep_log(core: &Core, local: &LocalBlock) {
     core.blocks.keep_log();
     tracing::error!(block = %local.ulid, "{IN_LOG}");

@@ -15,7 +15,8 @@ const STEP: usize = 32;
 /// a few MiB.
 const GATHERED_MAX: usize = if cfg!(test) { 100 } else { 1 << 16 };
 
-/// The rank of a symbol that was unused when ranks were assigned, so any series that uses it is newer.
+/// The placeholder rank of a symbol that was unused when ranks were assigned. Any series that uses such a symbol was
+/// created later.
 const NO_RANK: u32 = u32::MAX;
 
 /// A snapshot of the head's symbols, ranked by text.
@@ -30,7 +31,8 @@ pub(crate) struct Ranks {
     /// For each symbol, its 1-based number within the block being written, or 0 if that block does not use it. All
     /// entries are 0 between blocks.
     numbers: Vec<u32>,
-    /// The index's count of dropped series at the snapshot. If it has changed, symbols may have been reused.
+    /// The index's count of dropped series when the symbols were ranked. If it has changed since, symbols may have been
+    /// reused.
     dropped: u64,
 }
 
@@ -118,8 +120,8 @@ impl Ranks {
         &self.texts[begin..self.ends[symbol as usize]]
     }
 
-    /// Selects the series in `slots` and numbers their symbols until [`Self::done`]. Omits series with a symbol that is
-    /// newer than the ranks.
+    /// Selects the series in `slots` for a block and numbers their symbols. The numbers are valid until [`Self::done`].
+    /// Omits series that have a symbol created after the ranks were assigned.
     pub(crate) fn choose(&mut self, head: &Head, slots: &[u32]) -> Chosen {
         let (mut used, mut labels, mut pairs) = (Vec::new(), 0, Vec::new());
         let mut keyed = Vec::with_capacity(slots.len());

@@ -64,9 +64,9 @@ struct Copier<'a> {
 /// The destination of a copy.
 #[derive(Clone, Copy)]
 enum Target {
-    /// The undo blocks of this deletion.
+    /// The undo blocks of the deletion with this id.
     Undo(Ulid),
-    /// The undo blocks of this deletion, for samples that the bucket has too.
+    /// The undo blocks of the deletion with this id, for samples that the bucket has too.
     UndoOfUploaded(Ulid),
     /// The local blocks.
     Local,
@@ -285,7 +285,8 @@ pub(super) fn open(core: &Core, id: Ulid, ulid: Ulid) -> Result<Result<Block, St
     }
 }
 
-/// Removes the samples of a deletion that cannot be cancelled from the undo blocks of earlier ones.
+/// Applies `deletion`, which cannot be cancelled, to the undo blocks of earlier deletions, so that cancelling those
+/// does not restore its samples.
 pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
     let copier = Copier::new(core, &deletion.tenant);
     let is_relevant = |record: &Arc<DeletionRecord>| record.request.tenant() == deletion.tenant.as_str();
@@ -296,7 +297,8 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
                 tracing::error!(deletion = %id, block = %ulid, "removing a damaged undo block");
                 continue;
             };
-            // A series can have exemplars where it has no chunk.
+            // Search all times if the block has exemplars, because a series can have exemplars in a time range where it
+            // has no chunk.
             let has_exemplars = block.has_exemplars() && content_span(block.meta()).overlaps(deletion.range);
             let range = if has_exemplars { TimeRange::ALL } else { deletion.range };
             if copier.find(&block, &deletion.selectors, range)?.is_empty() {
@@ -312,7 +314,7 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
             undo.extend(rest.map(|ulid| (ulid, sequence)));
         }
         match undo == record.undo {
-            // An earlier attempt may have failed to remove a replaced block.
+            // The record is unchanged, but an earlier attempt may have left a replaced undo block on disk.
             true => core.deletions.sweep(id).map_err(text)?,
             false => {
                 let record = DeletionRecord {

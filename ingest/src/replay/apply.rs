@@ -49,8 +49,8 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Maximum number of exact cuts (ranges of timestamps that are already in a block). With irregular timestamps there may
-/// be one per two samples, at 24 bytes each.
+/// Maximum number of `Cut` entries used to record exactly which timestamps are already in blocks. With irregular
+/// timestamps there may be one entry per two samples, at 24 bytes each.
 const CUTS_MAX: usize = 4_000_000;
 
 /// `SERIES_BYTES` approximates the head's bytes per series, excluding label texts. The other two approximate the memory
@@ -93,7 +93,7 @@ pub(crate) struct Rebuild<'a> {
     /// it back.
     committer: Committer,
     slots: Slots,
-    /// The samples of each slot that are already in blocks.
+    /// For each series slot, the timestamps whose samples are already in local blocks.
     slot_cuts: Cuts,
     /// The slot found by the previous lookup of a series number, used as a hint for the next.
     last: u32,
@@ -101,8 +101,8 @@ pub(crate) struct Rebuild<'a> {
     checkpoint_payloads: Vec<Vec<u8>>,
     /// Floats that are not yet applied.
     floats: Floats,
-    /// For each series identity, the timestamps that are already in a local block and may also be in the checkpoint or
-    /// the segments.
+    /// For each series identity, the timestamps of samples that are already in a local block. The checkpoint or the WAL
+    /// segments may hold these samples too.
     cuts: HashMap<u128, Vec<Cut>>,
     /// Local blocks that may hold samples of the WAL, by tenant. They are read when the tenant's first series is
     /// replayed.
@@ -163,8 +163,8 @@ impl<'a> Rebuild<'a> {
         }
         let absorbed: HashSet<Ulid> = summary.absorbed.iter().copied().collect();
         for local in self.core.blocks.all() {
-            // Switch queries to the bucket's copy without the usual delay, since readers of the bucket list it when
-            // they start.
+            // If the block must be read from the bucket, switch to it without the usual delay, since readers of the
+            // bucket list its blocks when they start.
             local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
                 local.change(|state| state.absorbed = true);
@@ -176,8 +176,8 @@ impl<'a> Rebuild<'a> {
                 self.note_block(&local);
             }
         }
-        // Blocks that were quarantined before the checkpoint was written are in `absorbed`, so their samples are not
-        // expected in the WAL.
+        // `absorbed` lists the blocks whose samples are no longer in the WAL. It includes the blocks that were
+        // quarantined before the checkpoint was written.
         self.is_one_missing = self.core.blocks.find_quarantined_in_wal(&absorbed)?;
         Ok(())
     }
@@ -228,8 +228,8 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// Records which samples an intact block has, until memory is full. With `one_by_one`, it records exact timestamps
-    /// instead of ranges, because a range may include samples that only a missing block had.
+    /// Records which samples an intact block has, stopping if the replay's memory limit is reached. With `one_by_one`,
+    /// records exact timestamps instead of ranges, because a range may include samples that only a missing block had.
     fn load_cuts(&mut self, local: &LocalBlock, one_by_one: bool) -> Result<(), String> {
         let block = local.block.open().map_err(|error| error.to_string())?;
         let index = block.index();
@@ -276,7 +276,8 @@ impl<'a> Rebuild<'a> {
         if self.room == usize::MAX {
             return Some(usize::MAX);
         }
-        // Deferred posting lists are not counted, so build them once they could take a significant part of the limit.
+        // Posting lists that are not built yet do not count towards the memory limit, so build them once they could
+        // take more than a quarter of it.
         let deferred = self.core.head.index.read().deferred_postings_max();
         if posting_bytes(deferred) > self.room / 4 {
             self.core.head.index.write().build_postings();
@@ -289,8 +290,8 @@ impl<'a> Rebuild<'a> {
         let uncounted = index.len() * UNCOUNTED_SERIES_BYTES + index.symbol_bound() as usize * UNCOUNTED_SYMBOL_BYTES;
         let uncounted = uncounted.max(posting_bytes(index.posting_counts()));
         let used = head.index + head.samples + uncounted + encoders + self.core.head.ooo_bytes();
-        // Series that stay in the head are also charged for their future samples. That charge must fit too, to leave
-        // room for writes.
+        // Series that stay in the head are charged to the memory budget in advance for their future samples. That
+        // charge must also fit the limit, to leave room for writes.
         let charged = match self.selection.is_final() {
             true => (ledger.footprint.bytes(&index) + encoders) / 10 * 9,
             false => 0,
@@ -554,9 +555,10 @@ impl<'a> Rebuild<'a> {
         }
     }
 
-    /// Advances each series' newest timestamp to its newest in a block. A block may have newer samples than the
-    /// checkpoint and segments: unacknowledged ones that were cut before they reached the WAL. A new sample that is not
-    /// newer than those must not be appended in order, because the next replay would skip it as already cut.
+    /// Advances each series' newest timestamp to that of its newest sample in a local block. A block may have newer
+    /// samples than the checkpoint and segments: unacknowledged ones that were cut before they reached the WAL. A new
+    /// sample that is not newer than those must not be appended in order, because the next replay would skip it as
+    /// already cut.
     fn catch_up_with_blocks(&mut self) {
         for (slot, cuts) in &self.slot_cuts.0 {
             let (mut shard, row) = (self.committer.shards[shard_of(*slot)].lock(), row_of(*slot));
@@ -590,7 +592,7 @@ impl<'a> Rebuild<'a> {
         *self.core.committer.lock() = self.committer;
     }
 
-    /// Completes the head and puts the committer back.
+    /// Finishes rebuilding the head, including its posting lists, and returns the committer to its mutex.
     pub(crate) fn finish(mut self) -> Rebuilt {
         for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
             // This block was never read, because the WAL has no series of its tenant.

@@ -76,8 +76,9 @@ impl Restored {
     fn series(&mut self, shard: &mut Shard, slot: u32, cuts: &Cuts, series: &CheckpointSeries<'_>) {
         let row = row_of(slot);
         for chunk in &series.chunks {
-            // A block contains whole chunks, including samples appended after the checkpoint. Out-of-order chunks are
-            // always restored, and compared with the blocks sample by sample at the end of replay.
+            // Skip an in-order chunk if a block has its last sample: blocks contain whole chunks, including samples
+            // appended after the checkpoint. Out-of-order chunks are always restored, and compared with the blocks
+            // sample by sample at the end of replay.
             if chunk.state == ChunkState::OutOfOrder || !is_cut(cuts.of(slot), chunk.max_time) {
                 self.samples += u64::from(chunk.samples);
                 self.chunk(shard, row, chunk, series.last_bits);

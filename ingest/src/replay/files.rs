@@ -148,7 +148,7 @@ impl Found {
         Ok(found)
     }
 
-    /// Returns the number after that of the last segment.
+    /// Returns the last segment's number plus one, or 0 if there is no segment.
     fn next_segment(&self) -> u64 {
         self.segments.last().map_or(0, |last| last + 1)
     }
@@ -183,7 +183,8 @@ pub(crate) fn sources(fs: &dyn Fs, dir: &Path) -> io::Result<Sources> {
         .map(|checkpoint| checkpoint.summary(fs))
         .transpose()?
         .flatten();
-    // A checkpoint without a summary replaces no segments.
+    // If the checkpoint's summary record is lost, replay all segments, including those that the checkpoint was to
+    // replace.
     let first = checkpoint
         .as_ref()
         .filter(|_| summary.is_some())

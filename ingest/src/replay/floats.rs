@@ -13,13 +13,13 @@ use model::time::Timestamp;
 use rayon::iter::{IndexedParallelIterator as _, IntoParallelRefMutIterator as _, ParallelIterator as _};
 use std::{collections::HashMap, sync::Arc};
 
-/// The samples of a series that a block contains: an inclusive time range and a step.
+/// Timestamps at which a local block already has samples of a series, given as an inclusive time range and a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) from: Timestamp,
     pub(crate) until: Timestamp,
-    /// Only timestamps at multiples of this many milliseconds after `from` are in the block. With 1, the whole range
-    /// is.
+    /// The interval between the block's timestamps in milliseconds, counted from `from`. A step of 1 means that every
+    /// timestamp in the range counts as being in the block.
     pub(crate) step: i64,
 }
 
@@ -56,7 +56,7 @@ impl Cut {
     }
 }
 
-/// The samples that are in blocks, by slot. Series without any have no entry.
+/// For each series slot, the timestamps whose samples are already in blocks. Series without such samples have no entry.
 #[derive(Debug, Default)]
 pub(crate) struct Cuts(pub(crate) HashMap<u32, Vec<Cut>>);
 
@@ -76,12 +76,13 @@ pub(crate) fn is_cut(cuts: &[Cut], at: Timestamp) -> bool {
     cuts.iter().any(|cut| cut.has(at))
 }
 
-/// A run of a record's values with resolved series: consecutive rows at one timestamp, or one row at several.
+/// A run of a record's values whose series numbers have been resolved to shard rows. It holds either one sample for
+/// each of several consecutive rows, all at one timestamp, or several samples of one row.
 struct ResolvedRun {
     row: u32,
     count: u32,
     at: Timestamp,
-    /// The index of the record.
+    /// The index of the run's WAL record in `Floats::records`.
     record: u32,
     /// The offset of the run's values in the record.
     from: u32,

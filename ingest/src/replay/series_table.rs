@@ -36,7 +36,7 @@ impl Numbers {
 #[derive(Default)]
 pub(crate) struct Slots {
     by_number: Numbers,
-    /// By slot: the series' most recent number.
+    /// The most recent series number of each slot.
     numbers: Vec<u64>,
     /// The series that this replay leaves out.
     pub(crate) skipped: RoaringTreemap,
@@ -82,8 +82,8 @@ impl Slots {
         let same = following
             .zip(0..)
             .take_while(|(known, index)| **known == first.wrapping_add(*index));
-        // The run has at least one series. The count can be 0 if the series in `slot` has since been given a newer
-        // number.
+        // The run always includes the series in `slot`. The count above can be 0 if that series has since been given a
+        // newer number.
         let len = (same.count() as u32).max(1);
         *last = slot + len - 1;
         Some((slot, len))

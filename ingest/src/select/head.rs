@@ -96,7 +96,7 @@ pub(super) struct HeadSeries {
     pub(super) ready: VecDeque<Series>,
     /// The identities of the series in `ready`, if requested.
     identities: Vec<Identity>,
-    /// Keeps the head from dropping samples until all are copied.
+    /// Keeps the head from dropping newly cut samples until this query has copied its samples.
     pin: Arc<Pin>,
 }
 
@@ -200,7 +200,7 @@ impl HeadSeries {
         })
     }
 
-    /// Returns an upper bound on the remaining series.
+    /// Returns an upper bound on the number of remaining series.
     pub(super) fn series_max(&self) -> usize {
         self.scan.candidates.len() + self.found.len()
     }

@@ -80,7 +80,7 @@ impl IdentityJoin {
         })
     }
 
-    /// Returns an upper bound on the series that the blocks will add to the table.
+    /// Returns an upper bound on the number of series that the blocks will add to the table.
     pub(super) fn table_max(&self) -> usize {
         self.blocks.iter().map(|block| block.series_max()).sum()
     }

@@ -37,7 +37,7 @@ pub(super) async fn merge(
     Ok(Box::new(WithBlocks { merged, ulids }))
 }
 
-/// Continues without a block that fails, and keeps a warning for it.
+/// A failure handler that skips a block that cannot be read and records a warning for it.
 struct SkipDamaged(Vec<String>);
 
 impl OnFailure for SkipDamaged {

@@ -18,7 +18,8 @@ const SAMPLE_MAX: u64 = 4096;
 const LABELS_MAX: usize = 64;
 
 /// A label counts as exploding if it has at least `VALUES_MIN` values and averages at most `SERIES_PER_VALUE_MAX`
-/// series per value, which is fewer than a pod has. `SERIES_PER_NAME_MAX` is the same bound for exploding metric names.
+/// series per value. A pod has more series than that. `SERIES_PER_NAME_MAX` is the corresponding bound on series per
+/// metric name.
 const VALUES_MIN: usize = 16;
 const SERIES_PER_VALUE_MAX: f64 = 64.0;
 const SERIES_PER_NAME_MAX: f64 = 8.0;
@@ -26,10 +27,12 @@ const SERIES_PER_NAME_MAX: f64 = 8.0;
 /// The labels that name a scrape target, the most specific first.
 const TARGET_LABELS: [&str; 2] = ["pod", "instance"];
 
-/// A label with at most this many values per target describes the target, as a container id does.
+/// The maximum number of values per scrape target for a label to count as describing the target, as a container id
+/// does.
 const VALUES_PER_TARGET_MAX: usize = 16;
 
-/// The number of targets checked for values per target, and of series checked in each.
+/// When testing whether a label has few values per scrape target, the number of targets examined, and the maximum
+/// number of series examined in each.
 const TARGETS_CHECKED: usize = 9;
 const TARGET_SERIES_CHECKED: usize = 4096;
 
@@ -39,9 +42,9 @@ const SHOWN_BYTES_MAX: usize = 100;
 /// Describes which series belong to an explosion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Pattern {
-    /// The series of one metric that have a label.
+    /// The series of `metric` that have `label`.
     Metric { metric: String, label: String },
-    /// All series that have a label; `metric` has most of them.
+    /// All series that have `label`, in any metric. `metric` is the metric with the most such series.
     Label { metric: String, label: String },
     /// The series of metrics whose names share a prefix.
     Names { prefix: String },
@@ -96,8 +99,8 @@ pub(super) struct Search {
     /// Set when series are about to be refused anyway. Whatever dominates the newest series is then treated as an
     /// explosion.
     pub(super) is_urgent: bool,
-    /// Set when the reserve (the last fifth of a limit) is kept only for this tenant's own series. An explosion is then
-    /// reported only if the tenant also has series outside it.
+    /// Whether an explosion is reported only if the tenant also has series that are not part of it. Set when the
+    /// reserve (the last fifth of a limit) is kept only for this tenant's own series.
     pub(super) needs_others: bool,
 }
 
@@ -122,8 +125,9 @@ struct Sample<'a> {
     rows: Vec<Row>,
     /// The number of series that each sampled row represents.
     weight: f64,
-    /// `window` is the number of sampled rows that represent a twentieth of the capacity. `newest` is how many of the
-    /// newest `window` rows are recent and not part of a known explosion.
+    /// `window` is the number of sampled series that represent a twentieth of the series capacity. `newest` counts,
+    /// among the newest `window` sampled series, those that were created recently and are not part of a known
+    /// explosion.
     window: usize,
     newest: usize,
     /// Number of sampled series that are recent, including those of known explosions.
@@ -150,7 +154,8 @@ fn counts<T: Ord>(items: impl Iterator<Item = T>) -> BTreeMap<T, usize> {
     counts
 }
 
-/// The part of a metric name before the word that probably varies: the first with a digit, or else the last.
+/// Returns the part of a metric name before the word that probably varies. That word is the first one with a digit or,
+/// if there is none, the last one.
 fn stem(name: &str) -> &str {
     let digit = name.find(|c: char| c.is_ascii_digit());
     let separator = name[..digit.unwrap_or(name.len())].rfind(|c: char| c.is_ascii_punctuation());
@@ -223,8 +228,8 @@ impl<'a> Sample<'a> {
             || (series >= 1.5 * largest_other as f64 * self.weight && series >= capacity / 10.0)
     }
 
-    /// Returns whether a label identifies scrape targets. Such a label is never an explosion, because the reserve
-    /// exists to admit new targets.
+    /// Returns whether a label identifies scrape targets. Such a label never counts as an explosion, because the
+    /// reserve (the last fifth of a series limit) is kept so that new targets can be admitted.
     fn is_target_label(&self, label: u32) -> bool {
         let name = self.index.text(label);
         let of_up = [Matcher::equal(NAME, "up"), Matcher::not_equal(name, "")];
@@ -255,7 +260,7 @@ impl<'a> Sample<'a> {
         !slots.is_empty()
     }
 
-    /// Looks for a label with few series per value, in one metric or many.
+    /// Looks for an exploding label: one that has many values with few series each, in one metric or across many.
     fn by_label(&self) -> Option<Pattern> {
         let labels = counts(self.newest().flat_map(|row| &row.pairs).map(|pair| pair.0));
         let explodes = |label: &u32| {
@@ -336,8 +341,8 @@ impl<'a> Sample<'a> {
             .filter(|row| row.metric == metric)
             .flat_map(|row| &row.pairs);
         let labels = counts(pairs.map(|pair| pair.0)).into_iter();
-        // Consider only labels that most of the series have. If the label names themselves vary, the metric name is
-        // used.
+        // Consider only labels that most of the series have. If none of those has more than one value, as when the
+        // label names themselves vary, blame the metric name label.
         let common = labels.filter(|(_, count)| count * 2 > rows).map(|(label, _)| label);
         let varying = common.map(|label| (self.variety(label, Some(metric)), label)).max();
         let label = varying

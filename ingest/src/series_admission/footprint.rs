@@ -1,6 +1,7 @@
 //! Estimates the memory of the head from counts, without visiting its series.
 //!
-//! A series is charged from its first sample for what it needs later, so that admitted series can always continue.
+//! A new series is charged at once for the memory that its later samples will need, so that an admitted series can
+//! always be appended to.
 
 use crate::head::{index::Index, postings::PostingCounts};
 use hashbrown::HashMap;
@@ -55,7 +56,8 @@ pub(crate) fn histogram_bytes(histogram: &Histogram) -> usize {
 struct HistogramCharge {
     /// The series number, which detects that the slot was reused for another series.
     number: u64,
-    /// The bytes charged. `None` for a replayed series until its next sample shows its size.
+    /// The bytes charged for the series' histograms. For a replayed series, `None` until its next histogram shows how
+    /// much it needs.
     bytes: Option<usize>,
 }
 

@@ -26,8 +26,8 @@ const RESERVE_FROM: f64 = 0.8;
 /// series are not enough to detect an explosion.
 const RESERVED_LIMIT_MIN: u64 = 50;
 
-/// A tenant counts as fast-growing if it recently added this fraction of the process's capacity, and at least half as
-/// much as the fastest tenant.
+/// The fraction of the process's capacity that a tenant must have added recently to count as fast-growing. It must also
+/// have added at least half as much as the fastest tenant.
 const FAST_GROWTH: f64 = 0.05;
 
 /// Fraction of the process's capacity that a tenant may take from the reserve, however little of the reserve is left.
@@ -47,7 +47,7 @@ pub(crate) struct NewBatch<'a> {
     pub(crate) tenant: &'a Tenant,
     /// The tenant's number in the index.
     pub(crate) id: u32,
-    /// The number of series given by labels, which may be new.
+    /// The number of series that the batch identifies by labels rather than by reference. Only these can be new.
     pub(crate) by_labels: u64,
     pub(crate) next_number: u64,
     /// Monotonic time.
@@ -60,7 +60,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) hash: u64,
     /// Upper bound of the memory that the series needs.
     pub(crate) bytes: usize,
-    /// An estimate of the batch's new series from this one on.
+    /// The estimated number of new series left in the batch, including this one.
     pub(crate) remaining: u64,
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct Gate<'a> {
     is_first: bool,
     has_reserve: (bool, bool),
     has_neighbours: bool,
-    /// The head's bytes when series were last recorded.
+    /// The estimated size of the head in bytes, as of the last call to `record`.
     head_bytes: usize,
     next_number: u64,
     has_refused: bool,
@@ -186,7 +186,8 @@ impl<'a> Gate<'a> {
         }
     }
 
-    /// Returns the status of the tenant's limit, the process's capacity and the budget's thresholds with more series.
+    /// Returns the status of three limits after adding `series` series that take `bytes`: the tenant's limit, the
+    /// process's capacity and the memory budget's thresholds.
     fn levels(&self, index: &Index, series: u64, bytes: usize) -> [Level; 3] {
         let level = |usage: f64, has_reserve: bool| match usage {
             _ if usage > 1.0 => Level::Full,
@@ -227,7 +228,8 @@ impl<'a> Gate<'a> {
         }
         let levels @ [tenant, process, memory] = self.levels(index, 1, candidate.bytes);
         let left = 1.0 - self.usage(index, 1, candidate.bytes);
-        // A tenant may not take more of the process's reserve than it leaves for the others.
+        // The reserve is the last fifth of the process's capacity. A tenant may not take more of it than remains for
+        // the other tenants.
         let is_greedy =
             process == Level::Reserve && self.has_neighbours && self.own.reserve_used.sum() > left.max(RESERVE_USE_MIN);
         let growth = self.own.growth.sum();
@@ -343,8 +345,8 @@ impl<'a> Gate<'a> {
         let left = budget.limit() as f64 * BORROWED_MAX - self.ledger.borrowed.sum();
         let fits = self.own.borrowed.sum() + bytes_max as f64 <= left && lasting < budget.threshold(Demand::Write);
         if fits {
-            // Count the average size of a series, between half of `bytes_max` and all of it. Series share most of their
-            // labels, so counting `bytes_max` would use up the memory that may be borrowed too early.
+            // Charge the head's average series size, clamped between half of `bytes_max` and `bytes_max`. Series share
+            // most of their labels, so charging `bytes_max` would exhaust the borrowing allowance too early.
             let bytes = bytes_max.min(self.head_bytes / index.len().max(1)).max(bytes_max / 2) as f64;
             self.own.borrowed.add(bytes);
             self.ledger.borrowed.add(bytes);
@@ -493,7 +495,8 @@ impl<'a> HistogramGate<'a> {
         }
     }
 
-    /// Whether a series may hold a histogram that needs `bytes`. `is_histogram` says that its last sample was one.
+    /// Returns whether a series may store a histogram that needs `bytes` of memory. `is_histogram` says whether the
+    /// series' last sample was a histogram.
     #[inline]
     pub(crate) fn admit(&mut self, (slot, number): (u32, u64), is_histogram: bool, bytes: usize) -> bool {
         match self.ledger.footprint.histogram(slot, number) {
@@ -507,8 +510,9 @@ impl<'a> HistogramGate<'a> {
         }
     }
 
-    /// Raises a series' charge to `bytes` if it fits, and returns whether it did. Growth up to double counts as part of
-    /// the existing series. A larger jump, or a change from floats, is limited like a new series.
+    /// Raises the memory charge for a series' histograms to `bytes` if that fits, and returns whether it did. A charge
+    /// that at most doubles is treated as growth of an existing series. A larger jump, or a change from floats to
+    /// histograms, is limited like a new series.
     #[cold]
     fn grow(&mut self, (slot, number): (u32, u64), held: Option<usize>, charged: Option<usize>, bytes: usize) -> bool {
         let (budget, more) = (self.admission.budget(), bytes - charged.unwrap_or(0));

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 /// The length of an epoch. Growth in the current and the previous epoch counts as recent.
 const EPOCH: Duration = Duration::from_secs(30 * 60);
 
-/// A value for the previous epoch and one for the current epoch.
+/// A value for the previous 30-minute period (epoch) and one for the current period.
 #[derive(Debug, Default)]
 pub(super) struct Recent<T> {
     epoch: u64,
@@ -51,16 +51,16 @@ pub(crate) struct Ledger {
 #[derive(Debug, Default)]
 pub(super) struct TenantLedger {
     pub(super) tenant: Tenant,
-    /// The first series number of each epoch.
+    /// The first series number of the previous and of the current 30-minute epoch.
     pub(super) first_numbers: Recent<u64>,
-    /// The tenant's new series, as a fraction of the process's capacity.
+    /// The number of series that the tenant created recently, as a fraction of the process's capacity.
     pub(super) growth: Recent<f64>,
     /// The part of `growth` that was taken from the reserve (the last fifth) of the process's capacity.
     pub(super) reserve_used: Recent<f64>,
     /// The bytes granted to the tenant although memory was short.
     pub(super) borrowed: Recent<f64>,
     pub(super) offenders: Vec<Offender>,
-    /// The tenant and process limits that applied when the `offenders` were found.
+    /// The tenant's and the process's series limits at the time when the explosions in `offenders` were detected.
     pub(super) limits: (u64, Option<u64>),
     /// `searches` has a bit for each kind of explosion search that has run. `created_since_search` counts the series
     /// created since the first of those searches.

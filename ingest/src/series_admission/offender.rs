@@ -37,8 +37,8 @@ impl Sketch {
         }
     }
 
-    /// Returns whether at least 90% of this set is also in `other`, comparing only the hashes in the range that `other`
-    /// has kept.
+    /// Returns whether at least 90% of this set is also in `other`. A sketch keeps only its smallest hashes, so if
+    /// `other` is full, hashes above its largest are ignored.
     fn is_within(&self, other: &Self) -> bool {
         let reach = other.0.last().filter(|_| other.0.len() == SKETCH_HASHES);
         let comparable = self.0.range(..=reach.copied().unwrap_or(u64::MAX)).count();
@@ -54,7 +54,7 @@ pub(super) struct Offender {
     /// The refused series, and the number of refusals, of the previous period and the current one.
     refused: [Sketch; 2],
     refusals: [u64; 2],
-    /// The number of series that the offender may still create.
+    /// The number of series of this cardinality explosion that may still be created.
     credit: u64,
 }
 

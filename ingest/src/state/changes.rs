@@ -6,8 +6,8 @@ use model::time::Timestamp;
 /// less than this far apart.
 const GRANULARITY_MS: i64 = 60_000;
 
-/// At this many entries, neighbouring ones are merged. Merging is safe: it only invalidates more cached results than
-/// necessary.
+/// The maximum number of entries in the change list. When it is reached, neighbouring entries are merged. Merging is
+/// safe: it only invalidates more cached results than necessary.
 const ENTRIES_MAX: usize = 1024;
 
 /// Records the writes and deletions that affect time ranges for which the query cache was already given a data version.
@@ -52,7 +52,7 @@ impl Changes {
         self.entries.push((from, number));
     }
 
-    /// A number that grows whenever a sample at or before `until` changes.
+    /// Returns a number that grows whenever a sample at or before `until` changes.
     pub(crate) fn version(&mut self, until: Timestamp) -> u64 {
         self.observed_until = self.observed_until.max(until);
         let reaching = self.entries.partition_point(|(from, _)| *from <= until);

@@ -37,8 +37,9 @@ pub struct DeletionRecord {
     pub state: DeletionState,
     /// Whether the samples are gone from the head and the local blocks.
     pub is_applied: bool,
-    /// The local blocks whose uploaded copies the deletion request in the bucket may not reach, because this node
-    /// applied the deletion late. `None` if it was applied in time, or once those blocks have been checked.
+    /// If this node applied the deletion late, the local blocks whose uploaded copies may not be covered by the
+    /// deletion request in the bucket. `None` if the deletion was applied in time, or once those blocks have been
+    /// checked.
     pub uncovered: Option<BTreeSet<Ulid>>,
     /// While a cancellation is in progress, the samples written since the deletion, which take precedence over restored
     /// ones.
@@ -82,7 +83,7 @@ impl DeletionRecord {
     }
 }
 
-/// The records of a data directory. Only the holder of the maintenance lock changes them.
+/// The deletion records of a data directory. Only the holder of the maintenance lock changes them.
 pub(crate) struct DeletionLog {
     fs: Arc<dyn Fs>,
     folder: PathBuf,
@@ -172,7 +173,7 @@ impl DeletionLog {
         self.sweep(id)
     }
 
-    /// Removes the undo blocks of a deletion that its record does not name.
+    /// Removes from a deletion's undo directory the blocks that the deletion's record does not list.
     pub(crate) fn sweep(&self, id: Ulid) -> io::Result<()> {
         let dir = self.undo_dir(id);
         let entries = match self.fs.list(&dir) {
@@ -206,7 +207,7 @@ impl DeletionLog {
         *self.since.lock()
     }
 
-    /// Raises [`Self::since`], in memory even if it cannot be stored.
+    /// Raises [`Self::since`] to at least `at`. The value in memory is raised even if writing it to disk fails.
     pub(crate) fn raise_since(&self, at: Timestamp) -> io::Result<()> {
         let at = self.since().map_or(at, |since| since.max(at));
         *self.since.lock() = Some(at);

@@ -53,8 +53,8 @@ impl EndedHistory {
         self.0.lock().contains(&batch.tenant)
     }
 
-    /// Stops delaying the writes of tenants whose cut samples have left the head. Call it after ended series were
-    /// dropped.
+    /// Stops delaying a tenant's writes once the head has dropped the samples of all its blocks. Call it after ended
+    /// series were dropped.
     pub(crate) fn settle(&self, core: &Core) {
         for tenant in self.tenants().iter().filter(|tenant| !has_blocks_in_head(core, tenant)) {
             self.0.lock().remove(tenant);

@@ -1,8 +1,8 @@
-//! A hash and the newest sample of each series that ended and left the head.
+//! Remembers a hash and the newest sample of each series that stopped receiving samples and left the head.
 //!
-//! For hours afterwards a sender may repeat samples or send older ones. Treated as a new series, they would be stored
-//! twice or contradict a block, and replay would skip them. A returning series therefore continues from this record,
-//! which takes a tenth of a series' memory.
+//! For hours afterwards a sender may repeat samples or send older ones. If those started a new series, they would be
+//! stored twice or contradict a block, and replay would skip them. A series that is written again therefore continues
+//! from its remembered sample. An entry takes a tenth of the memory of a series.
 
 use crate::{
     codec::{Cursor, Damage, put_varint},
@@ -61,7 +61,7 @@ impl End {
 }
 
 /// The last samples of one tenant's ended series, shared between clones. An entry is kept when its series is written
-/// again, which is harmless because the series' newest sample is never older than the entry.
+/// again. That is harmless, because the series' newest sample is then at least as new as the entry.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ends {
     /// The last sample of each ended series, sorted by identity, without duplicates.

@@ -5,8 +5,8 @@ use crate::head::extras::StoredExemplar;
 use model::{select::ExemplarSeries, tenant::Tenant, time::TimeRange};
 use storage::block::extras::unexpired;
 
-/// How late an exemplar may arrive. An exemplar whose timestamp is this close to the end of a cut may be missing from
-/// that cut's block.
+/// The longest expected delay of an exemplar. An exemplar whose timestamp is this close to the end of a cut may have
+/// arrived too late for that cut's block.
 const ARRIVAL_DELAY_MS: i64 = 5 * 60_000;
 
 impl Core {
@@ -16,7 +16,8 @@ impl Core {
         unexpired(self.retained(tenant, range), period, self.env.clock.now())
     }
 
-    /// The exemplars with the labels of their series. Those whose series has left the head are left out.
+    /// Groups the exemplars by series and adds the series' labels. Omits exemplars whose series is no longer in the
+    /// head.
     pub(crate) fn with_labels(&self, exemplars: &[StoredExemplar]) -> Vec<ExemplarSeries> {
         let mut sorted = Vec::from_iter(exemplars);
         sorted.sort_by_key(|stored| (stored.slot, stored.number));
@@ -46,8 +47,8 @@ impl Core {
         for (id, (tenant, cut_until)) in (0u32..).zip(tenants) {
             let blocks = self.blocks.of(&tenant, TimeRange::ALL);
             let ends = blocks.iter().map(|local| local.range().max);
-            // Prefer the end of the newest block to `cut_until`, which replay rounds up to the end of a partly cut
-            // two-hour window.
+            // Use the end of the newest block if there is one. `cut_until` is less exact, because replay rounds it up
+            // to the end of a partly cut two-hour window.
             if let Some(until) = ends.max().or(cut_until) {
                 let mut extras = self.extras.lock();
                 let saved = extras.exemplars(id, TimeRange::new(i64::MIN, until.saturating_sub(ARRIVAL_DELAY_MS)));

@@ -11,12 +11,13 @@ use model::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::Notify;
 
-/// A tenant may hold up to this multiple of the free out-of-order memory, for backfill and for live senders
-/// respectively. A lone tenant can thus use three quarters or seven eighths of the limit.
+/// A tenant's out-of-order samples may use up to this multiple of the out-of-order memory that is still free: 3 for
+/// backfill, 7 for live senders. A lone tenant can thus use three quarters or seven eighths of the limit, respectively.
 const BACKFILL_MULTIPLE: usize = 3;
 const OUT_OF_ORDER_MULTIPLE: usize = 7;
 
-/// The budget is charged ahead of the samples in steps of at most this size.
+/// The maximum number of bytes that are reserved in the memory budget at once, in advance of the samples that will use
+/// them.
 const STEP_BYTES: usize = 64 << 10;
 
 /// A tenant's use of the out-of-order memory.
@@ -26,16 +27,16 @@ struct Held {
     /// Whether the tenant was refused for lack of memory since the last cut.
     is_starved: bool,
     needs_cut: bool,
-    /// The limit that last refused the tenant.
+    /// The reason for the last refusal of the tenant's out-of-order samples.
     refusal: Option<String>,
 }
 
-/// How urgently a tenant's windows must be cut to free memory.
+/// How urgently a tenant's two-hour windows must be cut to free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
     /// Cut the two-hour windows that have ended, and do not wait for late samples.
     Early,
-    /// Like `Early`, but if no window has ended, cut the current ones.
+    /// Like `Early`, but if no two-hour window has ended, cut the unfinished ones.
     Now,
 }
 
@@ -84,8 +85,8 @@ impl OooMemory {
         if used < charged {
             return Ok(());
         }
-        // Give a few out-of-order samples the priority of a normal write. A live sender retries its whole request, so
-        // refusing them would also hold up its current samples.
+        // While a tenant has few out-of-order samples, give them the memory priority of a normal write. A live sender
+        // retries its whole request, so refusing them would also hold up its current samples.
         let demand = match is_backfill || own > self.limit / 64 {
             true => Demand::Backfill,
             false => Demand::Write,
@@ -172,6 +173,7 @@ impl OooMemory {
 pub(crate) struct Refusal {
     pub(crate) reason: String,
     pub(crate) is_memory: bool,
-    /// Whether the tenant's samples are refused until its own are cut, however little memory it holds.
+    /// Whether the tenant's out-of-order samples are refused until those that it already has are cut, even if they use
+    /// little memory.
     pub(crate) needs_cut: bool,
 }

@@ -51,13 +51,13 @@ struct ShippedFile {
     version: u32,
     /// The time at which each block was confirmed complete in the bucket.
     blocks: BTreeMap<Ulid, Timestamp>,
-    /// The blocks with [`BlockState::superseded`] set.
+    /// The blocks whose uploaded copy was replaced or marked for deletion; see [`BlockState::superseded`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     superseded: BTreeSet<Ulid>,
-    /// The blocks with [`BlockState::stands_in`] set.
+    /// The local blocks that are rewrites of an uploaded block; see [`BlockState::stands_in`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     stand_ins: BTreeSet<Ulid>,
-    /// See [`LocalBlocks::dropped_until`].
+    /// The newest timestamp whose samples may be only in the bucket. See [`LocalBlocks::dropped_until`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dropped_until: Option<Timestamp>,
 }
@@ -159,8 +159,9 @@ impl LocalBlock {
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
 
-    /// Hides the block from local queries if it was uploaded no later than `before` and its local copy is damaged, is
-    /// superseded, or has external labels other than `labels`, which would make its samples count twice.
+    /// Hides the block from local queries if it was uploaded no later than `before` and its local copy should not be
+    /// used. That is the case if the copy is damaged, was superseded in the bucket, or has external labels other than
+    /// `labels`. With different labels, its samples would be counted twice.
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
         let was = state.bucket_only;
@@ -348,8 +349,8 @@ impl LocalBlocks {
                 }
             }
         }
-        // If an uploaded block is missing locally, its samples are only in the bucket. They are older than the time in
-        // its ULID.
+        // If an uploaded block is missing locally, its samples are only in the bucket. Its time range is unknown, so
+        // use the creation time in its ULID as the upper bound.
         let found: HashSet<Ulid> = blocks.all().iter().map(|local| local.ulid).collect();
         let gone = shipped.blocks.keys().rfind(|ulid| !found.contains(ulid));
         blocks.announce_drop(gone.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()));
@@ -440,8 +441,8 @@ impl LocalBlocks {
         block
     }
 
-    /// Returns for each range a number that grows whenever a block is added that starts in or before the range. Call it
-    /// before listing the blocks.
+    /// Returns a version number for each of `ranges`, which grows whenever a block that starts in or before that range
+    /// is added. Call it before listing the blocks.
     pub(crate) fn addition_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let mut additions = self.additions.lock();
         let changes = additions.get_mut(tenant)?;
@@ -463,8 +464,8 @@ impl LocalBlocks {
         self.blocks.read().of(tenant, range)
     }
 
-    /// Returns the blocks that label queries read: those of [`Self::of`], except blocks that are both `superseded` and
-    /// `bucket_only`.
+    /// Returns the blocks that label queries read: those of [`Self::of`], except blocks that were replaced or marked
+    /// for deletion in the bucket (`superseded`) and are also hidden from local reads (`bucket_only`).
     pub(crate) fn served(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
         let mut found = self.of(tenant, range);
         found.retain(|local| {
@@ -581,8 +582,9 @@ impl LocalBlocks {
         Ok(())
     }
 
-    /// Deletes an uploaded block. It is unlisted last: while it is on disk, it must stay recorded as uploaded, or the
-    /// next start uploads it again. Concurrent readers keep its files mapped.
+    /// Deletes the local copy of an uploaded block. The files are removed before the block's list entry, because a
+    /// block on disk that is not recorded as uploaded is uploaded again at the next start. Concurrent readers keep its
+    /// files mapped.
     pub(crate) fn remove(&self, block: &LocalBlock) -> io::Result<()> {
         let _open = block.block.open();
         remove_block(&*self.fs, &self.folder, block.ulid)?;

@@ -15,7 +15,7 @@ use std::{
 };
 use storage::disk::incremental_sync::Paced;
 
-/// The maximum size of a spill file. More pieces are split across several files.
+/// The maximum size of a spill file. Larger amounts of sealed chunks are split across several files.
 const FILE_BYTES: usize = 128 << 20;
 
 /// A full buffer of sealed chunks (a "piece") that is being moved to a file.
@@ -38,8 +38,8 @@ pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves full pieces to files once they total `spill_bytes`. Pieces that cannot be moved stay on the heap until the
-/// next call.
+/// Moves full buffers of sealed chunks to files once they total `spill_bytes`. Buffers that cannot be moved stay on the
+/// heap until the next call.
 pub(crate) fn spill(core: &Core) {
     let _spilling = core.spilling.lock();
     let mut moving = Vec::new();

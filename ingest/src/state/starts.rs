@@ -46,8 +46,8 @@ fn has_starts(batch: &WriteBatch) -> bool {
 }
 
 impl Starts {
-    /// Prepares the data directory if `batch` is the first with start timestamps. Must succeed before the batch is
-    /// committed, or they are not stored.
+    /// Prepares the data directory for start timestamps if `batch` is the first that has any. This must succeed before
+    /// the batch is committed, or its start timestamps are not stored.
     pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {
         let Some(prepare) = self.prepare.get() else {
             self.notice_dropped(batch);

@@ -35,8 +35,8 @@ const FLAG_JUMP: u64 = 1;
 const FLAG_TIME: u64 = 2;
 const FLAG_COLUMN: u64 = 4;
 
-/// Mixes a sample's previous value into the record's check value, so that decoding with wrong previous values is
-/// detected.
+/// Mixes the previous value of a sample's series into the record's check value, so that decoding with wrong previous
+/// values is detected.
 #[inline(always)]
 fn mix(check: u64, base: u64) -> u64 {
     (check.rotate_left(23) ^ base).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -53,7 +53,7 @@ struct Run {
     first: u64,
     /// The series number that follows the run's last series.
     next: u64,
-    /// Whether the run can be extended with the next series.
+    /// Whether a sample of series `next` at the same timestamp can extend the run.
     is_open: bool,
     /// The number of samples if the run has several samples of one series; otherwise 0.
     column: u64,
@@ -136,7 +136,8 @@ impl<'a> FloatsEncoder<'a> {
         self.put_value(bits, base);
     }
 
-    /// Handles a sample that does not extend the run across series: extends a column, or starts a new run.
+    /// Handles a sample that cannot join the current run as its next series at the same timestamp. If the run consists
+    /// only of this sample's series, adds the sample to it. Otherwise starts a new run.
     fn begin_run(&mut self, number: u64, at: Timestamp) {
         let run = &mut self.run;
         if number == run.first && run.samples() > 0 && (run.column > 0 || run.samples() == 1) {

@@ -18,7 +18,8 @@ pub(crate) const SEGMENT_HEADER_BYTES: usize = 40;
 /// The size of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 24;
 
-/// A larger payload length is treated as corruption. Request size limits keep real batches far below it.
+/// The maximum length of a record's payload. A larger length is treated as corruption. Request size limits keep real
+/// batches far below it.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
 /// The largest value of `RecordHeader::lag` that fits its 24 bits.
@@ -152,7 +153,7 @@ pub(crate) enum RecordKind {
     StartedFloats = 8,
     /// Histograms with start timestamps, encoded like [`Self::OutOfOrder`].
     StartedHistograms = 9,
-    /// Checkpoint only: the summary.
+    /// Checkpoint only: the encoded `CheckpointSummary`.
     CheckpointSummary = 32,
     /// Checkpoint only: the state and chunks of series.
     CheckpointSeries = 33,
@@ -193,7 +194,7 @@ pub(crate) struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Returns a record header, saturating the lag.
+    /// Creates a record header. Its `lag` is the distance from `durable` to `sequence`, capped at `LAG_MAX`.
     pub(crate) fn new(payload_len: usize, sequence: u64, kind: RecordKind, durable: u64) -> Self {
         let lag = sequence.saturating_sub(durable).min(LAG_MAX) as u32;
         Self {
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn record_header_encodes_the_durable_position() {
+    fn record_header_encodes_the_last_durable_sequence_number() {
         let header = RecordHeader::new(10, 1000, RecordKind::Floats, 990);
         assert_eq!(header.proves_durable(), 990);
         let decoded = RecordHeader::decode(&header.encode(&[0; 10])).unwrap();

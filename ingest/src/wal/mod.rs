@@ -43,7 +43,7 @@ const RESUME_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duratio
 /// Maximum consecutive writes on the blocking thread before the task checks for shutdown.
 const WRITES_IN_A_ROW_MAX: usize = 64;
 
-/// The number of written bytes between notifications of [`Wal::grown_by`], which is not notified on every write.
+/// How many bytes are written between notifications of [`Wal::grown_by`], so that it is not woken on every write.
 const GROWTH_STEP: u64 = 1 << 20;
 
 const IDLE: u64 = u64::MAX;
@@ -51,7 +51,7 @@ const IDLE: u64 = u64::MAX;
 /// The writer's progress and health.
 #[derive(Debug, Clone, Default)]
 struct Status {
-    /// The last record that may be acknowledged under the sync policy.
+    /// The sequence number of the last record that may be acknowledged under the sync policy.
     acknowledged: u64,
     /// The error that currently prevents acknowledgements.
     failure: Option<Arc<str>>,
@@ -81,7 +81,7 @@ pub(crate) struct Wal {
     log: Mutex<Log>,
     outbox: Mutex<Outbox>,
     policy: SyncPolicy,
-    /// The last record known to be on disk.
+    /// The sequence number of the last record known to be on disk.
     durable: AtomicU64,
     /// Sequence number of the last record that replay found.
     replayed: u64,
@@ -151,7 +151,7 @@ impl Wal {
         self.log.lock()
     }
 
-    /// Returns the last record known to be on disk.
+    /// Returns the sequence number of the last record known to be on disk.
     pub(crate) fn durable(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
     }
@@ -191,7 +191,7 @@ impl Wal {
         bytes
     }
 
-    /// Moves the submitted records to the writer. Returns whether it has anything to write or sync.
+    /// Moves the submitted records to the writer. Returns whether the writer has anything to write or sync.
     fn empty_outbox(&self) -> bool {
         let (mut writer, mut outbox) = (self.writer.lock(), self.outbox.lock());
         writer.add(outbox.take());
@@ -404,8 +404,8 @@ impl Wal {
         self.policy == SyncPolicy::EveryWrite || self.pending_bytes.load(Ordering::Relaxed) > 0
     }
 
-    /// The blocking part of a step. Keeps writing while new commits arrive, because returning to the task after each
-    /// fsync would wake two threads per sync on a busy node.
+    /// Performs the blocking writes of one writer step. Keeps writing while new commits arrive, because returning to
+    /// the async task after each fsync would wake two threads per sync on a busy node.
     fn write_pending(&self, sync: bool, clock: &dyn Clock) {
         for _ in 0..WRITES_IN_A_ROW_MAX {
             let begin = clock.monotonic();

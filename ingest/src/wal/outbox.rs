@@ -8,7 +8,7 @@ use super::log::{Log, Part, keep_larger};
 /// The records waiting for the writer.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// One part per segment, so that many commits become one write.
+    /// The waiting records, merged into one buffer per segment so that many commits become one write.
     parts: Vec<Part>,
     /// An empty buffer that the WAL writer has finished with. It is handed back to the log for reuse.
     free_buffer: Vec<u8>,

@@ -10,7 +10,7 @@ use super::{
 };
 use std::borrow::Cow;
 
-/// The largest plausible jump between consecutive sequence numbers. A record beyond it is treated as corrupt.
+/// The largest plausible jump between consecutive sequence numbers. A record that jumps further is treated as corrupt.
 const SEQUENCE_STEP_MAX: u64 = 1 << 24;
 
 /// Counts of the damage found while reading.
@@ -80,7 +80,8 @@ pub(crate) fn first_sequence(bytes: &[u8], offset: usize) -> Option<u64> {
         if intact_record(bytes, offset).is_some() {
             return Some(header.sequence);
         }
-        // A candidate that extends past the end of the file was not checksummed.
+        // Count only checksummed bytes against the search limit. A candidate record that extends past the end of the
+        // file was not checksummed.
         let len = header.payload_len as usize;
         if len <= bytes.len() - offset {
             left = left.checked_sub(len)?;
@@ -200,7 +201,8 @@ impl<'a> Records<'a> {
 
     /// Returns the offset of the next intact record at or after `from`.
     fn find_next(&self, from: usize) -> Option<usize> {
-        // Usually the damaged record's length is correct, and exactly one sequence number is skipped.
+        // First try the offset given by the damaged record's length. That length is usually correct, and the record
+        // there then skips exactly one sequence number.
         let follows = |end: &usize| {
             self.intact_record_at(*end)
                 .is_some_and(|(header, _)| header.sequence == self.last_sequence + 2)

@@ -24,7 +24,7 @@ impl StartsEncoder {
         self.is_needed |= start != 0;
     }
 
-    /// Returns the bytes to append after the floats; `None` if none has a start.
+    /// Returns the bytes to append after the floats, or `None` if no float has a start timestamp.
     pub(crate) fn finish(mut self) -> Option<Vec<u8>> {
         self.is_needed.then(|| {
             let len = self.column.len() as u32;
@@ -34,7 +34,7 @@ impl StartsEncoder {
     }
 }
 
-/// Splits a payload into its floats and their starts.
+/// Splits a payload into its floats and their start timestamps.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], &[u8]), Damage> {
     let parts = || {
         let (rest, len) = payload.split_last_chunk::<4>()?;

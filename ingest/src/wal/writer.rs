@@ -60,7 +60,8 @@ pub(crate) struct Writer {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     open: Option<OpenSegment>,
-    /// The valid length of the segment that precedes the open one or, if none is open, the next one.
+    /// The valid length of the segment before the open one. If none is open, that of the segment before the one to be
+    /// created next.
     previous_end: u64,
     next_number: u64,
     policy: SyncPolicy,
@@ -76,9 +77,9 @@ pub(crate) struct Writer {
 /// How far one call to `Writer::step` got in writing and syncing records.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The last record written to the kernel.
+    /// The sequence number of the last record written to the kernel.
     pub(crate) written: Option<u64>,
-    /// The last record that was synced or, under `SyncPolicy::Never`, written.
+    /// The sequence number of the last record that was synced or, under `SyncPolicy::Never`, written.
     pub(crate) settled: Option<u64>,
     /// Buffers that can be reused.
     pub(crate) buffers: Vec<Vec<u8>>,

@@ -190,7 +190,7 @@ async fn unshipped_block_is_uploaded_without_deleted_samples() {
 
 /// Returns a bucket that fails every upload.
 fn refusing_bucket() -> std::sync::Arc<dyn object_store::ObjectStore> {
-    // No object can be created below a file.
+    // Uploads to this bucket fail, because its root is a file rather than a directory.
     let store = object_store::local::LocalFileSystem::new_with_prefix(std::env::current_exe().unwrap()).unwrap();
     std::sync::Arc::new(store)
 }

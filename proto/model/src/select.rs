@@ -197,7 +197,7 @@ pub trait SeriesSet: Send {
     /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>>;
 
-    /// Returns an upper bound on the remaining series, for preallocation, or 0 if unknown.
+    /// Returns an upper bound on the number of remaining series, for preallocation, or 0 if unknown.
     fn series_max(&self) -> usize {
         0
     }
@@ -221,7 +221,7 @@ pub trait IdentifiedSet: Send {
     /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<IdentifiedBatch, SelectError>>>;
 
-    /// Returns an upper bound on the remaining series.
+    /// Returns an upper bound on the number of remaining series.
     fn series_max(&self) -> usize;
 
     /// Takes all series out of this set as inventories, which list series first and load them on demand. Must be called

@@ -82,7 +82,7 @@ impl Shard {
         first.inspect(|sealed| prefetch(*sealed));
     }
 
-    /// Prefetches the checksums and words that [`Self::contents`] will read.
+    /// Prefetches the checksums and the not yet hashed chunk data that [`Self::contents`] will read.
     pub(crate) fn prefetch_sums(&self, row: usize, range: TimeRange) {
         if self.open_in(row, range).is_some() {
             let hashed = self.hashed.get(row).copied().unwrap_or_default();

@@ -45,7 +45,8 @@ impl Shard {
             Some(*at) > cut_until && *at < open.max_time && self.ooo.lookup(row, *at, &self.sealed).is_none()
         });
         let Some(&(oldest, _)) = missed.first() else { return };
-        // Re-encode the chunk that was open when the oldest sample was missed, and all later ones.
+        // Re-encode the last chunk that starts before the oldest missed sample, and all later chunks. Chunks that were
+        // already cut are left alone.
         let begun = sealed.partition_point(|chunk| chunk.min_time < oldest) + usize::from(open.min_time < oldest);
         let first = begun.saturating_sub(1).max(uncut);
         let mut open_data = Vec::new();

@@ -89,7 +89,7 @@ fn write_one(
 #[derive(Default)]
 struct Collected {
     chunks: Vec<SummedChunk>,
-    /// The range of `chunks` of each series, in label order.
+    /// For each series, in label order, the index range of its entries in `chunks`.
     series: Vec<SeriesChunks>,
     /// Pairs of slot and position in `series`, sorted by slot.
     by_slot: Vec<(u32, u32)>,

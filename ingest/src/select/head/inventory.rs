@@ -16,10 +16,12 @@ use storage::{chunk::digest, index::Describer};
 pub(in crate::select) struct HeadInventory {
     /// The source of the series. While listing, it does not build their labels.
     series: HeadSeries,
-    /// The projection onto the requested labels. It replaces that of `series` when series are first loaded.
+    /// The projection onto the requested labels. Listing builds no labels, so this projection is moved into `series`
+    /// only when series are first loaded.
     projection: Option<Projection>,
     describer: Describer,
-    /// The index's count of dropped series for which the describer's symbols are valid.
+    /// The index's count of dropped series when `describer` was last known to be valid. If the count changes, the
+    /// symbols that `describer` has cached may stand for other texts.
     dropped: u64,
     key: u64,
     /// The slots of the listed series, in listing order.
@@ -125,7 +127,7 @@ impl Inventory for HeadInventory {
         if let Some(projection) = self.projection.take() {
             scan.projection = projection;
         }
-        // If a slot was reused by a newer series, the selection skips it and the count below falls short.
+        // If a slot was reused by a newer series, the selection skips it, and the length check below fails.
         scan.candidates = Vec::from_iter(numbers.iter().map(|number| self.slots[*number as usize])).into_iter();
         while self.series.series_max() > 0 {
             out.extend(self.series.take());

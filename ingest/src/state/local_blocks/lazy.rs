@@ -32,7 +32,7 @@ const UNMAPPED_BYTES_MAX: u64 = 8 << 10;
 /// The approximate heap size of an open block.
 const OPEN_BYTES: usize = 24 << 10;
 
-/// The compaction hint of a block that was made from an undo copy.
+/// The compaction hint of a block whose samples were restored by cancelling a deletion.
 pub(crate) const RESTORED_HINT: &str = "narthex-restored";
 
 /// Prefix of the compaction hint on a block that a purge rewrote after its upload. It is followed by the ULID of the
@@ -54,7 +54,7 @@ pub(crate) struct Summary {
     /// Whether the block was restored by cancelling a deletion. Neither the WAL nor a checkpoint has the samples of
     /// such a block.
     pub(crate) is_restored: bool,
-    /// See [`UPLOADED_AS_HINT`].
+    /// If a purge rewrote this block after its upload, the ULID of the uploaded block. See [`UPLOADED_AS_HINT`].
     pub(crate) uploaded_as: Option<Box<Ulid>>,
     labels_hash: Option<u64>,
 }
@@ -136,7 +136,7 @@ impl OpenBlocks {
 #[derive(Clone)]
 pub(crate) struct LazyBlock {
     shared: Arc<Shared>,
-    /// See [`Block::tolerating_damage`].
+    /// Whether reads check for damage and skip it. See [`Block::tolerating_damage`].
     bears_damage: bool,
 }
 
@@ -220,7 +220,7 @@ impl LazyBlock {
         })
     }
 
-    /// See [`Block::tolerating_damage`].
+    /// Returns a handle to the same block whose reads check for damage and skip it. See [`Block::tolerating_damage`].
     pub(super) fn tolerating_damage(&self) -> Self {
         Self {
             bears_damage: true,

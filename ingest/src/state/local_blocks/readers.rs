@@ -6,7 +6,8 @@
 use crate::lock::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The number of running queries, keyed by how many blocks had been added when they listed them.
+/// The number of running queries, keyed by the count of local blocks that had been added when the query listed the
+/// blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Readers(Mutex<BTreeMap<u64, usize>>);
 
@@ -26,7 +27,8 @@ impl Readers {
     }
 }
 
-/// Keeps the head from dropping the samples of blocks that a reader has not seen.
+/// A query's guard that keeps the head from dropping the samples of blocks that were added after the query listed the
+/// local blocks.
 #[derive(Debug)]
 pub(crate) struct Pin {
     readers: Arc<Readers>,

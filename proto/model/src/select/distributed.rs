@@ -92,14 +92,15 @@ pub struct BucketStatus {
     pub anchors: Vec<u64>,
     /// Whether the gateway serves all blocks of the bucket, rather than only a time range or a shard.
     pub is_whole: bool,
-    /// Whether the bucket responds and was listed recently.
+    /// Whether the bucket responds and its blocks were listed recently.
     pub is_current: bool,
     /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
     /// for the requested time range.
     pub is_covered: bool,
-    /// The IDs of those [`Catalog::bucket_blocks`] that current ring members wrote. Set only if `is_covered` is true.
+    /// The IDs of the blocks in [`Catalog::bucket_blocks`] that were written by current ring members. Set only if
+    /// `is_covered` is true.
     pub ring_blocks: Vec<String>,
-    /// Those of [`Catalog::warnings`] that concern the bucket.
+    /// The warnings in [`Catalog::warnings`] that concern the bucket.
     pub warnings: Vec<String>,
 }
 
@@ -159,18 +160,19 @@ pub trait Session: Send {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>>;
 }
 
-/// The catalog of a source if it has one, and an open session if the source is remote.
+/// A source's `Catalog` (the data that it would read) if it has one, and an open session if the source is remote.
 pub type Offered = (Option<Catalog>, Option<Box<dyn Session>>);
 
 /// A source that supports dividing a read among processes. See [`Select::distributed`].
 pub trait DistributedSource: Send + Sync {
-    /// Returns a catalog of the local data and bucket blocks that [`Select::select`] would read. Also returns the
-    /// session that fetched the catalog, which can be reused to save a call. A source that returns a catalog must
-    /// honour [`SelectRequest::origin`], and must know [`super::SeriesSet::blocks`] by the time it returns its first
-    /// batch.
+    /// Returns a catalog: a list of the local data and bucket blocks that [`Select::select`] would read. Also returns
+    /// the session that fetched it, which can be reused to save a call.
+    ///
+    /// A source that returns a catalog must honour [`SelectRequest::origin`], and its [`super::SeriesSet::blocks`] must
+    /// be complete by the time it returns its first batch.
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
 
-    /// Returns the most recently known description of which blocks of a bucket this source serves.
+    /// Returns which blocks of a bucket this source serves, as last known.
     fn view(&self) -> Option<BucketView>;
 
     /// Opens a session with the remote process that this source reads from. Returns `None` if the source is local.
@@ -272,8 +274,8 @@ pub struct Deduplication {
 pub struct PushDown {
     /// The deduplication of HA replicas to apply to every series, if any.
     pub deduplication: Option<Deduplication>,
-    /// An aggregation that remote processes compute over those series for which that is cheaper than sending the
-    /// samples. The read returns only the remaining series.
+    /// An aggregation that remote processes compute over their series wherever that is cheaper than sending the
+    /// samples. The read returns only the series that were not aggregated remotely.
     pub aggregation: Option<Arc<dyn Aggregation>>,
 }
 

@@ -83,7 +83,8 @@ impl Regroup {
         self
     }
 
-    /// Applies the change to `input`, within the series limit and the memory account of `request`.
+    /// Applies the label change to `input`. The output respects the series limit of `request`, and buffered series are
+    /// charged to its memory account.
     pub fn apply(self, input: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
         Box::new(Regrouped {
             change: self,
@@ -113,8 +114,8 @@ struct Regrouped {
     change: Regroup,
     input: Box<dyn SeriesSet>,
     input_ended: bool,
-    /// Groups of buffered series to which later input may still add. The labels shared within each group are a prefix
-    /// of those shared within the next.
+    /// Groups of buffered series that later input series may still join. The labels shared within each group are a
+    /// prefix of those shared within the next group.
     open: Vec<Group>,
     ready: VecDeque<Charged>,
     /// Number of series that may still be returned before the request's limit is reached.

@@ -9,7 +9,7 @@ use crate::{
     time::{TimeRange, Timestamp},
 };
 
-/// How a selector or function uses the samples of a window.
+/// How a selector or function uses the samples of a PromQL evaluation window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WindowUse {
