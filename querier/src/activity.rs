@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 const SLOW_MAX: usize = 500;
 const TENANT_SLOW_MAX: usize = 100;
 
-/// Characters of a query that are logged and listed.
+/// The maximum number of characters of a query's text that are logged and listed.
 const TEXT_CHARS_MAX: usize = 2000;
 
 /// Headers that say who sent a query, most of them Grafana's.

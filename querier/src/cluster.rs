@@ -66,7 +66,8 @@ pub struct Report<R> {
     pub node: String,
     /// The process's reply, or the reason why there is none.
     pub outcome: Outcome<R>,
-    /// Identifies a process that is reachable by several paths; `None` if it did not respond.
+    /// A random ID of the process, which reveals when one process is reached by several paths; `None` if it did not
+    /// respond.
     process: Option<u64>,
     /// A counter that grows when the sources of the process change. Older versions do not send it, so it is 0 for them.
     #[serde(default)]
@@ -170,8 +171,8 @@ impl Cluster {
         fanout
     }
 
-    /// Returns, for each range, a hash of what the endpoints have announced to hold in it. The hash is part of this
-    /// process's data versions, which validate cached results.
+    /// Returns, for each range, a hash of the labels and times that the endpoints have announced for it. The hash is
+    /// part of this process's data versions, which validate cached results.
     pub fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {
         let mut sums = vec![0u64; ranges.len()];
         for endpoint in self.sets.iter().flat_map(|set| set.endpoints()) {
@@ -270,7 +271,8 @@ impl Cluster {
                 topic: envelope.topic.clone(),
                 body: envelope.body.clone(),
                 hops: envelope.hops + 1,
-                // A relay must give up first, so that the replies of its other endpoints arrive.
+                // A relaying querier must time out before its caller does, so that it can still return the replies of
+                // the endpoints that responded.
                 timeout: envelope.timeout.min(VIEW_TIMEOUT) * 3 / 4,
             };
             let payload = serde_json::to_vec(&passed).expect("an envelope is plain data");
@@ -280,7 +282,8 @@ impl Cluster {
         let node = endpoint.address().to_owned();
         let outcome = match select(pin!(call), self.env.clock.sleep(envelope.timeout)).await {
             Either::Left((Ok(mut reports), _)) if !reports.is_empty() => {
-                // The process itself may only know an address such as 0.0.0.0.
+                // Use the address by which the process was reached, because the process itself may only know one such
+                // as 0.0.0.0.
                 reports[0].node = node;
                 return reports;
             }

@@ -35,9 +35,9 @@ pub(crate) enum Replicas<'a> {
 /// Describes the downsampled data that one read used.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
-    /// The coarsest resolution that contributed.
+    /// The coarsest resolution among the data that was used.
     pub(crate) resolution: i64,
-    /// Whether the count and sum of a window may be wrong.
+    /// Whether the count and sum of a downsampled window may be wrong.
     pub(crate) is_uncertain: bool,
 }
 
@@ -181,7 +181,8 @@ impl Samples for View {
     }
 }
 
-/// A series with downsampled parts, as the engine sees it. If none of them is needed, it is exactly the raw series.
+/// A series with downsampled parts, as the engine sees it. If the query needs none of those parts, it behaves exactly
+/// like the raw series.
 #[derive(Clone)]
 struct Downsampled {
     source: Arc<Source>,

@@ -114,7 +114,7 @@ pub struct Fanout {
     options: Options,
 }
 
-/// The sources by group, and all of them in one list.
+/// The sources by named group, such as the local ones, and also flattened into one list.
 #[derive(Default)]
 struct Groups {
     by_name: BTreeMap<&'static str, Vec<Source>>,
@@ -212,7 +212,8 @@ impl Fanout {
         self
     }
 
-    /// Stops waiting for a slow replica after a grace period, if the other sources have responded and make up for it.
+    /// Makes reads stop waiting for a slow replica after a grace period, if the other sources have responded and have
+    /// its data.
     pub fn with_grace_period(mut self, clock: Arc<dyn Clock>) -> Self {
         self.options.grace_period = Some(Arc::new(GracePeriod::new(clock)));
         self
@@ -356,7 +357,7 @@ struct TenantFanout {
     selects: Arc<[Arc<dyn Select>]>,
     resolution: Resolution,
     options: Options,
-    /// The trace of the one read for which this value was cloned.
+    /// Records the plans and costs of a read. Each read works on its own clone of this struct.
     trace: Trace,
 }
 
@@ -376,8 +377,8 @@ impl TenantFanout {
             false => (None, None),
         };
         let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());
-        // Push-down is not possible, so let the caller repeat the read without it. If catalogs were already fetched,
-        // continue with this plan instead, to avoid fetching them twice.
+        // Push-down is not possible, so let the caller repeat the read without it. But if the sources' block lists were
+        // already fetched, continue with this plan, to avoid fetching them twice.
         if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
             self.trace.discard();
             return Ok(None);
@@ -463,7 +464,8 @@ impl TenantFanout {
         }
     }
 
-    /// Orders replicas: this process, then its zone. Beyond that the order varies with the selector, which spreads the load.
+    /// Returns a sort key that ranks replicas: first this process, then replicas in its zone. Ties are broken by a hash
+    /// of the selector and the source's name, which spreads the load.
     fn preference(&self, source: usize, matchers: &[Matcher]) -> impl Ord + use<> {
         let (zones, name) = (self.options.zones.read(), &*self.sources[source].name);
         let own = zones.own.as_ref().map(Zone::name).or(self.options.zone.as_deref());
@@ -483,7 +485,8 @@ impl TenantFanout {
         }
     }
 
-    /// Calls every source at the same time. One whose failure or silence can be tolerated gives `None`.
+    /// Calls every source concurrently. A source gives `None` if it fails or is too slow and the read may continue
+    /// without it.
     async fn call_all<'a, T: 'a>(
         &self,
         failures: &mut Failures,
@@ -493,7 +496,8 @@ impl TenantFanout {
         self.call_some(failures, calls.collect()).await
     }
 
-    /// Like [`Self::call_all`] for some sources, each with its call; the others give `None`.
+    /// Like [`Self::call_all`], but runs only the given `calls`, each paired with the index of its source. Sources
+    /// without a call give `None`.
     async fn call_some<T>(
         &self,
         failures: &mut Failures,

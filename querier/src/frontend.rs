@@ -50,8 +50,8 @@ use tokio_rustls::rustls::ClientConfig;
 /// The size limit of a split query's result. A query with a larger result is evaluated whole, streamed and not cached.
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;
 
-/// The minimum age of the data that a cached cell may depend on. A cell with newer data would be invalidated by the
-/// next write.
+/// The minimum age of the data that a cached part of a result may depend on. A part with newer data would be
+/// invalidated by the next write.
 const SETTLED_MS: i64 = 60_000;
 
 /// After its parts could not be joined, a query is evaluated whole for this long.
@@ -64,11 +64,11 @@ const WHOLE_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct FrontendSettings {
-    /// Longer range queries are evaluated in parts; zero never splits by length.
+    /// Range queries longer than this are evaluated in parts. Zero disables splitting by length.
     pub split_interval: Duration,
     /// The most parts of one query. Parts get longer to stay within it.
     pub parts_max: usize,
-    /// Parts of one query that run at the same time.
+    /// The maximum number of parts of one query that run at the same time.
     pub parallelism: usize,
     /// Whether start and end are rounded down to multiples of the step.
     pub align_with_step: bool,
@@ -94,7 +94,8 @@ impl Default for FrontendSettings {
     fn default() -> Self {
         Self {
             split_interval: Duration::from_secs(24 * 3600),
-            // Use few parts: each repeats the series lookups, and the local evaluator already uses every core.
+            // Use few parts by default: each part repeats the series lookups, and the local evaluator already uses
+            // every core.
             parts_max: 4,
             parallelism: 4,
             align_with_step: false,
@@ -108,13 +109,13 @@ impl Default for FrontendSettings {
     }
 }
 
-/// The data versions that the sources report for the cells of a query.
+/// The data versions that the sources report, one for each separately cached run of steps (cell) of a query.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "state", content = "versions", rename_all = "lowercase")]
 pub(crate) enum Versions {
     /// One version string per range of steps. A version changes whenever the result for its range may have changed.
     Exact(Vec<String>),
-    /// Like `Exact`, but at least one source cannot report changes, so a text may stay the same when the result
+    /// Like `Exact`, but at least one source cannot report changes, so a version may stay the same when the result
     /// changes.
     Foreign(Vec<String>),
     /// A source is down or incomplete, so nothing cached can be trusted.
@@ -123,8 +124,8 @@ pub(crate) enum Versions {
     Unsplittable,
 }
 
-/// The prefix that marks data versions from a querier that can also report, in a query response, which versions it
-/// read.
+/// The prefix of the data versions from a querier that can also report, in each query response, which versions that
+/// query read.
 pub(crate) const CONFIRMING: &str = "2-";
 
 /// The request parameter that asks a querier for the versions it read. `VERSIONS_MEMBER` starts the last JSON member of
@@ -132,7 +133,8 @@ pub(crate) const CONFIRMING: &str = "2-";
 pub(crate) const CELLS_PARAMETER: &str = "cells";
 pub(crate) const VERSIONS_MEMBER: &str = ",\"narthexVersions\":";
 
-/// For each cell, the version of the data that an evaluation has read; `None` if that is not certain.
+/// For each cell (a separately cached run of steps), the version of the data that an evaluation has read; `None` if
+/// that is not certain.
 pub(crate) type Read = Vec<Option<String>>;
 
 impl Versions {
@@ -151,7 +153,7 @@ impl Versions {
     }
 }
 
-/// Why a response was not cut into cells.
+/// Why a response could not be split into separately cached runs of steps (cells).
 pub(crate) enum Uncut {
     /// The response is an error that the whole query would also return.
     Error,
@@ -166,7 +168,7 @@ pub(crate) enum Uncut {
 pub(crate) trait Backend: Sync {
     type Response: Send;
 
-    /// The versions of the data that the evaluations in each range read.
+    /// Returns, for each range of `steps`, the current version of the data that evaluating it would read.
     fn versions(&self, steps: &[TimeRange]) -> impl Future<Output = Versions> + Send;
 
     /// Evaluates some of the steps, or with `None` the query as it was sent.
@@ -194,8 +196,8 @@ pub(crate) trait Backend: Sync {
 
 /// A range query that may be split.
 pub(crate) struct RangeQuery {
-    /// Identifies the query by everything except its times that the result depends on: tenants, text, parameters and
-    /// credentials.
+    /// The query's identity: everything that the result depends on, apart from the times. That is its tenants, text,
+    /// parameters and credentials.
     pub(crate) identity: Vec<u8>,
     pub(crate) start: Timestamp,
     pub(crate) end: Timestamp,
@@ -206,12 +208,13 @@ pub(crate) struct RangeQuery {
 }
 
 pub(crate) enum Served<R> {
-    /// The backend's own response.
+    /// The backend's unchanged response to the whole query.
     Whole(R),
     Merged(Arc<Merged>),
 }
 
-/// A query in progress. Its result is `None` if it cannot be shared.
+/// The pending result of a running query, which identical concurrent queries wait for. It is `None` if it cannot be
+/// shared.
 type Flight = OnceCell<Option<Arc<Merged>>>;
 
 #[derive(Default)]
@@ -229,18 +232,18 @@ pub struct Frontend {
     settings: FrontendSettings,
     cache: Arc<Cache>,
     flights: Mutex<HashMap<Key, Weak<Flight>>>,
-    /// Queries that must be evaluated whole, each with the second on the monotonic clock at which that expires.
+    /// The queries that must not be split. Each entry holds its expiry time, in seconds on the monotonic clock.
     whole: Mutex<Lru>,
     metrics: Metrics,
 }
 
-/// A query with its cells and their cache keys.
+/// A split query: its cells (separately cached runs of steps) and their cache keys.
 struct Plan<'a> {
     query: &'a RangeQuery,
     id: Key,
     grid: Grid,
     keys: Vec<Option<Key>>,
-    /// The data version of each cell; empty if the versions are unknown.
+    /// The data version of each cell (a separately cached run of steps); empty if the versions are unknown.
     versions: Vec<String>,
     /// The current TTL period, included in the cache keys so that they expire. Empty unless a source cannot report
     /// changes.
@@ -374,7 +377,8 @@ impl Frontend {
         let (versions, age_min) = match backend.versions(&cells).await {
             Versions::Exact(versions) if versions.len() == cells.len() => (Some(versions), Some(SETTLED_MS)),
             Versions::Foreign(versions) if versions.len() == cells.len() && ttl > 0 => {
-                // The version changes once per TTL, at a time that differs between queries.
+                // This part of the cache key changes once per TTL. Jitter makes different queries expire at different
+                // times.
                 let jitter = i64::from(u32::from_le_bytes([id[0], id[1], id[2], id[3]]));
                 period = format!(" {ttl} {}", now.saturating_add(jitter).div_euclid(ttl));
                 (Some(versions), Some(millis(self.settings.foreign_freshness)))
@@ -396,8 +400,9 @@ impl Frontend {
             (has_cache && is_settled).then(|| plan.key(index, &plan.versions[index]))
         };
         plan.keys = cells.iter().enumerate().map(key).collect();
-        // The key includes the versions, so a client never shares a query that began before its own write. This does
-        // not hold for sources that report no versions, whose results can be stale for up to the TTL.
+        // The key includes the data versions, so a client never gets the result of a concurrent identical query that
+        // began before the client's own write. This does not hold for sources that report no versions, whose results
+        // can be stale for up to the TTL.
         let times = [grid.steps.min, grid.steps.max].map(i64::to_le_bytes).concat();
         let flight_key =
             age_min.map(|_| digest(&[&id, &times, plan.versions.join(",").as_bytes(), plan.period.as_bytes()]));
@@ -437,7 +442,8 @@ impl Frontend {
             }
             self.metrics.parts.inc();
             let steps = (!is_whole).then(|| grid.span(&part));
-            // The cells that are too new for the cache are the last ones.
+            // Cache only the leading cells that have a key. Cells that are too new to cache have none, and always come
+            // last.
             let stored = part.start..part.start + plan.keys[part.clone()].iter().map_while(Option::as_ref).count();
             let cells = Vec::from_iter(stored.clone().map(|index| grid.cell(index)));
             let (response, read) = match stored.is_empty() {
@@ -461,8 +467,8 @@ impl Frontend {
                 if is_whole {
                     return Some(Served::Whole(response));
                 }
-                // Wait for the other parts: a dropped part frees its memory only later, and the whole query may need
-                // that memory.
+                // Wait for the other parts of the query instead of dropping them. A dropped part frees its memory only
+                // later, and the unsplit query that runs next may need that memory.
                 drop(response);
                 is_given_up.store(true, Relaxed);
                 while responses.next().await.is_some() {}

@@ -4,7 +4,8 @@ use model::select::{Account, SelectError};
 use parking_lot::Mutex;
 use promql::engine::{Cancel, Claim};
 
-/// A memory account backed by a claim on a pool. It holds the claim and the bytes currently charged.
+/// A memory account that reserves its bytes from a query memory pool. The fields are the reservation and the bytes
+/// currently charged.
 #[derive(Debug)]
 pub(crate) struct ClaimAccount(Mutex<(Claim, usize)>);
 
@@ -24,7 +25,7 @@ impl Account for ClaimAccount {
     fn release(&self, bytes: usize) {
         let (claim, held) = &mut *self.0.lock();
         *held -= bytes;
-        // Shrinking takes effect even if other requests keep the pool over its limit.
+        // Ignore the error: shrinking the reservation takes effect even if other requests keep the pool over its limit.
         let _ = claim.set(*held);
     }
 }

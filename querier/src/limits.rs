@@ -97,7 +97,7 @@ fn lower<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
     a.into_iter().chain(b).min()
 }
 
-/// A read exceeds a limit of its tenant.
+/// The error of a read that exceeds a limit of its tenant.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Exceeded(pub(crate) String);

@@ -19,7 +19,7 @@ pub struct Metrics {
     pub(crate) refused: Family<Kind, Counter>,
     /// Samples read by evaluations.
     pub(crate) samples: Counter,
-    /// Responses with a warning.
+    /// The number of responses that had a warning.
     pub(crate) warned: Counter,
 }
 

@@ -18,7 +18,8 @@ use storage::merge::MergedSamples;
 
 type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
-/// The matcher for the series of `tenants`. Those without `label` belong to `unlabelled`.
+/// Returns the matcher on `label` that selects the series of `tenants`. Series without `label` belong to the tenant
+/// `unlabelled`.
 pub(crate) fn tenant_matcher(
     label: &str,
     tenants: &[Tenant],
@@ -45,11 +46,11 @@ pub(crate) fn escaped(id: &str) -> String {
 enum Change {
     /// The matchers are passed on unchanged.
     None,
-    /// This matcher on the tenant label is added.
+    /// Adds this matcher on the tenant label to the request's matchers.
     Within(Result<Matcher, SelectError>),
     /// This matcher replaces all matchers on the tenant label, as with Thanos's `--query.enforce-tenancy`.
     Enforced(Matcher),
-    /// This matcher on the tenant label is added, and the label is hidden from results and from the request's matchers.
+    /// Adds this matcher on the tenant label, and hides that label from results and from the request's matchers.
     Hiding(Result<Matcher, SelectError>),
     /// A request's matchers on these labels are checked against the values here instead of being passed on. The labels
     /// are not added to series.
@@ -81,7 +82,7 @@ impl Narrowed {
         }
     }
 
-    /// One tenant's series among `all`, without the tenant label.
+    /// Returns a view of one tenant's series among `all`, with the tenant label removed.
     pub(crate) fn hiding(
         (all, metadata): (Arc<dyn Select>, Arc<dyn Select>),
         (tenant, default): (&Tenant, &Tenant),

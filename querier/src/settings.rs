@@ -5,7 +5,8 @@ use std::time::Duration;
 /// The algorithm that deduplicates the series of HA replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Dedup {
-    /// Follows one replica and fills its gaps from the others. Replicas with equal timestamps give their union.
+    /// Follows one replica and fills its gaps from the others. If the replicas' timestamps coincide, the result is the
+    /// union of their samples.
     #[default]
     Gaps,
     /// Thanos's default penalty algorithm, including its flaws.

@@ -133,7 +133,8 @@ pub fn labelled(
     union(source, tenants, labels, resolution)
 }
 
-/// The series of all `tenants`, each with its external `labels`, which must differ between tenants.
+/// Returns a source over the series of all `tenants`. Each series gets the external labels that `labels` returns for
+/// its tenant, which must differ between tenants.
 pub fn union(
     source: &dyn SelectTenants,
     tenants: &[Tenant],
@@ -150,7 +151,7 @@ pub fn union(
         .tenant_at(&Tenant::default(), resolution)
 }
 
-/// A source whose tenant is already chosen.
+/// A source that returns one fixed tenant's data, whichever tenant is requested.
 struct Bound(Arc<dyn Select>);
 
 impl SelectTenants for Bound {

@@ -120,7 +120,7 @@ fn open<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'
     Ok((store, tenant_of(header).map_err(invalid)?))
 }
 
-/// Like [`open`], but fails with 503 if the bucket has lost the tenant's groups.
+/// Like [`open`], but fails with 503 if the tenant's groups have vanished from the bucket without being deleted.
 fn open_intact<'a>(ruler: &'a Ruler, headers: &HeaderMap, names: &[&str]) -> Result<(&'a RuleStore, Tenant), Refusal> {
     let (store, tenant) = open(ruler, headers, names)?;
     match ruler.has_lost(Some(&tenant)) {

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 1024;
 
-/// Authentication and TLS, with the keys of Prometheus.
+/// Authentication and TLS settings, with the same YAML keys as in Prometheus's configuration.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct HttpConfig {
@@ -327,7 +327,7 @@ pub struct EndpointsBuilder {
     pub timeout: Duration,
     /// Resolves `dns+` and `dnssrv+` names.
     pub dns: Arc<dyn Resolve>,
-    /// Reads certificates and credentials.
+    /// The environment through which certificate and credential files are read.
     pub env: Env,
 }
 

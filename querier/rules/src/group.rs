@@ -95,7 +95,7 @@ pub struct Context {
     pub sink: Arc<dyn Sink>,
     /// Sends the alerts.
     pub notify: Notify,
-    /// Times the evaluations.
+    /// The clock that measures how long evaluations take.
     pub clock: Arc<dyn Clock>,
     /// The settings.
     pub options: Options,

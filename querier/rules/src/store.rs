@@ -50,7 +50,7 @@ pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output 
     client::within(clock, TIMEOUT, operation).await.ok_or_else(timed_out)?
 }
 
-/// Returns the message shown to a tenant while the bucket has lost its groups.
+/// Returns the message shown to a tenant while its groups are missing from the bucket without having been deleted.
 pub(crate) fn lost_text() -> String {
     format!(
         "the bucket lacks known rule groups and the object {MARKER}; the groups keep running until it is restored, \

@@ -65,14 +65,15 @@ pub(crate) async fn open(
 struct Frames {
     external: Labels,
     origin: Arc<str>,
-    /// The start of an incomplete frame.
+    /// The bytes received so far of a frame that is still incomplete.
     buffer: Vec<u8>,
     /// The last series, which the next frame may continue.
     pending: Option<FramedSeries>,
 }
 
 impl Frames {
-    /// Returns the series that are complete after `bytes`; `None` is the end of the response.
+    /// Appends `bytes` of the response, and returns the series that are now complete. Pass `None` at the end of the
+    /// response.
     fn push(&mut self, bytes: Option<&[u8]>) -> anyhow::Result<Vec<Series>> {
         self.buffer.extend_from_slice(bytes.unwrap_or_default());
         let (mut rest, mut complete) = (&self.buffer[..], Vec::new());

@@ -48,7 +48,8 @@ pub struct Sidecar {
     prometheus: Arc<Prometheus>,
     settings: SidecarSettings,
     env: Env,
-    /// The last safe set-up. It is kept while Prometheus is down, so that queriers know which data is missing.
+    /// The last Prometheus set-up that passed the safety checks. It is kept while Prometheus is down, so that queriers
+    /// know which data is missing.
     setup: RwLock<Option<Setup>>,
     ready: watch::Sender<bool>,
     is_up: Gauge,
@@ -256,7 +257,7 @@ impl Inventory for Sidecar {
     }
 }
 
-/// A source that is empty, or fails.
+/// A source that has no data. If it holds an error, its reads fail with that error.
 struct NoData(Result<(), SelectError>);
 
 impl Select for NoData {

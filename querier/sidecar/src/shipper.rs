@@ -38,7 +38,7 @@ pub struct Shipper {
     settings: ShipperSettings,
     bucket: Arc<dyn ObjectStore>,
     env: Env,
-    /// Compacted blocks that the log has already named as skipped.
+    /// The compacted blocks whose skipped upload has already been logged.
     reported: BTreeSet<Ulid>,
     /// Whether the tenant of the earlier uploads has been checked.
     is_tenant_checked: bool,
@@ -132,7 +132,7 @@ impl Shipper {
         }
     }
 
-    /// Uploads every new block with these external labels.
+    /// Uploads every new block, labelled with the `external` labels.
     pub async fn sync(&mut self, external: &Labels) -> anyhow::Result<()> {
         let labels = external.iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
         self.upload_all(&labels.collect()).await.inspect_err(|_| {
@@ -189,7 +189,7 @@ impl Shipper {
             let sources = &compaction.sources;
             let is_missing =
                 compaction.level <= 1 || sources.is_empty() || sources.iter().any(|source| missing.contains(source));
-            // An empty block is only recorded, so that Prometheus does not wait for it.
+            // An empty block is recorded as uploaded without being uploaded, so that Prometheus does not wait for it.
             if is_missing && stats.num_samples > 0 {
                 let (path, now) = (dir.join(ulid.to_string()), self.env.clock.now());
                 match upload_block_as(&*self.bucket, &*fs, &path, labels.clone(), "sidecar", now).await {
@@ -229,7 +229,8 @@ impl Shipper {
         !is_skipped
     }
 
-    /// Returns those of the level-1 blocks `sources` that no block of this server in the bucket contains.
+    /// Returns those of `sources`, the IDs of uncompacted blocks, whose data is in none of this Prometheus server's
+    /// blocks in the bucket.
     async fn missing_in_bucket(
         &self,
         mut sources: BTreeSet<Ulid>,
@@ -251,7 +252,7 @@ impl Shipper {
                 Err(BucketError::Invalid { .. }) => continue,
                 meta => meta?,
             };
-            // A compactor may have removed the replica labels.
+            // Accept a block that has only some of the labels, because a compactor may have removed the replica labels.
             let is_own = |own: &BTreeMap<String, String>| {
                 own.get(TENANT_LABEL) == labels.get(TENANT_LABEL)
                     && own.iter().all(|(name, value)| labels.get(name) == Some(value))

@@ -1,4 +1,4 @@
-//! The gRPC route of a process that has data, but serves only some topics.
+//! The gRPC route for cluster-wide requests in a process that has data, but handles only some kinds of request.
 
 use super::{Cluster, Envelope, Outcome, text};
 use bytes::Bytes;

@@ -80,7 +80,7 @@ impl Samples for PenaltySamples {
         let range = TimeRange::new(requested.min.saturating_sub(self.lead_ms), requested.max);
         for virtual_replica in self.virtual_replicas(range)? {
             let mut samples = SampleBuffer::default();
-            // A counter's increase is accumulated from the start of its first chunk.
+            // Read a counter's chunks in full, because its increase is accumulated from the start of its first chunk.
             let span = if self.counter { TimeRange::ALL } else { range };
             match &self.read_chunks {
                 Some(read_chunks) => read_chunks(virtual_replica).read(span, &mut samples)?,
@@ -184,7 +184,7 @@ fn without_resets(samples: Vec<Sample>) -> Vec<Sample> {
 /// One of the two replicas being merged.
 struct Side {
     samples: std::iter::Peekable<std::vec::IntoIter<Sample>>,
-    /// How long after the last emitted sample this replica's next one must be, in milliseconds.
+    /// The minimum time, in milliseconds, between the last emitted sample and the next sample taken from this replica.
     penalty: i64,
     /// The offset added to this replica's counter values.
     offset: f64,

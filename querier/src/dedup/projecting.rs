@@ -23,7 +23,7 @@ pub(crate) struct Downsampling {
     lookback_ms: i64,
     /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
     fallback_ms: AtomicI64,
-    /// Whether a value depends on a count or sum that may be wrong.
+    /// Whether a result value depends on a downsampled count or sum that may be wrong.
     is_uncertain: AtomicBool,
     /// Set once a function that can use start timestamps has read downsampled windows, which have no start timestamps.
     lacks_starts: AtomicBool,

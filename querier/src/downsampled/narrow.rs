@@ -38,7 +38,8 @@ impl Value {
         }
     }
 
-    /// The value `share` of the way to `next`. After a reset, a counter is taken to restart from zero at once.
+    /// Interpolates between this value and `next`, at the fraction `share` of the distance. If a counter was reset in
+    /// between, it is assumed to have restarted from zero right after this value.
     fn towards(&self, next: &Self, share: f64, is_counter: bool) -> Option<Self> {
         match (self, next) {
             (Self::Float(from), Self::Float(to)) if is_counter && to < from => Some(next.scaled(share)),
@@ -80,7 +81,7 @@ pub(super) struct Selector {
     /// The width of a range selector; 0 for an instant selector.
     pub(super) range_ms: i64,
     pub(super) lookback_ms: i64,
-    /// The coarsest resolution at which the selector's range contains enough windows.
+    /// The coarsest resolution at which the selector's range still contains enough downsampling windows.
     pub(super) coarsest: i64,
     /// Whether to match Thanos's results, where a downsampled window is visible for one window width after its end.
     pub(super) is_like_thanos: bool,
@@ -93,7 +94,7 @@ struct Point {
     /// The resolution of the data that the point belongs to; 0 for raw data.
     resolution: i64,
     value: Value,
-    /// The times at which an instant selector returns the point, if no other point follows.
+    /// The range of evaluation times at which an instant selector returns this point, if no other point follows.
     alive: TimeRange,
 }
 
@@ -235,8 +236,8 @@ impl NarrowReader {
             };
         };
         point.value.clone().push(point.span.max.max(window.min), out);
-        // Also append the following points while they are within the lookback of each other, because the engine then
-        // picks the right one by itself.
+        // Also append the following points as long as each is within the lookback of the previous one. The engine then
+        // picks the right point for later evaluation times by itself.
         let mut until = point.span.max;
         for next in &self.points[count..] {
             let is_close = next.span.max.saturating_sub(until) <= self.selector.lookback_ms;
@@ -307,7 +308,8 @@ impl NarrowReader {
         }
     }
 
-    /// Every point that overlaps `window`. Sums and counts shrink to the share that lies inside.
+    /// Appends every point that overlaps `window` to `out`. Sums and counts are scaled by the fraction of the point's
+    /// time span that lies inside `window`.
     fn overlapping(&self, window: TimeRange, out: &mut SampleBuffer) {
         let first = self.count_until(window.min.saturating_sub(1));
         let length = |span: TimeRange| span.max.saturating_sub(span.min) as f64 + 1.0;

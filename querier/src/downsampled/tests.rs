@@ -113,7 +113,7 @@ proptest! {
         prop_assert_eq!(totals(&[chunks]), totals(&[stored(&points, 0)]));
     }
 
-    /// One copy is complete. The others lack some hours, and may be at another resolution.
+    /// One copy of the series is complete. The other copies lack some hours, and may be at another resolution.
     #[test]
     fn overlapping_downsampled_copies_count_each_sample_once(
         steps in vec(0u8..200, 600..1500),
@@ -373,7 +373,7 @@ fn intermittent_series_in_both_raw_and_downsampled_data_is_counted_once() {
 }
 
 #[test]
-fn a_counter_that_passes_to_a_replica_with_another_base_does_not_jump() {
+fn downsampled_counter_does_not_jump_when_switching_to_a_replica_with_different_counter_values() {
     let points = counter([10; 120]);
     for base in [-50.0, 0.0, 1e6] {
         let later = Points::from_iter(points[60..].iter().map(|(at, value)| (at + 20_000, value + base)));

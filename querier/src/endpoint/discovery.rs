@@ -168,7 +168,7 @@ pub struct Targets {
 
 /// Settings that translate to [`Targets`], directly or behind a pointer such as `Arc`.
 pub trait ToTargets {
-    /// Copies the relevant settings.
+    /// Returns the endpoint addresses and endpoint files that these settings name.
     fn to_targets(&self) -> Targets;
 
     /// Returns the TLS settings from flags, which supply defaults for an endpoint's `client_config`.
@@ -302,7 +302,8 @@ impl Discovery {
                 }
                 Ok(_) => {
                     self.lookup_failed(&spec, "no records");
-                    // The old addresses may belong to another service by now.
+                    // Forget the old addresses after repeated failures, because they may belong to another service by
+                    // now.
                     if self.failures[&spec] >= LOOKUP_FAILURES_MAX {
                         self.names.remove(&spec);
                     }
@@ -350,7 +351,7 @@ impl Discovery {
             }
         }
         for (path, error) in failed {
-            // The cause can quote the file, so it goes only to the log.
+            // The error can quote the file's contents, so it is only logged and not shown in responses.
             tracing::warn!(file = %path.display(), "keeping the previous endpoints: {error:#}");
             self.gaps.push(format!("endpoint file {path:?} cannot be read"));
         }

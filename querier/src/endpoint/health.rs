@@ -134,7 +134,8 @@ impl Health {
         }
     }
 
-    /// Whether the breaker does not apply to `tenant`, because only the reads of a few others have timed out.
+    /// Returns whether `tenant` may bypass the circuit breaker. It may if the endpoint is up and the timeouts came only
+    /// from a few other tenants.
     pub(super) fn exempts(&self, tenant: &Tenant) -> bool {
         let slow = &self.slow_tenants;
         self.down.is_none() && (1..FAILURES_MAX as usize).contains(&slow.len()) && !slow.contains(tenant)

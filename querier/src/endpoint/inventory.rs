@@ -10,7 +10,7 @@ use model::{
 use proto::thanos::inventory::{Inventory, Target, TargetState};
 use std::sync::Arc;
 
-/// Endpoints that are called at once.
+/// The maximum number of endpoints that are called concurrently.
 const CALLS_IN_FLIGHT: usize = 32;
 
 /// The lists of all endpoints of these sets, concatenated. An endpoint that fails becomes a warning.

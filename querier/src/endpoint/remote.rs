@@ -217,7 +217,8 @@ impl Shared {
         }
     }
 
-    /// Rechecks a failed endpoint if that is due. One that responds too slowly is left to the next probe.
+    /// Rechecks a failed endpoint with an `Info` call, if a recheck is due. If the call is too slow, the endpoint's
+    /// state stays unchanged until a later check.
     async fn recheck(&self) {
         let monotonic = self.env.clock.monotonic();
         if !self.health.read().recheck_is_due(monotonic) || !self.health.write().claim_recheck(monotonic) {
@@ -254,7 +255,7 @@ impl Shared {
         Ok(outcome)
     }
 
-    /// [`Self::call`], which fails early if a Narthex endpoint hangs.
+    /// Like [`Self::call`], but fails early if a Narthex endpoint hangs.
     async fn call_watched<T>(
         &self,
         call: impl Future<Output = Result<T, SelectError>> + Send,
@@ -262,7 +263,8 @@ impl Shared {
         self.call(self.watch_if(false, Box::pin(call))).await
     }
 
-    /// Awaits a call whose success proves little, such as opening a stream, and records only a failure.
+    /// Awaits a call, such as opening a stream, whose success does not show that the endpoint is healthy. Only a
+    /// failure affects the endpoint's health.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
         let in_time = self.within(async { Ok(call.await) }).await;
         self.calls.count(in_time.as_ref().and_then(Result::as_ref).err());
@@ -290,11 +292,11 @@ struct RemoteSelect {
 /// Selects which of an endpoint's data a [`RemoteSelect`] reads.
 #[derive(Clone)]
 enum Reach {
-    /// The data of the select's tenant.
+    /// Only the data of the tenant that the `RemoteSelect` was created for.
     Tenant,
     /// Like `Tenant`, on an endpoint that was not yet known to be Thanos when the read began.
     Presumed,
-    /// Like `Tenant`, but label lookups read only the matching blocks of a Thanos store gateway.
+    /// Like `Tenant`, but on a Thanos store gateway, label lookups read only the blocks that this matcher selects.
     Blocks(Matcher),
     /// Everything that a Thanos querier returns for a request sent as this tenant, including the tenant label.
     Everything,
@@ -546,7 +548,8 @@ struct RemoteSet {
     endpoint: Arc<Shared>,
     /// The response stream; `None` once it has ended.
     stream: Option<SeriesStream>,
-    /// Whether this stream is part of a read with a block assignment, which can fall back to other sources.
+    /// Whether this stream is part of a read whose blocks are divided among the sources. Such a read can fall back to
+    /// other sources.
     is_divided: bool,
     /// The last series of the previous frame, which the next frame may continue.
     pending: Option<(Labels, Vec<Chunk>)>,

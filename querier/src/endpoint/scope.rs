@@ -33,7 +33,8 @@ pub(super) fn scope(
     matchers: &[Matcher],
     range: TimeRange,
 ) -> Result<Option<Scope>, SelectError> {
-    // A ring member may have acknowledged a new tenant or older samples since it last described itself.
+    // Never skip a ring member by its time range: it may have acknowledged a new tenant or older samples since its last
+    // `Info` response.
     let is_member = settings.between_nodes.is_some();
     if !info.serves_series || !(is_member || info.range.overlaps(range)) {
         return Ok(None);

@@ -175,7 +175,7 @@ impl EndpointSet {
         self.held.lock().get(address).cloned()
     }
 
-    /// The endpoints, by address.
+    /// Returns the endpoints, ordered by address.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.held.lock().values().cloned().collect()
     }

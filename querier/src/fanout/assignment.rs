@@ -16,8 +16,8 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The time range of an uncompacted block. Overlapping blocks are assigned to a gateway by the range in which they
-/// start, which is the same for all copies.
+/// The duration of an uncompacted block. Overlapping blocks are assigned to a gateway according to the period of this
+/// length in which they start, so that all copies of a block go to the same gateway.
 const WINDOW_MS: i64 = 2 * 3_600_000;
 
 /// The properties of a source that are known without calling it.
@@ -34,7 +34,7 @@ pub(super) struct Topology {
     pub(super) peers: Arc<[Peer]>,
     /// The number of sources in this process; they come first in `peers`.
     pub(super) local_count: usize,
-    /// Whether there is one source, and none is known to be missing.
+    /// Whether the read has exactly one source, and no other source is known to be missing.
     pub(super) is_sole: bool,
 }
 
@@ -61,7 +61,7 @@ impl Topology {
     }
 }
 
-/// A source that has a catalog.
+/// A source together with its catalog, the list of blocks that it can read.
 pub(super) struct Offer<'a> {
     pub(super) source: usize,
     pub(super) catalog: &'a Catalog,
@@ -71,12 +71,13 @@ pub(super) struct Offer<'a> {
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) source: usize,
-    /// Whether this input returns only data from the bucket. Such an input has no vote of its own on conflicting
-    /// values.
+    /// Whether this request returns only data from the bucket. Its response then has no vote of its own when copies of
+    /// a sample conflict.
     pub(super) is_share: bool,
-    /// The IDs of the blocks assigned to this input. No other input reads them.
+    /// The IDs of the blocks assigned to this request. No other request of the read covers them.
     pub(super) blocks: Vec<String>,
-    /// The matchers added to [`SelectRequest::blocks`]. If empty, the source reads everything it has.
+    /// The block matchers added to [`SelectRequest::blocks`], which restrict what the source reads. If empty, the
+    /// source reads everything it has.
     matchers: Vec<Matcher>,
 }
 
@@ -110,7 +111,7 @@ impl Input {
         })
     }
 
-    /// Returns whether the input reads everything that its source has, rather than assigned blocks.
+    /// Returns whether this request reads everything that its source has, rather than assigned blocks.
     pub(super) fn is_whole(&self) -> bool {
         self.matchers.is_empty()
     }
@@ -125,7 +126,7 @@ impl Input {
         request
     }
 
-    /// Fails unless every block assigned to this input is listed in `read`.
+    /// Fails unless every block assigned to this request is in `read`, the blocks that the source says it read.
     pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
         let read: HashSet<&String> = read.iter().collect();
         match self.blocks.iter().find(|id| !read.contains(id)) {
@@ -138,12 +139,12 @@ impl Input {
 /// The division of a read's blocks among its sources.
 #[derive(Debug, Default)]
 pub(super) struct Assignment {
-    /// The requests to send, ordered by source, except that those for bucket shares come last.
+    /// The requests to send, ordered by source, except that those that read only bucket blocks come last.
     pub(super) inputs: Vec<Input>,
-    /// How many sources offered blocks of the bucket.
+    /// The number of sources that reported blocks in the bucket.
     pub(super) gateways: usize,
-    /// When values of a sample conflict, the number of gateways whose vote goes to the bucket's value unless they have
-    /// a local copy of that sample.
+    /// The number of votes for the bucket's value when copies of a sample conflict. Each is the vote of a gateway,
+    /// which votes for its own local copy of the sample instead if it has one.
     pub(super) bucket_votes: usize,
     /// Whether every source reads all that it has.
     pub(super) is_everything: bool,
@@ -164,8 +165,8 @@ impl Assignment {
         }
     }
 
-    /// Returns an assignment for the sources of one process that reads everything except the local blocks that
-    /// downsampled blocks replace.
+    /// For sources that are all in this process, returns an assignment that reads everything except the local blocks
+    /// that downsampled blocks replace.
     pub(super) fn without_local_blocks(topology: &Topology, offers: &[Offer<'_>], skipped: &Skipped) -> Self {
         let mut inputs = Vec::from_iter((0..topology.peers.len()).map(Input::whole));
         for offer in offers.iter().filter(|offer| offer.catalog.has_local) {
@@ -177,8 +178,8 @@ impl Assignment {
         }
     }
 
-    /// Divides the blocks of `offers` among their sources. The sources in `unknown` have no catalog, and read all they
-    /// have.
+    /// Divides the blocks listed in `offers` among the sources that listed them. The sources in `unknown` cannot list
+    /// their blocks, so they read all their data.
     pub(super) fn new(
         topology: &Topology,
         offers: &[Offer<'_>],
@@ -204,8 +205,8 @@ impl Assignment {
         })
     }
 
-    /// Whether the assignment may avoid duplicate reads: several gateways offer blocks, or some blocks are assigned to
-    /// local copies.
+    /// Returns whether this assignment may read less than reading every source in full: several gateways serve blocks,
+    /// or some blocks are read from local copies instead of the bucket.
     pub(super) fn saves_reads(&self) -> bool {
         self.gateways > 1 || self.inputs.iter().any(|input| input.is_needed() && !input.is_share)
     }

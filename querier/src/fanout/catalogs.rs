@@ -7,7 +7,7 @@ use super::{
 };
 use model::select::{SelectError, SelectRequest, Session};
 
-/// For each source, the session over which its catalog was fetched, if any.
+/// For each source, the session over which its list of blocks was fetched, if any.
 pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
 
 impl TenantFanout {
@@ -50,8 +50,8 @@ impl TenantFanout {
     }
 }
 
-/// Removes from the catalogs the bucket blocks whose samples ring members hold locally. Also removes the blocks and
-/// warnings of any failing bucket that other sources make up for.
+/// Removes from the sources' block lists the bucket blocks whose samples ring members hold locally. Also removes the
+/// blocks and warnings of any failing bucket whose data other sources have.
 fn narrow(catalogs: &mut Catalogs, failures: &mut Failures) {
     let bucket = |listed: &Listed| match listed {
         Listed::Catalog(catalog) => catalog.bucket.clone().map(Bucket::new),

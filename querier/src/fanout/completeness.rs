@@ -82,7 +82,7 @@ enum Domain<'a> {
 pub(super) enum Verdict {
     /// The source responded and is healthy.
     Sound,
-    /// The source failed or cannot rely on its bucket, but other sources make up for it.
+    /// The source failed or cannot rely on its bucket, but other sources have its data.
     Replaced,
     /// The source failed or cannot rely on its bucket, and the result may lack its data.
     Gap,
@@ -96,7 +96,7 @@ pub(super) struct Read<'a> {
     /// The zone that contains all lost disks. Set only if nothing else has left samples under-replicated since the
     /// zone's `since` time.
     pub(super) lost_zone: Option<&'a Zone>,
-    /// Members that exist but are not among the sources.
+    /// The number of ring members that exist but are not among the sources.
     pub(super) unqueried: usize,
     pub(super) sources: &'a [Report<'a>],
 }
@@ -109,7 +109,7 @@ impl Report<'_> {
         self.bucket.is_some_and(is_impaired)
     }
 
-    /// Whether it serves every block that `other` does.
+    /// Returns whether this source serves every bucket block that `other` serves.
     fn includes(&self, other: &Report<'_>) -> bool {
         let Some((own, theirs)) = self.bucket.zip(other.bucket) else {
             return false;
@@ -168,7 +168,7 @@ impl Read<'_> {
             && self.has_copies_without(|other| other.has_failed && other.is_replica)
     }
 
-    /// Whether every write quorum has a member that is not `lost`.
+    /// Returns whether every possible write quorum includes a member for which `is_lost` is false.
     fn has_copies_without(&self, is_lost: impl Fn(&Report<'_>) -> bool) -> bool {
         let lost = self.sources.iter().filter(|source| is_lost(source));
         let domains = lost.filter_map(|source| source.member).map(|member| {
@@ -184,7 +184,8 @@ impl Read<'_> {
         lost_zone.is_some() && domains.len() + self.unqueried <= self.tolerance.now
     }
 
-    /// Whether `failed` is only a store gateway, and a source that responds serves the same blocks.
+    /// Returns whether `failed` serves nothing but bucket blocks, and a source that has not failed serves the same
+    /// blocks.
     fn has_twin(&self, failed: &Report<'_>) -> bool {
         let Some(BucketView { id, is_all: true }) = failed.view else {
             return false;
@@ -193,7 +194,8 @@ impl Read<'_> {
         self.sources.iter().any(is_twin)
     }
 
-    /// Returns whether a healthy source can read the blocks that `impaired` serves but cannot read reliably.
+    /// Returns whether a healthy source has an up-to-date list of the bucket and serves every block of `impaired`, a
+    /// source that cannot read its bucket reliably.
     fn has_other_gateway(&self, impaired: &Report<'_>) -> bool {
         let is_current = |other: &Report<'_>| other.bucket.is_some_and(|bucket| bucket.is_current);
         let mut others = self.sources.iter();

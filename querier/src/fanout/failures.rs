@@ -1,4 +1,5 @@
-//! Collects what the sources of one read report, and turns the [rule](super::completeness)'s gaps into warnings or errors.
+//! Collects the failures and warnings of the sources of one read. If the [completeness check](super::completeness)
+//! finds that data may be missing, turns that into a warning or an error.
 
 use super::{
     Options, Policy, Source,
@@ -20,26 +21,28 @@ pub(super) struct Failures {
     pub(super) sources: Arc<[Source]>,
     /// The number of local sources, which come first in `sources`.
     pub(super) local_count: usize,
-    /// Whether there is one source, whose failure is an error under every policy.
+    /// Whether the read has only one source. Its failure is then an error under every policy.
     pub(super) is_sole: bool,
-    /// The bucket status from each source's catalog. Empty if no catalogs were fetched.
+    /// The state of each source's bucket, as reported with its list of blocks. Empty if the read requested no such
+    /// lists.
     pub(super) buckets: Vec<Option<Bucket>>,
-    /// What each source serves of a bucket; empty if all sources are of this process.
+    /// The part of a bucket that each source serves; empty if all sources are in this process.
     pub(super) views: Vec<Option<BucketView>>,
     pub(super) options: Options,
     /// The start of the read's time range.
     pub(super) oldest: Timestamp,
     /// The indices and errors of the failed sources, in order of failure.
     pub(super) failed: Vec<(usize, SelectError)>,
-    /// Replicas that are not among the sources.
+    /// The number of replicas that exist but are not among the sources of this read.
     pub(super) unqueried: usize,
     /// Reasons other than failed sources why the result is incomplete.
     pub(super) gaps: Vec<String>,
-    /// Warnings that sources returned with their catalogs or when opening a scan, rather than with their series.
+    /// Warnings that sources returned before sending any series: with their lists of blocks, or at the start of a
+    /// push-down.
     pub(super) reported: Vec<String>,
 }
 
-/// A source's bucket in one read.
+/// The state of one source's bucket during a read.
 #[derive(Clone)]
 pub(super) struct Bucket {
     pub(super) status: BucketStatus,
@@ -59,7 +62,7 @@ impl Bucket {
 }
 
 impl Failures {
-    /// Applies `decide` to the read as it would be if the sources `missing` failed as well.
+    /// Calls `decide` with the state that the read would have if the sources in `missing` failed as well.
     fn with_read<T>(&self, missing: &[usize], unqueried: usize, decide: impl FnOnce(&Read<'_>) -> T) -> T {
         let zones = self.options.zones.read();
         let own = self.sources[..self.local_count]
@@ -92,12 +95,13 @@ impl Failures {
         })
     }
 
-    /// Whether the result is complete without source `index`, if the sources `missing` fail as well.
+    /// Returns whether other sources have the data of source `index`, even if the sources in `missing` fail as well.
     pub(super) fn is_tolerated(&self, index: usize, missing: &[usize]) -> bool {
         self.with_read(missing, self.unqueried, |read| read.verdict(index) != Verdict::Gap)
     }
 
-    /// Marks as left out each bucket whose data other sources make up for. Call it after [`Self::buckets`] is filled.
+    /// Marks each failing bucket as skipped if other sources have the same data. Call it after [`Self::buckets`] is
+    /// filled.
     pub(super) fn leave_out_replaced_buckets(&mut self) {
         let is_replaced = |read: &Read<'_>, index: usize| read.verdict(index) == Verdict::Replaced;
         let replaced = self.with_read(&[], self.unqueried, |read| {
@@ -108,7 +112,8 @@ impl Failures {
         }
     }
 
-    /// The blocks that need not be read from the bucket, because the members have their samples.
+    /// Returns the IDs of the blocks that need not be read from the bucket, because ring members hold their samples
+    /// locally.
     pub(super) fn blocks_held_by_members(&self) -> HashSet<&str> {
         let own = self.sources[..self.local_count].iter().any(|source| source.replicated);
         let is_member = |index: usize| {
@@ -129,14 +134,14 @@ impl Failures {
         ids
     }
 
-    /// The sources whose bucket was left out, with its status.
+    /// Returns the index and bucket status of each source whose bucket was skipped because other sources have its data.
     pub(super) fn left_out(&self) -> impl Iterator<Item = (usize, &BucketStatus)> {
         let buckets = self.buckets.iter().enumerate();
         buckets.filter_map(|(index, bucket)| Some((index, &bucket.as_ref().filter(|of| of.is_left_out)?.status)))
     }
 
-    /// Returns the warnings of the buckets that were skipped because other sources make up for them. Returns none if a
-    /// source that failed in the `earlier` read has not failed in this one.
+    /// Returns the warnings about buckets that were skipped because other sources have the same data. Returns an empty
+    /// list if a source that failed in the `earlier` read has not failed in this one.
     pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<String> {
         let is_known = |index: &usize| self.failed.iter().any(|(failed, _)| failed == index);
         let is_same = earlier.failed.iter().all(|(index, _)| is_known(index));
@@ -144,7 +149,7 @@ impl Failures {
         left_out.flat_map(|(_, status)| status.warnings.clone()).collect()
     }
 
-    /// Returns the failures whose data no other source has.
+    /// Returns the failed sources whose data no other source has, each with its error.
     fn uncovered(&self) -> impl DoubleEndedIterator<Item = &(usize, SelectError)> {
         self.failed.iter().filter(|(index, _)| !self.is_tolerated(*index, &[]))
     }
@@ -159,8 +164,8 @@ impl Failures {
         }
     }
 
-    /// Counts the replicas that are not among the sources, which the responses may have revealed. Records a warning, or
-    /// fails under the strict policy, if the result may be incomplete without them.
+    /// Counts the replicas that this read did not query. The sources' responses may have revealed new ones. If the
+    /// result may be incomplete without them, records a warning, or fails under the strict policy.
     pub(super) fn check_replicas(&mut self) -> Result<(), SelectError> {
         let names = |is_left_out: &dyn Fn(usize) -> bool| {
             let sources = self.sources.iter().enumerate();
@@ -214,7 +219,7 @@ impl OnFailure for Failures {
         let failed = self
             .uncovered()
             .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
-        // Check the skipped buckets again, because the sources that made up for them may have failed since.
+        // Check the skipped buckets again, because the other sources that had their data may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
             .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))
@@ -227,8 +232,8 @@ impl OnFailure for Failures {
     fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {
         let grace_period = self.options.grace_period.as_ref().filter(|_| !self.is_sole)?;
         let sources = missing.iter().map(|index| &self.sources[*index]);
-        // Stop waiting for the `missing` sources only if that loses no data. Ignore earlier failures that nothing makes
-        // up for, because waiting would not help with those.
+        // Stop waiting for the `missing` sources only if that loses no further data. Ignore earlier failures whose data
+        // no other source has, because waiting would not help with those.
         let mut lost = (self.failed.iter().map(|(index, _)| *index)).chain(self.left_out().map(|(index, _)| index));
         let is_redundant = self.with_read(missing, self.unqueried, |read| {
             missing.iter().all(|index| read.verdict(*index) != Verdict::Gap)
@@ -246,7 +251,8 @@ impl OnFailure for Failures {
     }
 }
 
-/// Whether a source is overloaded or too small for the read. Another one may have room.
+/// Returns whether `error` means that a source is overloaded or lacks the memory for the read, so another source may
+/// succeed.
 fn is_shortage(error: &SelectError) -> bool {
     // Each querier that relays the error prefixes it with a source name, so check every segment.
     let names_memory = |text: &str| text.split(": ").any(model::quota::is_refusal);

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// How long to wait for a redundant source.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The wait for a source that timed out recently; enough for a trivial response.
+/// The grace period for a source that timed out recently. It is long enough only for a trivial response.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// How long a timeout counts as recent.
@@ -32,7 +32,8 @@ impl GracePeriod {
         }
     }
 
-    /// Returns a timer for the grace period of the `silent` sources. It is short if all of them timed out recently.
+    /// Returns a timer that ends when the `silent` sources, which have not responded yet, should no longer be waited
+    /// for. The wait is short if all of them timed out recently.
     pub(super) fn enough<'a>(&self, mut silent: impl Iterator<Item = &'a Arc<str>>) -> BoxFuture<'static, ()> {
         let (now, given_up) = (self.clock.monotonic(), self.given_up.lock());
         let is_known = |name| given_up.get(name).is_some_and(|until| now < *until);

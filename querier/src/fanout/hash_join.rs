@@ -1,4 +1,5 @@
-//! The hash join: matches the parts of a series by its identity, so no source has to sort or to build unused labels.
+//! The hash join: matches up the copies of a series from different sources by a hash of its labels, so no source has to
+//! sort its series or build labels that the query does not use.
 
 use super::{Failures, Pending, TenantFanout, observed::Probe};
 use crate::merge::OnFailure as _;
@@ -71,7 +72,7 @@ impl TenantFanout {
     }
 }
 
-/// A response whose first batch was read.
+/// A source's response, with its first batch already read.
 struct Opened {
     first: Option<IdentifiedBatch>,
     set: Box<dyn IdentifiedSet>,
@@ -124,7 +125,7 @@ struct JoinedSet {
     /// The warnings of the sources that have ended. `blocks` lists the blocks that those sources read.
     warnings: Vec<String>,
     blocks: Vec<String>,
-    /// The number of series that the limit still allows.
+    /// The number of further series that the request's limit allows.
     left: usize,
 }
 

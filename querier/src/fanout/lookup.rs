@@ -11,8 +11,8 @@ use model::{
 };
 use std::{collections::HashSet, pin::pin, time::Duration};
 
-/// How long to wait for the preferred replica's labels before asking the other replicas. If they arrive in time, the
-/// others get their digest and need not send an identical list.
+/// How long to wait for the preferred replica's label list before asking the other replicas. If the list arrives in
+/// time, the other replicas get its digest, so they need not send an identical list.
 const FIRST_LABELS_TIMEOUT: Duration = Duration::from_millis(50);
 
 type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;
@@ -35,7 +35,8 @@ impl TenantFanout {
         };
         let lists = self.call_all(&mut failures, call).await?;
         let mut list = merge(lists, &failures, |items| merge_labels(items, query.limit));
-        // A lookup needs catalogs only to drop the warnings about a bucket that other sources make up for.
+        // A label lookup fetches the sources' block lists for one purpose: to drop the warnings about a failing bucket
+        // whose data other sources also have.
         let request = SelectRequest {
             labels_only: true,
             ..SelectRequest::new(query.matchers, query.range)
@@ -60,8 +61,8 @@ impl TenantFanout {
         let Some((preferred, scans)) = preferred.zip(scans) else {
             return (calls, None);
         };
-        // If this process is the preferred replica, call all its sources, because the other members' lists also combine
-        // head and bucket.
+        // If this process is the preferred replica, call all its sources, so that its label list covers both head and
+        // bucket, as those of the other members do.
         let local = 0..self.topology.local_count;
         for source in if local.contains(&preferred) {
             local

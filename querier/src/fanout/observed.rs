@@ -21,13 +21,13 @@ const RECORD_BYTES: usize = 512;
 pub(crate) struct Cost {
     /// The total time spent in calls. The durations of concurrent calls add up.
     pub(crate) time: Duration,
-    /// Series that were returned.
+    /// The number of series that were returned.
     pub(crate) series: u64,
-    /// Series that were aggregated by the process that holds them.
+    /// The number of series that were aggregated by the process that holds them.
     pub(crate) aggregated: u64,
     /// The size of the returned labels, chunks and partial results.
     pub(crate) bytes: u64,
-    /// Blocks that the plan assigns.
+    /// The number of blocks that the read plan assigns for reading.
     pub(crate) blocks: u64,
     /// The widest downsampling window of the returned series; 0 for raw samples.
     pub(crate) resolution_ms: i64,
@@ -35,7 +35,7 @@ pub(crate) struct Cost {
     pub(crate) bucket_bytes: u64,
 }
 
-/// One read of a selector. A selector whose read was repeated has several.
+/// The report of one read of a selector. A selector whose read was repeated has several reports.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadReport {
     pub(crate) selector: String,
@@ -53,7 +53,7 @@ pub(crate) struct ReadReport {
 /// Whether reads under [`observe`] are only planned or also executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// Reads are planned, and return no series.
+    /// Reads are only planned, and return no series.
     Plan,
     Read,
 }

@@ -1,4 +1,5 @@
-//! Chooses how a selector is read: a pure function of the request and the sources' catalogs.
+//! Chooses how a selector is read. The choice is a pure function of the request and of the sources' block lists
+//! (catalogs).
 
 use super::{
     assignment::{Assignment, Offer, Topology},
@@ -15,11 +16,12 @@ const LOOKUP_LIMIT_MIN: usize = 10_000;
 pub(super) enum ReadPlan {
     /// There is only one source, so its response is passed through. Its failure is an error under every policy.
     Direct,
-    /// Sources of this process are joined by series identity, in no order.
+    /// The sources are all in this process, and their series are merged by a hash of their labels, without sorting.
     HashJoin,
     /// Sources stream their series in label order.
     SortedMerge(Assignment),
-    /// Sources list their series. Each is then sent once, or aggregated where it is held.
+    /// Sources first send summaries of their series. Each series is then transferred from one source only if its copies
+    /// are equal, or aggregated by a process that holds it.
     PushDown(Assignment),
 }
 
@@ -34,18 +36,18 @@ impl ReadPlan {
     }
 }
 
-/// The outcome of requesting a source's catalog, which lists the blocks that it would read.
+/// The outcome of asking a source for its catalog, the list of blocks that it would read.
 pub(super) enum Listed {
     Failed,
-    /// The source has no catalog, as is the case for a Thanos component.
+    /// The source cannot list its blocks, as is the case for a Thanos component.
     Unknown,
     Catalog(Box<Catalog>),
 }
 
-/// The catalogs of a read, by source.
+/// Each source's catalog (the list of blocks that it would read), indexed by source.
 pub(super) struct Catalogs {
     pub(super) listed: Vec<Listed>,
-    /// Whether blocks were removed from the catalogs because other sources have their samples.
+    /// Whether blocks were removed from the sources' block lists because other sources have the same samples.
     pub(super) is_narrowed: bool,
 }
 
@@ -65,14 +67,14 @@ pub(super) struct Read<'a> {
     pub(super) topology: &'a Topology,
     /// The resolutions that the selector allows.
     pub(super) resolution: Resolution,
-    /// Whether the caller takes series in any order, and can repeat the read if it fails.
+    /// Whether push-down is allowed: the caller accepts series in any order, and can repeat the read if it fails.
     pub(super) allows_push_down: bool,
     /// Whether the range reaches back far enough for downsampled data to exist.
     pub(super) is_old: bool,
 }
 
 impl Read<'_> {
-    /// Whether catalogs can change the plan.
+    /// Returns whether the plan depends on the sources' catalogs (the lists of blocks that they would read).
     pub(super) fn needs_catalogs(&self) -> bool {
         let Self { request, topology, .. } = self;
         if !request.blocks.is_empty() {
@@ -94,7 +96,8 @@ impl Read<'_> {
     }
 }
 
-/// Chooses the plan for a read. Without `catalogs`, every source reads all that it has.
+/// Chooses the plan for a read. Without `catalogs`, the sources' lists of blocks, every source reads all its matching
+/// data.
 pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPlan, SelectError> {
     let Read { request, topology, .. } = read;
     let assigned = catalogs.map(|catalogs| plan_by_catalogs(read, catalogs));
@@ -106,10 +109,11 @@ pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPla
     })
 }
 
-/// Plans a read from the catalogs. Returns `None` if reading everything from every source costs no more.
+/// Plans a read from the sources' block lists (catalogs). Returns `None` if that would be no cheaper than reading
+/// everything from every source.
 fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<ReadPlan>, SelectError> {
     let Read { request, topology, .. } = read;
-    // Labels are the same at every resolution.
+    // Skip the choice of resolutions if only labels are read, because labels are the same at every resolution.
     let choose = || resolutions::choose(&mut catalogs.known(), request.range, read.resolution);
     let skipped = (!request.labels_only).then(choose).flatten();
     let (mut offers, mut unknown) = (Vec::new(), Vec::new());

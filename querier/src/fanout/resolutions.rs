@@ -1,4 +1,4 @@
-//! Chooses the resolutions of a read from the catalogs of all its sources.
+//! Chooses which resolutions a read uses, from the block lists of all its sources.
 
 use model::{
     matcher::Matcher,
@@ -14,8 +14,8 @@ pub(super) const LOCAL: &str = "";
 /// For each block ID, matchers that encode the time ranges to skip when reading that block.
 pub(super) type Skipped = HashMap<String, Vec<Matcher>>;
 
-/// Chooses resolutions across all catalogs, and replaces each catalog's bucket blocks by the chosen ones it has.
-/// Returns the time ranges to skip in each block, or `None` if no block is downsampled.
+/// Chooses the resolutions to read, considering the block lists (catalogs) of all sources together. Each catalog keeps
+/// only the chosen bucket blocks. Returns the time ranges to skip in each block, or `None` if no block is downsampled.
 pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution: Resolution) -> Option<Skipped> {
     let offered = || catalogs.iter().flat_map(|catalog| &catalog.lineage);
     offered().find(|block| block.resolution > 0)?;
@@ -47,7 +47,8 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
         let matchers = choice.skipped.iter().map(|span| skip_matcher(id, *span));
         chosen.insert(id.clone(), matchers.collect());
     }
-    // A gateway of an earlier release reports no block lineage, and keeps its own choice of blocks.
+    // Skip gateways of an earlier release. They do not report which blocks derive from which (the lineage), so they
+    // keep their own choice of blocks.
     for catalog in catalogs.iter_mut().filter(|catalog| !catalog.lineage.is_empty()) {
         let blocks = catalog.lineage.iter().map(|block| &block.block);
         catalog.bucket_blocks = blocks.filter(|block| chosen.contains_key(&block.id)).cloned().collect();

@@ -1,4 +1,4 @@
-//! Serves the catalog and series of this process's sources to a querier in another process.
+//! Serves this process's list of blocks (its catalog) and its series to a querier in another process.
 
 use super::TenantFanout;
 use crate::merge::OnFailure as _;
@@ -31,13 +31,15 @@ impl TenantFanout {
         }
         let mut all = Catalog::default();
         for select in self.selects.iter() {
-            // Offer no catalog; the plain read that follows decides whether this source's failure is fatal.
+            // If a source fails or cannot list its blocks, return no list at all. The querier then reads this process
+            // in full, and that read decides whether the failure is fatal.
             match select.catalog(request).await {
                 Ok(Some(catalog)) => all.extend(catalog),
                 _ => return Ok(None),
             }
         }
-        // Put the warnings in the catalog, because a querier never reads from a process whose catalog is empty.
+        // Return the warnings with the list of blocks. If that list is empty, the querier makes no further request that
+        // could carry them.
         all.warnings.extend(self.failures(request.range)?.warnings());
         Ok(Some(all))
     }

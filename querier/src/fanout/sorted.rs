@@ -1,7 +1,7 @@
 //! The sorted merge: sources stream their series in label order.
 //!
-//! Sources confirm the blocks that they were assigned. If one is missed, or a source that nothing replaces fails, the
-//! read is repeated from every source, and continues after the last series that was returned.
+//! Each source confirms that it read the blocks assigned to it. If a block was not read, or a source fails whose data
+//! no other source has, the read is repeated from every source. It continues after the last series that was returned.
 
 use super::{
     TenantFanout,
@@ -24,7 +24,8 @@ fn is_retryable(error: &SelectError) -> bool {
 }
 
 impl TenantFanout {
-    /// Opens the sorted merge for `assignment`. `failures` has the sources that failed while catalogs were fetched.
+    /// Opens the sorted merge for `assignment`. `failures` has the sources that already failed when asked for their
+    /// lists of blocks.
     pub(super) async fn merge_sorted(
         &self,
         request: &SelectRequest,
@@ -130,7 +131,7 @@ impl TenantFanout {
         Ok(Box::new(merged.of_processes(self.topology.local_count)))
     }
 
-    /// Passes on the response of the first source, which alone has any series.
+    /// Returns the first source's response without merging, for a read in which no other source has series.
     pub(super) async fn read_first(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
         match self.open(0, request.clone()).await {
             Ok(set) => Ok(Box::new(FirstSource { set, failures })),
@@ -154,8 +155,8 @@ fn sorted(request: &SelectRequest) -> SelectRequest {
     }
 }
 
-/// Maps failures of merge inputs to their sources. An input has no source index (`None`) if it alone reads some blocks;
-/// its failure then fails the merge.
+/// Attributes the failure of a merge input to its source. An input that is the only reader of some blocks has no source
+/// index (`None`), so its failure fails the whole merge.
 struct ByInput(Vec<Option<usize>>, Failures);
 
 impl OnFailure for ByInput {

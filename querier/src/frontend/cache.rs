@@ -49,7 +49,7 @@ impl Cache {
         cache
     }
 
-    /// The value of each key, reading at most `bytes_max` from Redis.
+    /// Returns the cached value of each key, reading at most `bytes_max` from Redis.
     pub(super) async fn get(&self, keys: &[Option<Key>], bytes_max: usize) -> Vec<Option<Bytes>> {
         let mut values = {
             let mut memory = self.memory.lock();

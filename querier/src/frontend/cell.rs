@@ -27,7 +27,8 @@ pub(crate) struct Fragment {
 pub(crate) struct Cell {
     /// The steps that the cell has results for. The first and last cell of a query may cover only some of their steps.
     pub(crate) steps: TimeRange,
-    /// The steps of the evaluation that it was cut from, which `infos` belong to.
+    /// The steps of the whole evaluation that produced this cell. `infos` belong to that evaluation, not only to this
+    /// cell.
     pub(crate) evaluated: TimeRange,
     pub(crate) infos: Vec<String>,
     /// The number of points in the cell.
@@ -117,7 +118,7 @@ fn within(points: &Bytes, steps: TimeRange) -> Option<Bytes> {
     }
 }
 
-/// A cell that is being written.
+/// A cell (a separately cached run of steps) whose encoding is still being built.
 #[derive(Default)]
 struct Draft {
     series: Vec<u8>,
@@ -126,7 +127,7 @@ struct Draft {
     count: u64,
 }
 
-/// Cuts the result of one evaluation into cells.
+/// Splits the result of one evaluation into cells, the runs of steps that are cached separately.
 pub(crate) struct Cutter {
     grid: Grid,
     cells: Range<usize>,

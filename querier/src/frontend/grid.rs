@@ -6,20 +6,20 @@
 use model::time::{TimeRange, Timestamp};
 use std::ops::Range;
 
-/// The target number of cells per query; a query may have up to twice as many. A dashboard refresh then evaluates only
-/// the last one or two.
+/// The target number of cells (separately cached runs of steps) per query; a query may have up to twice as many. A
+/// dashboard refresh then evaluates only the last one or two.
 const CELLS: i64 = 32;
 
 /// The minimum number of steps in a cell. Each cell repeats its series' labels, so smaller ones would waste memory.
 const CELL_STEPS_MIN: i64 = 8;
 
-/// The most cells of a query, however short the split interval is.
+/// The maximum number of cells (separately cached runs of steps) in a query, however short the split interval is.
 pub(crate) const CELLS_MAX: usize = 256;
 
 /// The latest time (in the year 5138) for which queries are split. Later times would lose milliseconds as JSON numbers.
 const TIME_MAX: Timestamp = 100_000_000_000_000;
 
-/// The steps of a query and their cells.
+/// The steps of a range query, divided into cells: runs of consecutive steps that are cached separately.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grid {
     /// The first and the last step.
@@ -31,8 +31,9 @@ pub(crate) struct Grid {
 }
 
 impl Grid {
-    /// Divides a query into cells no longer than `split_ms`, unless that gives too many. Returns `None` if the times or
-    /// the step are invalid or out of range.
+    /// Divides a query's steps into cells, the runs of steps that are cached separately. A cell spans at most
+    /// `split_ms`, unless that would give too many cells. Returns `None` if the times or the step are invalid or out of
+    /// range.
     pub(crate) fn new(start: Timestamp, end: Timestamp, step_ms: i64, split_ms: i64) -> Option<Self> {
         if start < -TIME_MAX || end > TIME_MAX || end < start || !(1..TIME_MAX).contains(&step_ms) {
             return None;
@@ -53,18 +54,18 @@ impl Grid {
         ((self.steps.max - self.origin) / self.cell_ms) as usize + 1
     }
 
-    /// All steps of a cell, including those outside the query.
+    /// Returns the time range of all steps of the cell at `index`, including steps outside the query.
     pub(crate) fn cell(&self, index: usize) -> TimeRange {
         let first = self.origin + index as i64 * self.cell_ms;
         TimeRange::new(first, first + self.cell_ms - self.step_ms)
     }
 
-    /// The steps of the query in some consecutive cells.
+    /// Returns the time range of the query's steps that lie in the consecutive `cells`.
     pub(crate) fn span(&self, cells: &Range<usize>) -> TimeRange {
         TimeRange::new(self.cell(cells.start).min, self.cell(cells.end - 1).max).intersect(self.steps)
     }
 
-    /// The cell of a step; `None` if `at` is not a step of the query.
+    /// Returns the index of the cell that contains the step `at`; `None` if `at` is not a step of the query.
     pub(crate) fn cell_of(&self, at: Timestamp) -> Option<usize> {
         let is_step = self.steps.contains(at) && (at - self.origin) % self.step_ms == 0;
         is_step.then(|| ((at - self.origin) / self.cell_ms) as usize)

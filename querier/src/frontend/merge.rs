@@ -1,4 +1,5 @@
-//! Joins cells into the result that one evaluation of the whole query would give, or finds that it cannot.
+//! Joins the separately cached or evaluated parts (cells) of a range query into the result that a single evaluation
+//! would give, or reports that this is impossible.
 
 use super::{cell::Cell, grid::Grid};
 use bytes::Bytes;
@@ -24,7 +25,7 @@ pub(crate) struct Merged {
     /// Sorted by labels.
     pub(crate) series: Vec<MergedSeries>,
     pub(crate) infos: Vec<String>,
-    /// Keeps the result charged to the memory for queries.
+    /// Keeps the result's memory charged to the query memory for as long as the result exists.
     _account: Option<Arc<dyn Account>>,
 }
 
@@ -91,8 +92,8 @@ pub(crate) fn merge(grid: &Grid, cells: &[Cell], account: Option<Arc<dyn Account
 /// An info does not say which step caused it. It certainly applies only if it comes from an evaluation that lies inside
 /// the query and whose cells are all still current.
 fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
-    // A cell's infos are outdated if another cell of the same evaluation has been replaced, since the steps of that
-    // other cell may have caused them.
+    // The info annotations of a cell (a cached run of steps) may have been caused by any cell of the same evaluation.
+    // They are therefore outdated once one of those cells has been replaced.
     let is_current = |cell: &&Cell| {
         let mut others = cells.iter().filter(|other| other.steps.overlaps(cell.evaluated));
         others.all(|other| other.evaluated == cell.evaluated && other.infos == cell.infos)
@@ -106,7 +107,8 @@ fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
         .iter()
         .flat_map(|cell| &cell.infos)
         .all(|info| certain.contains(info));
-    // One evaluation reports an info once, with the last position in the query that caused it.
+    // A single evaluation reports each info annotation once, with the last position in the query that caused it. So
+    // annotations that differ only in that position cannot be merged.
     let without_position = |info: &&String| info.rsplit_once(" (").map_or(&***info, |(text, _)| text).to_owned();
     let are_distinct = BTreeSet::from_iter(certain.iter().map(without_position)).len() == certain.len();
     (are_all_certain && are_distinct).then(|| certain.into_iter().cloned().collect())

@@ -12,7 +12,8 @@ pub(crate) struct Reach {
     pinned: Option<TimeRange>,
 }
 
-/// When a subexpression is evaluated.
+/// The times at which a subexpression is evaluated: offsets from the query's step, or absolute times under an `@`
+/// modifier.
 #[derive(Clone, Copy)]
 struct When {
     range: TimeRange,

@@ -125,7 +125,8 @@ fn ignored_by_deletion(api_request: &ApiRequest, body: &[u8]) -> Result<Vec<Stri
     Ok(warnings)
 }
 
-/// Whether a name looks like that of a dry run, a purge, a time, a selector or a tenant.
+/// Returns whether a parameter name resembles one that would restrict an admin operation: a dry run, a purge, a time
+/// bound, a selector or a tenant.
 fn may_restrict(name: &str) -> bool {
     let letters = name
         .to_ascii_lowercase()

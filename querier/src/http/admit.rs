@@ -1,4 +1,4 @@
-//! Runs each call under a lease on the memory for reads, and under the limits of its tenants.
+//! Runs each API call with its memory charged to the quota for reads, and under the limits of its tenants.
 
 use super::{
     answer::{ApiError, ErrorKind},

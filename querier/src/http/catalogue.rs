@@ -17,7 +17,7 @@ pub(super) use shapes::{ERROR, Shape};
 pub(super) struct Call {
     /// The path, with variable segments in braces.
     pub(super) path: &'static str,
-    /// The methods, which all behave the same.
+    /// The HTTP methods that the call accepts. All of them behave the same.
     pub(super) verbs: &'static [Verb],
     /// The OpenAPI tag under which the call is listed.
     pub(super) tag: &'static str,

@@ -1,4 +1,5 @@
-//! One PromQL request with its parameters resolved. It is the backend of the frontend inside a querier.
+//! One PromQL request with its parameters resolved. The querier's built-in frontend uses it to evaluate the parts of a
+//! split query.
 
 use super::{
     answer::ApiError,
@@ -164,11 +165,12 @@ impl<'a> Evaluation<'a> {
                 dedup,
             },
         ) = (&self.querier.settings, &self.read_options);
-        // Data versions describe all sources together, so they do not fit a query of selected stores.
+        // Do not split a query that selects stores with `storeMatch[]`: the data versions that validate the cache
+        // describe all sources together.
         if !self.stores.is_empty() {
             return None;
         }
-        // Each of these makes a point depend on where the query starts.
+        // Do not split the query in these cases, because each makes a point's value depend on where the query starts.
         if (*dedup == Dedup::Penalty && !replica_labels.is_empty())
             || self.resolution.preferred_ms() >= RESOLUTION_5M
             || settings.delayed_name_removal
@@ -234,10 +236,11 @@ fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
 pub(super) struct Local<'a> {
     evaluation: &'a Evaluation<'a>,
     reach: Reach,
-    /// A hash of the settings that results depend on, which a frontend in another process does not know.
+    /// A hash of the querier's settings that affect results. It is part of the data versions, because a frontend in
+    /// another process does not know these settings.
     semantics: u64,
-    /// A fingerprint of the processes and their sources, taken with the versions before the evaluation. If it differs
-    /// afterwards, the versions are not comparable and the result is not cached.
+    /// A fingerprint of the processes and their sources, taken together with the data versions before the evaluation.
+    /// If it differs afterwards, the versions are not comparable and the result is not cached.
     continuity: AtomicU64,
 }
 
@@ -299,8 +302,8 @@ impl Backend for Local<'_> {
         versions
     }
 
-    /// Evaluates, then requests the versions again. Versions never repeat within a process, so an unchanged one held
-    /// throughout the evaluation.
+    /// Evaluates, then requests the data versions again. A version never recurs within a process, so if it is
+    /// unchanged, the data did not change during the evaluation.
     async fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,

@@ -55,7 +55,7 @@ pub(super) fn selectors(reads: &[ReadReport]) -> Value {
     reads.iter().map(selector).collect()
 }
 
-/// The member `sources` of the statistics: the time spent on each source over all selectors.
+/// Builds the `sources` member of the query statistics: the time spent on each source, summed over all selectors.
 pub(super) fn source_times(reads: &[ReadReport]) -> Value {
     let mut times = BTreeMap::<&str, Duration>::new();
     for (name, cost) in reads.iter().flat_map(|read| &read.sources) {

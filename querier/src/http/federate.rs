@@ -67,7 +67,8 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
         .await
         .map_err(|reason| plain(reason.into()))?
         .map_err(|error| plain(error.into()))?;
-    // Decoding and encoding up to a hundred thousand series would block other requests on this thread.
+    // Run this on a blocking thread: decoding and encoding up to a hundred thousand series would block other requests
+    // on this one.
     let write = move || {
         let newest = newest_of(series, range)?;
         Ok::<_, SelectError>(match format.form {

@@ -38,7 +38,7 @@ pub(super) const TRUNCATED: &str = "results truncated due to limit";
 /// The most selectors in one request.
 const SELECTORS_MAX: usize = 1000;
 
-/// Selectors of one request that are looked up at the same time.
+/// The maximum number of selectors of one request that are looked up at the same time.
 const SELECTORS_AT_ONCE: usize = 8;
 
 /// Maximum number of selectors in one request that are streamed; the rest are buffered. An unread stream occupies a
@@ -253,7 +253,7 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequ
             state = written.map_err(|error| Aborted::Failed(error.to_string()))?;
         }
     });
-    // Warnings may still follow, so the response must not be cached.
+    // Mark the response as not cacheable, because warnings may still turn up while it is streamed.
     Ok(json_response(StatusCode::OK, body, true))
 }
 
@@ -268,7 +268,7 @@ struct SeriesWriter {
 enum Written {
     /// A piece was written, and more follows.
     Part,
-    /// The last piece was written, with the end of the envelope.
+    /// The last piece of the response has been written, including the JSON that closes it.
     All {
         /// Whether the response has warnings.
         warned: bool,

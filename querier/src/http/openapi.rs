@@ -24,7 +24,8 @@ pub(super) async fn document(State(querier): State<Arc<Querier>>) -> Response {
     }
 }
 
-/// Keeps the keys of `paths` quoted, as earlier versions wrote them, for scripts that search the text.
+/// Quotes the path if this YAML line is a key of `paths`, so that scripts that search the text for quoted paths keep
+/// working.
 fn quote_path(line: &str) -> String {
     match line.strip_prefix("  /").and_then(|rest| rest.strip_suffix(':')) {
         Some(path) => format!("  \"/{path}\":\n"),

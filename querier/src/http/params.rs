@@ -62,7 +62,7 @@ pub(crate) struct ApiRequest {
     default_step: Option<DefaultStep>,
     /// The time range to use if a label or series lookup has no `start` or `end`.
     default_range: Option<TimeRange>,
-    /// The catalogue entry of the call.
+    /// This route's entry in the table of API calls, which declares its parameters.
     call: Option<&'static Call>,
 }
 
@@ -436,8 +436,8 @@ impl ApiRequest {
         self.select_of(&self.tenants, querier)
     }
 
-    /// Runs `read` for the tenants of the request. With [`IfUnnamed`], adds a warning if a request that named no tenant
-    /// might have returned more.
+    /// Runs `read` for the tenants of the request. If Thanos's query frontend may have added the tenant header
+    /// ([`IfUnnamed`]), adds a warning when the request might have returned more without that header.
     pub(crate) async fn list<'a, T, F>(&'a self, read: impl Fn(&'a TenantSet) -> F) -> Result<Listed<T>, ApiError>
     where
         F: Future<Output = Result<Listed<T>, ApiError>>,

@@ -59,8 +59,8 @@ const ACCEPTED_PERIOD: Duration = Duration::from_secs(3);
 /// How long to wait before requesting data versions again from a downstream server that does not report them.
 const FOREIGN_PERIOD: Duration = Duration::from_secs(60);
 
-/// For this long after a downstream has reported data versions, a 404 from that route is treated as a failure rather
-/// than as lack of support.
+/// For this long after a downstream server has reported data versions, a 404 from its versions route is treated as a
+/// failure rather than as lack of support.
 const NATIVE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The downstream server and how it is called.
@@ -85,7 +85,7 @@ struct Proxy {
     retries: Counter,
     /// Callers whose range queries the downstream accepted.
     accepted: Recent,
-    /// Callers to whom the downstream does not report data versions.
+    /// The callers for whom the downstream server does not report data versions.
     foreign: Recent,
     /// Contains the digest of the downstream URL while the downstream is known to report data versions.
     native: Recent,

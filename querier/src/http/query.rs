@@ -69,7 +69,8 @@ pub(super) async fn explain_range(
     plan_only(&querier, &request, Times::Range { start, end, step_ms }).await
 }
 
-/// Evaluates the query with selectors that are planned but return nothing.
+/// Explains how the query would be read. It evaluates the query, but each selector is only planned and returns no
+/// series.
 async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Result<ApiResponse, ApiError> {
     let evaluation = Evaluation::new(querier, request, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;

@@ -13,7 +13,7 @@ use promql::format::number::{write_fixed, write_short_timestamp, write_value};
 use promql::value::{MatrixSeries, Point, Value, VectorSample};
 use std::{sync::Arc, vec};
 
-/// A piece ends once it has this many bytes. A series is never split.
+/// The size at which one piece of a streamed response ends. A piece can be larger, because a series is never split.
 pub(super) const PIECE_BYTES: usize = 512 << 10;
 
 /// Writes a query's value incrementally.
@@ -57,7 +57,8 @@ impl ValueWriter {
         }
     }
 
-    /// Adds the layout to each histogram of a vector, so that a client can rebuild it exactly.
+    /// Sets whether each histogram of a vector is written with its bucket layout, which lets a client rebuild it
+    /// exactly.
     pub(super) fn with_layouts(self, has_layouts: bool) -> Self {
         Self { has_layouts, ..self }
     }

@@ -162,7 +162,7 @@ impl SearchRequest {
     }
 
     async fn run(self, select: &dyn Select) -> Result<Results, SelectError> {
-        // If every name matches and sources return them in the requested order, the first ones suffice.
+        // If every name matches and sources return names in the requested order, only the first few need to be read.
         let first_will_do = self.terms.is_everything() && (self.order.by_score || !self.order.descending);
         let names_max = if first_will_do {
             self.results_max

@@ -22,8 +22,8 @@ use std::sync::Arc;
 const STATS_ENTRIES: i64 = 10;
 const STATS_ENTRIES_MAX: i64 = 10_000;
 
-/// Clients detect features by `version`, so it is the Prometheus version that the API follows. `features` is omitted,
-/// or Grafana would treat the server as Mimir.
+/// Handles `status/buildinfo`. Clients detect features by `version`, so it is the Prometheus version that the API
+/// follows. `features` is omitted, or Grafana would treat the server as Mimir.
 pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut response = ApiResponse::new();
     let json = response.json.raw("{").text_member("version", PROMETHEUS_VERSION);
@@ -180,7 +180,7 @@ pub(super) async fn self_metrics(State(querier): State<Arc<Querier>>) -> ApiResp
     response
 }
 
-/// Always reports zeros; replay progress is shown by `/-/ready`.
+/// Handles `status/walreplay`. It always reports zeros, because replay progress is shown by `/-/ready`.
 pub(super) async fn walreplay() -> ApiResponse {
     let mut response = ApiResponse::new();
     response.json.raw("{\"min\":0,\"max\":0,\"current\":0}");

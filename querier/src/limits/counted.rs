@@ -112,7 +112,8 @@ impl Select for Counted {
         Box::pin(async move { Ok(self.set(self.inner.select(request.clone()).await?, &request)) })
     }
 
-    /// Disables push-down, because series that are aggregated in other processes would not be counted.
+    /// Reads without pushing down deduplication or aggregation, because series that are combined in other processes
+    /// would not be counted.
     fn select_distributed<'a>(
         &'a self,
         request: &'a SelectRequest,

@@ -78,7 +78,8 @@ pub(crate) struct Evaluator {
     env: Env,
     engine: Engine,
     gate: Gate,
-    /// The sample pools shared by queries; `None` if only the memory quota limits their combined size.
+    /// The pools that limit how many samples concurrent queries hold in memory; `None` if only the memory quota limits
+    /// that.
     pools: Option<Pools>,
 }
 
@@ -153,7 +154,7 @@ impl Evaluator {
         }
     }
 
-    /// Returns an empty claim on the query memory, for a response to `tenant` other than a PromQL result.
+    /// Returns an empty memory reservation in the query pools of `tenant`, for a response that is not a PromQL result.
     pub(crate) fn claim(&self, tenant: &Tenant) -> Claim {
         Claim::new(self.pools_of(tenant))
     }
@@ -163,7 +164,8 @@ impl Evaluator {
         pools.flat_map(|pools| [pools.all.clone(), pools.of(tenant)]).collect()
     }
 
-    /// The time span that a query covers; `None` if it is invalid. It must [compile quickly](compiles_quickly).
+    /// Returns the time span that `query` covers, or `None` if it is invalid. Call this only for a query that [compiles
+    /// quickly](compiles_quickly).
     pub(crate) fn span_ms(&self, query: &Query) -> Option<i64> {
         Some(self.engine.prepare(query).ok()?.span_ms())
     }

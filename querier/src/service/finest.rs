@@ -9,7 +9,7 @@ use model::{
 use std::sync::Arc;
 
 impl Querier {
-    /// A tenant's raw samples, and aggregate chunks for the times that have none.
+    /// Returns a source with a tenant's raw samples, and with aggregate chunks for the times that have no raw samples.
     pub(crate) fn select_finest(&self, tenant: &Tenant, read_options: &ReadOptions) -> Arc<dyn Select> {
         read_options.of(self.select.tenant_at(tenant, Resolution::RAW.with_fallback(i64::MAX)))
     }

@@ -219,7 +219,7 @@ async fn invalid_admin_requests_are_rejected_without_reaching_the_handler() {
 }
 
 #[tokio::test]
-async fn data_that_a_deletion_missed_is_reported_as_a_warning() {
+async fn admin_api_warns_of_data_that_a_deletion_could_not_reach() {
     let unreached = "block 01HQ… lies in the bucket".to_owned();
     let fake = Arc::new(FakeAdmin {
         unreached: vec![unreached.clone()],

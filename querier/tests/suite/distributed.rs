@@ -103,8 +103,8 @@ async fn identical_copies_of_a_series_are_sent_or_aggregated_only_once() {
 
 #[tokio::test]
 async fn count_succeeds_on_more_series_than_fit_in_memory_but_quantile_fails() {
-    // Use more series than one scan page lists, on members that partly overlap. Together the series need several times
-    // the query's memory limit.
+    // Use more series than fit in one page of series summaries, on members whose series partly overlap. Together the
+    // series need several times the query's memory limit.
     let all = counters(70_000, 10..11);
     let part = |skip: usize| Node::member(all.iter().skip(skip).take(60_000).cloned().collect());
     let cluster = Cluster::start(vec![part(0), part(10_000)]).await;
@@ -240,7 +240,7 @@ async fn push_down_continues_on_other_processes_when_one_serves_only_store_api()
 }
 
 #[tokio::test]
-async fn a_replica_label_that_only_a_sidecar_adds_causes_no_fallback() {
+async fn replica_label_that_only_a_sidecar_adds_does_not_prevent_push_down() {
     let labelled = |(labels, samples): (Labels, _)| (labels.with("replica", "a"), samples);
     let mut sidecar = Node::store(&[(
         "a".to_owned(),

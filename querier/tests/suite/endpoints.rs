@@ -293,7 +293,7 @@ async fn rules_and_targets_fail_after_another_program_takes_over_a_narthex_addre
 }
 
 #[tokio::test]
-async fn series_are_refused_until_the_next_probe_once_narthex_has_replaced_thanos() {
+async fn series_requests_fail_until_the_next_probe_after_narthex_replaces_thanos_at_an_address() {
     let calls = Arc::new(AtomicUsize::new(0));
     // The first call gets the Info response of a Thanos receiver.
     let describe = move |request: axum::extract::Request, next: axum::middleware::Next| {

@@ -314,7 +314,7 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
 }
 
 #[tokio::test]
-async fn an_overloaded_source_is_replaced_by_replicas_or_fails_the_read() {
+async fn overloaded_source_fails_the_read_unless_replicas_have_its_data() {
     let (busy, small) = (
         "memory limit reached; try again later",
         "memory limit reached: select less data",

@@ -178,7 +178,7 @@ async fn rules_and_alerts_are_empty_and_validate_parameters() {
 }
 
 #[tokio::test]
-async fn buildinfo_makes_grafana_detect_prometheus_not_mimir() {
+async fn buildinfo_response_makes_grafana_detect_prometheus_rather_than_mimir() {
     let info = api().get("/api/v1/status/buildinfo").await.data();
     let version: Vec<u32> = info["version"]
         .as_str()

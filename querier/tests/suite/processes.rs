@@ -174,7 +174,7 @@ async fn slow_source_is_waited_for_when_no_other_source_can_replace_it() {
 }
 
 #[tokio::test]
-async fn unknown_ring_gives_a_warning_or_an_error_by_policy() {
+async fn read_before_the_ring_is_known_gives_a_warning_or_an_error_by_policy() {
     let lack = "the ring is not known yet";
     for policy in [Policy::Partial, Policy::Strict] {
         let fanout = Fanout::new(vec![]).with_policy(policy);

@@ -165,7 +165,7 @@ fn hash_join_prefers_earlier_sources_and_falls_back_to_a_sorted_merge_without_id
     let mut sources = sources;
     sources[1].identified = false;
     let (series, _) = run(run_query(&fanout(&sources), unordered(Some(&[])))).unwrap();
-    // All labels are returned, because the merge needed them.
+    // All labels are returned, because the sorted merge needed them.
     assert_eq!(
         series,
         [(r#"{__name__="up", job="1", pod="1"}"#.to_owned(), expected(2))]

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// Estimated memory of one missed evaluation in the backlog.
 const ENTRY_BYTES: usize = 40;
 
-/// The longest pause between two rounds over evaluations that keep failing.
+/// The longest pause between two passes over missed evaluations that keep failing.
 const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Default)]
@@ -132,8 +132,8 @@ impl Backlog {
         }
     }
 
-    /// Records that the gap after the evaluation at `success` still waits for `series` input series. Returns the
-    /// milliseconds since that number last decreased.
+    /// Records that the evaluations missed after the one at `success` are still waiting for samples of `series` input
+    /// series. Returns the milliseconds since that number last decreased.
     pub(super) fn stalled_ms(&mut self, success: Timestamp, series: u64, now: Timestamp) -> i64 {
         let waiting = self.waiting.entry(success).or_insert((series, now));
         if series < waiting.0 {

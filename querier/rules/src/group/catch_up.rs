@@ -24,8 +24,8 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 /// that the series has ended and stops waiting for it.
 const STALL_TIMEOUT_MS: i64 = 5 * 60_000;
 
-/// A rule's catch-up attempt ends after this many failed evaluations, or after this many gaps whose input has not
-/// arrived yet.
+/// A rule's catch-up attempt ends after this many failed evaluations, or after this many runs of missed evaluations
+/// whose input samples have not arrived yet.
 const SETBACKS_MAX: u32 = 3;
 
 /// How far beyond the catch-up limit to look for earlier output, to tell a long outage from a new group.
@@ -33,12 +33,13 @@ const OUTAGE_MAX_MS: i64 = 24 * 3_600_000;
 
 const DELIVERY_TIME: Duration = Duration::from_secs(2);
 
-/// Repeats a group's missed evaluations. It shares the backlogs with the group, and can run independently of it.
+/// Repeats a group's missed evaluations. It shares each rule's list of missed evaluations with the group, and can run
+/// independently of the group.
 pub(crate) struct CatchUp {
     inputs: Inputs,
     rules: Vec<Recording>,
-    /// The time of the group's first evaluation after a restart or handover; `None` once the gap before it is in the
-    /// backlogs.
+    /// The time of the group's first evaluation after a restart or handover. Reset to `None` once the search for
+    /// evaluations missed before that time has ended.
     resumed: Arc<Mutex<Option<Timestamp>>>,
 }
 
@@ -77,7 +78,7 @@ struct Attempt<'a> {
 }
 
 impl Group {
-    /// Returns the work of repeating missed evaluations, or `None` if nothing was missed.
+    /// Returns the task that repeats this group's missed evaluations, or `None` if nothing was missed.
     pub(crate) fn catch_up(&self) -> Option<CatchUp> {
         let recordings = self.rules.iter().filter(|rule| rule.spec.alerting.is_none());
         let is_resumed = self.resumed.lock().is_some();

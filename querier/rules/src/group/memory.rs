@@ -18,7 +18,7 @@ pub(super) fn alert_bytes(labels: &Labels, annotations: &Labels) -> usize {
     ALERT_BYTES + labels.text_len() + annotations.text_len()
 }
 
-/// The memory charged to one rule. Without a lease, every charge succeeds.
+/// The memory charged to one rule. If `lease` is `None`, no quota applies and every charge succeeds.
 #[derive(Default)]
 pub(super) struct RuleMemory {
     pub(super) lease: Option<Arc<Lease>>,

@@ -27,15 +27,16 @@ use std::{
     time::Duration,
 };
 
-/// A gap of up to two intervals plus this counts as a handover between nodes, and does not delay pending alerts.
+/// An interruption of up to two evaluation intervals plus this time counts as a handover between nodes, and does not
+/// delay pending alerts.
 const HANDOVER_MS: i64 = 30_000;
 
-/// Time allowed for remote write senders to reconnect after a gap. An alert that reappears within this time, or within
-/// one interval if that is longer, keeps its stored state.
+/// Time allowed for remote write senders to reconnect after evaluation resumes. An alert that reappears within this
+/// time, or within one interval if that is longer, keeps its stored state.
 const RECONNECT_MS: i64 = 10_000;
 
-/// An alert that reappears within this time after a gap keeps its stored state if delayed samples show that its
-/// condition held in the meantime.
+/// An alert that reappears within this time after an interruption keeps its stored state, if delayed samples show that
+/// its condition held in the meantime.
 const LATE_MS: i64 = 5 * 60_000;
 
 /// The first search for stored alert state goes back only this far, so that it reads only recent, in-memory data (the
@@ -61,14 +62,14 @@ pub(super) struct Evaluation<'a> {
 
 #[derive(Default)]
 pub(super) struct Restoration {
-    /// The time of this process's last evaluation of the rule before the gap, if there was one.
+    /// The time of this process's last evaluation of the rule before the interruption, if there was one.
     known: Option<Timestamp>,
-    /// The time of the first evaluation after the gap.
+    /// The time of the first evaluation after the interruption, such as a restart or handover.
     resumed: Option<Timestamp>,
-    /// If an earlier gap was still being restored when this one began, the time of the first evaluation after that
-    /// earlier gap. Alerts from before it may still reappear.
+    /// If state was still being restored after an earlier interruption when this one began, the time of the first
+    /// evaluation after that earlier one. Alerts from before it may still reappear.
     first_resumed: Option<Timestamp>,
-    /// Whether the gap was a pause of this process, in which case the samples that it ingests arrive late.
+    /// Whether the interruption was a pause of this process, in which case the samples that it ingests arrive late.
     is_pause: bool,
     /// The stored state; `None` until it has been read.
     state: Option<State>,
@@ -76,7 +77,7 @@ pub(super) struct Restoration {
     retry_at: Timestamp,
     /// The alerts whose state has been restored.
     restored: HashSet<Labels>,
-    /// The `ALERTS` series that restored alerts had before the gap. They need stale markers when they end.
+    /// The `ALERTS` series that restored alerts had before the interruption. They need stale markers when they end.
     pub(super) inherited: Vec<Labels>,
 }
 
@@ -89,8 +90,8 @@ struct State {
 }
 
 impl Restoration {
-    /// Starts restoring alert state for a gap that follows the evaluation at `known`. If `current` is an earlier
-    /// restoration that has yet to read the stored state, that one is kept instead.
+    /// Starts restoring alert state after an interruption that follows the evaluation at `known`. If `current` is an
+    /// earlier restoration that has yet to read the stored state, that one is kept instead.
     pub(super) fn begin(current: &mut Option<Self>, known: Option<Timestamp>, is_pause: bool) {
         match current {
             Some(unread) if unread.state.is_none() && (unread.resumed.is_none() || unread.retry_at > 0) => {
@@ -171,7 +172,8 @@ impl Restoration {
             return;
         };
         // The stored state is outdated if no other member has evaluated the rule since this process did. A stored alert
-        // that this process lacks has then ended, and is not restored unless it dates from before an earlier gap.
+        // that this process lacks has then been resolved, and is not restored unless it dates from before an earlier
+        // interruption.
         let is_outdated = self.known.is_some_and(|known| *last <= known);
         let resumed = match self.first_resumed {
             _ if !is_outdated => resumed,
@@ -187,8 +189,8 @@ impl Restoration {
             let seen = tracked.unwrap_or(at);
             alert.active_at = match (stored, self.known) {
                 (_, Some(known)) if seen <= known && is_outdated => continue,
-                // This process tracked the alert before the gap, but storage lacks it: it ended while another member
-                // evaluated the rule. Its `for` duration starts again.
+                // This process tracked the alert before the interruption, but storage lacks it, so it was resolved
+                // while another member evaluated the rule. Its `for` duration starts again.
                 (None, Some(known)) if seen <= known => resumed,
                 (None, _) => continue,
                 (Some(since), _) => {
@@ -260,7 +262,7 @@ fn window_ms(inputs: &Inputs) -> i64 {
 }
 
 /// Returns the restored start time of an alert that had been active from `since` until the `last` evaluation before the
-/// gap. A pending alert is delayed by a long outage.
+/// interruption. After a long outage, a pending alert's start time moves forward, so that it fires later.
 fn start(
     Evaluation { inputs, spec, .. }: Evaluation<'_>,
     since: Timestamp,
@@ -311,12 +313,12 @@ async fn read_state(evaluation: Evaluation<'_>, resumed: Timestamp, range_ms: i6
         return Ok(State::default());
     };
     // If the interval exceeds the lookback, the instant query below cannot see the next evaluation's stale markers.
-    // Alerts that ended then look like an outage, so restore nothing.
+    // Alerts that were resolved then could not be told from alerts interrupted by an outage, so restore nothing.
     if interval > LOOKBACK_MS && last + interval < now {
         return Ok(State::default());
     }
-    // Alerts that ended during an earlier gap have no stale marker. Recognise them by a last sample that is well before
-    // the last evaluation.
+    // Alerts that were resolved during an earlier interruption have no stale marker. Recognise them by a last sample
+    // that is well before the last evaluation.
     let is_old = |series: &&promql::value::MatrixSeries| {
         (series.floats.last()).is_some_and(|(at, _)| at + interval + HANDOVER_MS < last)
     };

@@ -14,7 +14,7 @@ const DELIVERY_TIME: Duration = Duration::from_secs(30);
 /// Estimated memory of a [`Remnant`] and of the task that holds it, excluding its strings and series.
 const REMNANT_BYTES: usize = 4096;
 
-/// The series of one metric of a removed rule.
+/// The series that a removed rule last wrote for one metric, kept until it is known whether they need stale markers.
 struct Remnant {
     rule: String,
     is_alert: bool,

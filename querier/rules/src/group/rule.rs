@@ -51,7 +51,7 @@ pub(super) struct Rule {
     pub(super) evaluation_time: Duration,
 }
 
-/// Samples, and the set of their series.
+/// A rule's output samples, and the set of their label sets.
 type Output = (Vec<VectorSample>, HashSet<Labels>);
 
 fn output(samples: Vec<VectorSample>) -> Result<Output, Failure> {
@@ -160,8 +160,8 @@ impl Rule {
         }
     }
 
-    /// Evaluates the rule and writes its output. Returns what was written, or `None` if it is already delivered.
-    /// `timeouts` counts the group's state reads that timed out.
+    /// Evaluates the rule and writes its output. Returns what was written, or `None` if the sink has already delivered
+    /// it to storage. `timeouts` counts the group's reads of stored alert state that timed out.
     pub(super) async fn evaluate(
         &mut self,
         inputs: &Inputs,

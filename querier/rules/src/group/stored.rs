@@ -89,8 +89,9 @@ impl Inputs {
         self.context.sink.delivered(&self.tenant).now_or_never() == Some(Ok(()))
     }
 
-    /// Waits until the output `written` by the evaluation at `at` is visible to queries. It also polls with queries,
-    /// because the querier may read only some of the remote write destinations and need not wait for the others.
+    /// Waits until the output `written` by the evaluation at `at` is visible to queries. Besides waiting for the sink
+    /// to deliver it, this polls with queries: the querier may read only some of the remote write destinations, so the
+    /// others need not be waited for.
     pub(super) async fn await_output(&self, written: &Written, at: Timestamp) -> Result<(), Failure> {
         let limit = DELIVERY_TIME_MIN.max(Duration::from_millis(self.interval_ms() as u64));
         let poll = async {
@@ -122,8 +123,9 @@ impl Inputs {
             return false;
         };
         let is_selected = |labels: &&Labels| labels.metric_name() == metric;
-        // Shortcut: the output is visible if enough series are stored and all are current. This works however storage
-        // changes the labels, but not if other rules write the same metric at other times.
+        // Shortcut: the output is visible if at least as many series are stored as were written, and each has a sample
+        // from this evaluation. This works however storage changes the labels, but not if other rules write the same
+        // metric at other times.
         if times.len() >= series.iter().filter(is_selected).count() && times.iter().all(|(_, time)| *time >= at) {
             return true;
         }

@@ -30,7 +30,7 @@ pub(super) struct Layout {
 pub(super) enum Certainty {
     /// The server reported the layout, or the sample is a float.
     Reported,
-    /// The buckets fit only one layout.
+    /// The server did not report the histogram's layout, but the buckets fit only one.
     Evident,
     /// The buckets fit an exponential schema, but could also be custom buckets. The payload is the histogram read as
     /// custom buckets.

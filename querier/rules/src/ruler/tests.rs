@@ -241,7 +241,7 @@ async fn stored_groups_load_from_the_local_copy_after_a_power_loss_while_the_buc
 }
 
 #[tokio::test(start_paused = true)]
-async fn listing_warns_until_the_bucket_has_been_read() {
+async fn rule_listing_warns_until_the_bucket_has_been_read() {
     let (ruler, _running) = start(&Site::new(), &MemoryFs::new(), hanging()).await;
     pass(60).await;
     assert_eq!((listed(&ruler).await, ruler.metrics.synced.get()), ((vec![], 1), 0));
@@ -283,7 +283,7 @@ async fn invalid_or_damaged_group_does_not_prevent_loading_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watchdog_expires_while_its_rule_fails_or_hangs() {
+async fn watchdog_alert_expires_while_its_rule_fails_or_hangs() {
     for hangs in [false, true] {
         let (site, fs) = (Site::new(), MemoryFs::new());
         write(
@@ -303,7 +303,7 @@ async fn a_watchdog_expires_while_its_rule_fails_or_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_keep_running_if_the_bucket_loses_them_together_with_its_marker() {
+async fn groups_keep_running_if_they_and_the_marker_object_vanish_from_the_bucket() {
     let (site, fs, bucket) = (Site::new(), MemoryFs::new(), Arc::new(InMemory::new()));
     let (group, marker) = (store::path(&["a", "team", "g"]), "narthex-rules/in-use.marker".into());
     // Start with a group but no marker object, as an earlier release would have left the bucket.
@@ -360,7 +360,7 @@ async fn stored_groups_load_only_within_their_share_of_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_group_frees_its_rules_at_once_and_its_series_later() {
+async fn removed_group_frees_its_rules_at_once_and_the_memory_of_its_series_later() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     write(
         &fs,

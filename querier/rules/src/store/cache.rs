@@ -83,7 +83,8 @@ pub(crate) type Parsed = (String, Result<GroupSpec, String>);
 pub(crate) struct Known {
     pub(crate) groups: Groups,
     pub(crate) problems: Vec<(Tenant, String)>,
-    /// The tenants whose groups the bucket has lost.
+    /// The tenants whose rule groups have vanished from the bucket without being deleted, as when a volume is
+    /// unmounted.
     pub(crate) lost: HashSet<Tenant>,
     /// The tenants with groups that have not been read since the process started.
     pub(crate) awaited: HashSet<Tenant>,
@@ -241,7 +242,8 @@ impl Cache {
         })
     }
 
-    /// Returns the next group for the reader of `tenant`. After `None`, the queue is removed and the reader must end.
+    /// Returns the next group that the reader task of `tenant` should load. If none is left, removes the tenant's queue
+    /// and returns `None`; the reader task must then exit.
     pub(crate) fn next_job(&mut self, tenant: &Tenant, skips_bucket: bool) -> Option<Job> {
         while let Some(job) = self.queues.get_mut(tenant)?.pop_front() {
             if !(skips_bucket && job.object.is_some()) && self.is_needed(&job.path, job.object.as_ref()) {

@@ -45,7 +45,8 @@ impl LocalCopy {
         Ok((names.filter(|name| name.ends_with(SUFFIX)).collect(), is_complete))
     }
 
-    /// Returns the `changed` and `listed` times of the copy's version, or zeros if they are unknown.
+    /// Returns when the local copy last changed, and the time up to which it has every change in the bucket. Returns
+    /// zeros if these are unknown.
     pub(super) async fn times(&self) -> (Timestamp, Timestamp) {
         let bytes = self.blocking(|this| this.env.fs.read(&this.dir.join(COMPLETE))).await;
         serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
@@ -83,7 +84,8 @@ impl LocalCopy {
         self.blocking(move |this| this.replace(&name, content.as_bytes())).await
     }
 
-    /// Removes all groups except `kept`. With a `version` the copy is marked as complete, and otherwise as incomplete.
+    /// Removes all groups except `kept` from the local copy on disk. Marks the copy as complete if `version` is given,
+    /// and otherwise as incomplete.
     pub(super) async fn retain(&self, kept: impl Iterator<Item = &Path>, version: Option<Version>) -> io::Result<()> {
         let (is_complete, (changed, listed)) = (version.is_some(), self.times().await);
         // Rewrite the `COMPLETE` file only after a change and after the first listing that follows it, not after every

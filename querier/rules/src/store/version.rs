@@ -7,9 +7,9 @@ use model::time::Timestamp;
 pub(crate) struct Version {
     /// A hash of the paths and texts of the groups.
     pub(crate) digest: u64,
-    /// When the copy last changed.
+    /// When this process's copy of the stored rule groups last changed.
     pub(crate) changed: Timestamp,
-    /// The time up to which the copy has every change in the bucket.
+    /// The time up to which this process's copy of the rule groups includes every change made in the bucket.
     pub(crate) listed: Timestamp,
 }
 

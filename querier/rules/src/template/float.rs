@@ -1,6 +1,6 @@
 //! Floats in the formats of Go's `strconv.FormatFloat`.
 
-/// A float has no further non-zero decimal digits beyond this precision.
+/// The precision beyond which all decimal digits of any float are zero.
 const EXACT_PRECISION: usize = 1100;
 
 /// Formats a finite, non-negative `value` according to a `printf` verb. Without a precision, uses the fewest digits

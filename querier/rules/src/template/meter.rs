@@ -1,4 +1,4 @@
-//! The limits of one expansion: steps, time, memory and the size of strings.
+//! The limits of one template expansion: execution steps, time, memory and the size of strings.
 
 use model::{
     env::Clock,

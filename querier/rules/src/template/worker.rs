@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-/// Maximum number of steps that one template may take in total over all alerts of an evaluation.
+/// Maximum number of execution steps that one template may take in total over all alerts of an evaluation.
 const TEMPLATE_STEPS_MAX: u64 = 25 * STEPS_MAX;
 
 /// Maximum time that a rule's templates may spend computing in one evaluation, excluding their queries.

@@ -117,7 +117,8 @@ impl Gap<'_> {
         if self.growth(&[before, fill, after]).resets > seen {
             return false;
         }
-        // If one replica starts after the other ends, neither saw the increase in between.
+        // If one replica starts after the other ends, neither saw the increase in between, so the fill may exceed the
+        // increase that either saw alone.
         let is_handover = match (last, next) {
             (Some(last), None) => self.other.iter().all(|point| point.at > last.at),
             (None, Some(next)) => self.other.iter().all(|point| point.at < next.at),
@@ -149,7 +150,8 @@ impl Gap<'_> {
         steepest > 0.0 && step.is_some_and(|(a, b)| slope(a, b) > BURST_FACTOR * steepest)
     }
 
-    /// Drops samples at the ends of `fill` that latency or skew put out of order with the primary's.
+    /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's
+    /// samples, merely because of scrape latency or clock skew.
     fn trim<'f>(&self, mut fill: &'f [Point]) -> &'f [Point] {
         let is_inverted = |a: &Point, b: &Point| b.since(a) <= self.skew && self.decoded.is_reset(a, b);
         while let (Some(last), [first, rest @ ..]) = (self.before.last(), fill)
@@ -174,7 +176,7 @@ impl Gap<'_> {
             (None, Some(next)) => (next, fill.iter().rev().copied().collect()),
             _ => return Vec::new(),
         };
-        // The step between the replicas is estimated from the average rate.
+        // Estimate the increase across the switch of replica from the counter's average rate.
         let rate = [self.other, self.before, self.after]
             .into_iter()
             .find_map(|points| match points {

@@ -15,7 +15,7 @@ pub(super) fn with_jitter(interval: i64) -> i64 {
     interval.saturating_add(interval / 5)
 }
 
-/// The scrape interval of the faster replica.
+/// Returns the scrape interval of the replica that scrapes more often.
 pub(super) fn scrape_interval(a: &[Point], b: &[Point]) -> i64 {
     let median = |points: &[Point]| {
         let mut distances: Vec<i64> = distances(points).collect();
@@ -32,7 +32,7 @@ pub(super) fn scrape_interval(a: &[Point], b: &[Point]) -> i64 {
 /// Consecutive samples of another replica that fall between two samples of the primary, or beyond its ends.
 #[derive(Clone, Copy)]
 pub(super) struct Fill<'a> {
-    /// Index of the primary's next sample.
+    /// The index of the primary replica's first sample after this fill.
     pub(super) before: usize,
     pub(super) points: &'a [Point],
 }
@@ -102,7 +102,8 @@ fn is_gap(primary: &[Point], fill: &Fill<'_>, window: TimeRange, interval: i64) 
     }
 }
 
-/// Drops the sample that belongs to the same scrape round as an adjacent sample of the primary.
+/// Drops the first sample of `fill` if it is so close to an adjacent sample of the primary replica that both belong to
+/// the same scrape round. Returns `None` if no sample is left.
 fn without_duplicate_scrape<'a>(primary: &[Point], mut fill: Fill<'a>, interval: i64) -> Option<Fill<'a>> {
     let interval = fill.interval(interval);
     let distance = match (fill.neighbours(primary), fill.points) {

@@ -53,7 +53,8 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// The values in `window`, unless there are none or a stale marker follows the newest.
+    /// Returns the samples in `window`. Returns `None` if there are none, or if a stale marker in `window` follows the
+    /// newest.
     pub(super) fn live(&self, window: TimeRange) -> Option<&[Point]> {
         let values = within(&self.values, window);
         let after = TimeRange::new(values.last()?.at, window.max);
@@ -61,12 +62,12 @@ impl Replica {
     }
 }
 
-/// Owns the samples that points refer to.
+/// The decoded samples of each replica, which a `Point` refers to by index.
 #[derive(Default)]
 pub(super) struct Decoded(Vec<SampleBuffer>);
 
 impl Decoded {
-    /// Takes the samples of the next replica.
+    /// Stores the decoded samples of the next replica, and returns the points that refer to them.
     pub(super) fn add(&mut self, samples: SampleBuffer) -> Replica {
         let (mut values, mut stale_markers) = (Vec::with_capacity(samples.len()), Vec::new());
         let replica = self.0.len() as u32;

@@ -69,7 +69,8 @@ impl Replicas {
         self.decoded.write(&points, buffer);
     }
 
-    /// The values to evaluate. Depends only on samples inside `window`.
+    /// Chooses, from all replicas, the samples to evaluate for `window`. The choice depends only on samples inside
+    /// `window`.
     fn choose(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
         let values = self.replicas.iter().map(|replica| within(&replica.values, window));
         let mut with_two = values.clone().filter(|values| values.len() >= 2);
@@ -131,8 +132,8 @@ impl WindowReader for Replicas {
     }
 }
 
-/// Returns the newest `count` values of the first candidate that has not fallen behind another. Each candidate must
-/// have at least `count` values.
+/// Returns the newest `count` samples of the first replica in `candidates` that does not lag behind another. Each
+/// candidate must have at least `count` samples.
 fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> Vec<Point> {
     let chosen = candidates.reduce(|chosen, other| if is_behind(chosen, other) { other } else { chosen });
     chosen.map_or_else(Vec::new, |values| values[values.len() - count..].to_vec())

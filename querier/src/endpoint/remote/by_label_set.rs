@@ -30,11 +30,13 @@ type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 /// Where a series with the tenant label comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A source of the tenant that the label names.
+    /// The series comes from a source that has the tenant label as an external label, so it belongs to the tenant named
+    /// there.
     Labelled,
-    /// A source without the label, so the series belongs to the default tenant.
+    /// The series comes from a source that has no external tenant label, so it belongs to the default tenant.
     Unlabelled,
-    /// The series fits sources both with and without the tenant label. It is treated as [`Self::Labelled`].
+    /// The series' labels match both a source with an external tenant label and a source without one. It is treated as
+    /// [`Self::Labelled`].
     Either,
     /// A source that is not announced. No tenant gets the series.
     Unknown,
@@ -140,13 +142,14 @@ fn selectors(sets: &[Labels]) -> Result<Vec<Vec<Matcher>>, SelectError> {
         .collect()
 }
 
-/// A source limited to the series that come either from sources with the tenant label or from sources without it.
+/// A filter on a Thanos querier's series that keeps either those from its sources with an external tenant label, or
+/// those from its sources without one.
 #[derive(Clone)]
 struct Part {
     all: Arc<dyn Select>,
     sets: Arc<LabelSets>,
-    /// If true, this part has the series of [`Origin::Unlabelled`]. Otherwise it has the series that lack the tenant
-    /// label, and those in which it is (or may be) an external label.
+    /// If true, keeps the series whose tenant label is an ordinary series label ([`Origin::Unlabelled`]). Otherwise
+    /// keeps the series that lack the tenant label, and those in which it is (or may be) an external label.
     is_unlabelled: bool,
 }
 
@@ -259,7 +262,8 @@ impl ByLabelSet {
         }
     }
 
-    /// The selectors by which [`Self::unlabelled`] finds the tenant's series that match `matchers`.
+    /// Returns the selectors that find, in [`Self::unlabelled`], the series that match `matchers` and have the tenant
+    /// label as an ordinary series label. Empty unless this is the default tenant.
     fn unlabelled_selectors(&self, matchers: &[Matcher]) -> Result<Vec<Vec<Matcher>>, SelectError> {
         if !self.is_default {
             return Ok(Vec::new());
@@ -293,8 +297,9 @@ impl ByLabelSet {
             }
             found.warnings.extend(set.warnings());
         }
-        // Restrict the lookup to the tenant's own sources if series of other origins were found. The default tenant
-        // needs no restriction, because it owns everything that the lookup matches.
+        // If some matching series have the tenant label only as a series label or come from an unknown source, restrict
+        // the lookup to the tenant's own sources. The default tenant needs no restriction, because it owns everything
+        // that the lookup matches.
         let sources = match has_foreign && !self.is_default {
             true => selectors(sets.of(self.tenant.as_str()))?,
             false => vec![Vec::new()],

@@ -1,4 +1,4 @@
-//! Builds the response to a label lookup from several reads.
+//! Builds the response to a request for label names or values by combining several reads.
 
 use model::{
     label::{Labels, METRIC_NAME},
@@ -26,7 +26,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// A request for the labels of the series that match `matchers` in the range of the lookup.
+    /// Builds a request for the label sets of the series that match `matchers` in the lookup's time range.
     pub(super) fn listing(&self, matchers: impl IntoIterator<Item = Matcher>) -> SelectRequest {
         // Thanos rejects a request that has matchers on external labels only.
         let matchers = matchers.into_iter().chain([Matcher::not_equal(METRIC_NAME, "")]);

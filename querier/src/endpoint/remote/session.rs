@@ -1,4 +1,4 @@
-//! Read sessions with a Narthex endpoint.
+//! Read sessions with a Narthex endpoint: streams of requests and responses that list its blocks and run push-downs.
 
 use super::{RemoteSelect, Shared};
 use bytes::Bytes;
@@ -57,14 +57,15 @@ impl Shared {
         }
     }
 
-    /// The endpoint's catalog; `None` if it has none, as older versions do. Remembers the part of a bucket that it serves.
+    /// Requests the endpoint's catalog, the list of blocks that it would read; older versions give `None`. Also
+    /// remembers which part of a bucket the endpoint serves.
     async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Offered, SelectError> {
         let mut session = RemoteSession::new(self.clone(), tenant.clone());
         let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
-        // If a restarted gateway cannot list its bucket, keep the part of the bucket that it reported earlier. It is
-        // still responsible for that part.
+        // If a restarted gateway cannot list its bucket, keep its earlier report of which part of the bucket it serves.
+        // It is still responsible for that part.
         let is_unlisted = |catalog: &Catalog| catalog.bucket.as_ref().is_some_and(|bucket| !bucket.is_current);
         if view.is_some() || !catalog.as_ref().is_some_and(is_unlisted) {
             *self.view.write() = view;
@@ -83,7 +84,7 @@ impl Shared {
     pub(super) async fn refresh_view(self: &Arc<Self>) {
         let nothing = SelectRequest::new(Vec::new(), TimeRange::new(i64::MIN, i64::MIN));
         let catalog = self.catalog(&self.settings.default_tenant, Read::new(&nothing, Resolution::RAW));
-        // If the request fails or times out, the previously reported part of the bucket is kept.
+        // If the request fails or times out, keep the gateway's last report of which blocks it serves.
         select(pin!(catalog), self.env.clock.sleep(PING_INTERVAL)).await;
     }
 }
@@ -102,7 +103,7 @@ impl RemoteSelect {
     }
 }
 
-/// A session that connects with its first request.
+/// A read session with a remote endpoint. It connects when its first request is sent.
 pub(super) struct RemoteSession {
     endpoint: Arc<Shared>,
     tenant: Tenant,

@@ -76,7 +76,8 @@ impl Endpoint {
 }
 
 impl RemoteSelect {
-    /// The source to read instead, if the endpoint has turned out to be Thanos since the read began.
+    /// Returns a replacement for this source if the endpoint has turned out to be a Thanos component since the read
+    /// began.
     pub(super) async fn revised(&self) -> Result<Option<Arc<dyn Select>>, SelectError> {
         if !matches!(self.reach, Reach::Presumed) || self.endpoint.info().await?.isolates_tenants {
             return Ok(None);

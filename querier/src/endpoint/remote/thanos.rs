@@ -127,18 +127,18 @@ impl Cursor {
 /// Reads an endpoint's series at the preferred resolution, and fills their gaps from coarser resolutions.
 struct Levels {
     select: RemoteSelect,
-    /// The request used to read the coarser levels.
+    /// The request used to read the coarser resolutions.
     request: SelectRequest,
     without: Vec<String>,
     /// The time range that the query reads.
     range: TimeRange,
-    /// The part of `range` that may have been downsampled, extended to whole windows.
+    /// The part of `range` that may have been downsampled, extended to whole downsampling windows.
     old: TimeRange,
     preferred: Cursor,
     /// A cursor over the labels of the series in `old`, requested at the coarsest resolution.
     listed: Cursor,
-    /// The coarser levels and their cursors, each opened on first use. The coarsest comes first, since it is the
-    /// cheapest way to learn that no window is needed.
+    /// Each coarser resolution with its cursor, which is opened on first use. The coarsest comes first, since it is the
+    /// cheapest way to learn that no downsampled data is needed.
     coarser: Vec<(i64, Option<Cursor>)>,
     /// How many series may still be returned.
     left: usize,
@@ -187,7 +187,8 @@ impl Levels {
                     cursor.insert(Cursor::new(set.await?))
                 }
             };
-            // Where a level is missing, Thanos returns the next finer one.
+            // Check the chunks' actual resolution: where the requested one is missing, Thanos returns the next finer
+            // one.
             let mut chunks = cursor.take(labels).await?.unwrap_or_default();
             let has_level = chunks.iter().any(|chunk| resolution_of(chunk) == *level);
             chunks.retain(|chunk| resolution_of(chunk) > 0 && !all.contains(chunk));

@@ -1,5 +1,5 @@
-//! The querier's own contribution to data versions, which validate cached results. A read skips endpoints based on
-//! their last `Info` response, so a result depends on that response too.
+//! Computes the querier's own part of the data versions that validate cached results. A read skips endpoints based on
+//! their last `Info` response, so a change in that response must invalidate cached results too.
 
 use super::Endpoint;
 use futures::future::{Either, select};

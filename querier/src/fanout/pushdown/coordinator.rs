@@ -28,11 +28,11 @@ use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
-/// The most bytes of series in one batch (`Window`). It also bounds the response in which a source sends the series
-/// that it declines to aggregate.
+/// The most bytes of series in one batch (`Window`) of a push-down. It also bounds the response in which a source sends
+/// the series that it declines to aggregate.
 const WINDOW_BYTES: usize = 16 << 20;
 
-/// The most series in one batch (`Window`). It bounds the memory for planning the batch.
+/// The most series in one batch (`Window`) of a push-down. It bounds the memory for planning the batch.
 const WINDOW_SERIES: usize = 1 << 15;
 
 /// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
@@ -42,22 +42,22 @@ const LOOKUP_BYTES_MAX: usize = 64 << 20;
 /// Estimated memory of one series in a lookup, in addition to the text of its labels.
 const LOOKUP_SERIES_BYTES: usize = 256;
 
-/// Series in a batch of a lookup.
+/// The number of series in one result batch of a series lookup.
 const LOOKUP_BATCH_SERIES: usize = 1024;
 
-/// An open scan and its warnings; `None` if its series are too large to hold.
+/// One source's opened push-down and its warnings; `None` if its series are too large to hold in memory.
 type Opened = Option<(Holder, Vec<String>)>;
 
 /// The result of trying to start a push-down.
 pub(in crate::fanout) enum Outcome {
     Opened(Box<dyn SeriesSet>),
-    /// The assignment is valid, but its series are too large to hold and must be streamed.
+    /// The push-down could run, but its series are too large to hold in memory and must be streamed instead.
     TooLarge,
     Failed,
 }
 
 impl TenantFanout {
-    /// Starts a push-down. Without `work` it is a series lookup, whose result is sorted.
+    /// Starts a push-down. If `work` is `None`, the read is a series lookup, and its result is sorted.
     pub(in crate::fanout) async fn push_down(
         &self,
         request: &SelectRequest,
@@ -67,8 +67,8 @@ impl TenantFanout {
     ) -> Outcome {
         let (nothing, mut unlimited) = (PushDown::default(), request.clone());
         (unlimited.sorted, unlimited.limit) = (false, 0);
-        // Request all labels if a source has no catalog, as with Thanos. Its series may have other replica labels, so
-        // the order of preference among replicas depends on all labels.
+        // Request all labels if a source cannot list its blocks, as with Thanos. Its series may have other replica
+        // labels, so the order of preference among replicas depends on all labels.
         if work.is_some_and(|work| work.deduplication.is_some()) && assignment.inputs.iter().any(Input::is_whole) {
             unlimited.hints.labels = None;
         }
@@ -102,7 +102,7 @@ impl TenantFanout {
         let scans = self.options.scans.as_ref().ok_or_else(malformed)?;
         let (shares, mut voters): (Vec<_>, Vec<_>) = assignment.inputs.iter().partition(|input| input.is_share);
         voters.sort_by_cached_key(|input| self.preference(input.source, &request.matchers));
-        // A source's first scan continues the session of its catalog.
+        // A source's first request reuses the session over which its list of blocks was fetched.
         let mut open = |input| {
             let &Input { source, .. } = input;
             let scan = self.open_scan(input, sessions[source].take(), input.request(request), work, scans);
@@ -112,7 +112,7 @@ impl TenantFanout {
         let shares = try_join_all(Vec::from_iter(shares.into_iter().map(open)));
         let (opened, shares) = join(self.call_some(&mut failures, calls), shares).await;
         let mut opened = opened?;
-        // Fail the push-down if a needed source did not open its scan. That source may still serve a sorted read, which
+        // Fail the push-down if a needed source could not start it. That source may still serve a sorted read, which
         // must be tried before returning a partial result.
         let can_be_left_out =
             |input: &Input| input.is_whole() || (!input.is_needed() && failures.is_tolerated(input.source, &[]));
@@ -124,8 +124,9 @@ impl TenantFanout {
         let Some(opened) = voters.chain(shares?).collect::<Option<Vec<_>>>() else {
             return Ok(None);
         };
-        // Fail if a bucket scan has warnings and there is another gateway. A gateway that has just lost access to the
-        // bucket reports that in its next catalog, so the repeated read assigns its blocks to another.
+        // Fail if a read from the bucket has warnings and there is another gateway. A gateway that has just lost access
+        // to the bucket reports that with its next list of blocks, so the repeated read assigns its blocks to another
+        // gateway.
         let of_shares = opened
             .iter()
             .filter(|(holder, _)| holder.is_bucket && assignment.gateways > 1);
@@ -146,7 +147,8 @@ impl TenantFanout {
         }))
     }
 
-    /// Opens the scan for one input. A source without a catalog is read by this process, which then holds its series.
+    /// Starts the push-down on the source of `input`. If that source cannot list its blocks, this process reads its
+    /// series and holds them in memory instead.
     async fn open_scan(
         &self,
         input: &Input,
@@ -185,11 +187,11 @@ impl TenantFanout {
         let (scan, mut page) = match opened {
             Ok(opened) => opened,
             Err(error) if is_too_large(&error) => return Ok(None),
-            // Fall back to the sorted merge. If the limit is the source's own rather than a limit on scans, the merge
-            // hits it again and reports it.
+            // Fall back to the sorted merge. If the limit applies to every read of the source, not only to push-downs,
+            // the merge hits it again and reports it.
             Err(SelectError::Limit(_)) if input.is_whole() => return Ok(None),
             Err(error) if input.is_whole() => return Err(error),
-            // Report it as retryable, because a limit on scans is not the query's fault.
+            // Report the error as retryable: a source's limit on push-downs is not the query's fault.
             Err(error) => return Err(SelectError::Unavailable(error.to_string())),
         };
         input.verify(&page.blocks)?;
@@ -198,7 +200,7 @@ impl TenantFanout {
     }
 }
 
-/// The aggregation of `work`, if other processes can take part in it.
+/// Returns the aggregation of `work` if it can be evaluated in parts by the processes that hold the series.
 fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggregation>> {
     let is_replica_label =
         |name: &str| (work.deduplication.iter().flat_map(|how| &*how.labels)).any(|label| label == name);
@@ -211,7 +213,7 @@ fn inseparable_label(work: &PushDown) -> Option<&str> {
 }
 
 struct PushDownSet {
-    /// The open scans, most preferred source first.
+    /// The sources' open push-downs, most preferred source first.
     holders: Vec<Holder>,
     bucket_votes: usize,
     /// Whether only labels are read, in which case any one copy of a series is enough.
@@ -230,30 +232,30 @@ struct SeriesCopy {
     position: u32,
 }
 
-/// A copy of a series that one scan sends to the coordinator.
+/// A copy of a series that one source sends to the querier during a push-down.
 struct Part {
     holder: usize,
-    /// The number of receivers that hold an identical copy; 0 for a part from the bucket.
+    /// The number of receivers that hold an identical copy; 0 if this copy is from the bucket.
     votes: usize,
     ends_member: bool,
     ends_group: bool,
 }
 
-/// One batch of series that the coordinator requests from the open scans.
+/// One batch of series that the querier requests from the sources of a push-down.
 #[derive(Default)]
 struct Window {
     parts: Vec<Part>,
-    /// For each scan, the number of series in each replica group that it is asked to aggregate.
+    /// For each source, the number of series in each group of HA replicas that it is asked to aggregate.
     offered: Vec<Vec<u32>>,
     series: usize,
     bytes: usize,
-    /// The part of `bytes` that will be transferred in any case, because it is not offered for aggregation.
+    /// The part of `bytes` that is certain to be transferred, because no source is asked to aggregate those series.
     sent_bytes: usize,
 }
 
 impl PushDownSet {
-    /// Plans the next batch. Takes replica groups from the scans' listings until the batch is full or a scan must list
-    /// more.
+    /// Plans the next batch. Takes groups of HA replicas from the sources' series summaries, until the batch is full or
+    /// a source must send more summaries.
     fn plan_window(&mut self) -> Window {
         let mut window = Window::default();
         window.offered.resize(self.holders.len(), Vec::new());
@@ -282,13 +284,13 @@ impl PushDownSet {
         window
     }
 
-    /// Asks a scan to aggregate a replica group, if that scan has all samples of the group. Returns whether one was
-    /// asked. `copies` must be sorted by holder.
+    /// If one source has all samples of a group of HA replicas, asks that source to aggregate the group. Returns
+    /// whether a source was asked. `copies` must be sorted by source (`holder`).
     fn offer(&mut self, copies: &[SeriesCopy], window: &mut Window) -> bool {
         let is_same =
             |a: &SeriesCopy, b: &SeriesCopy| (a.entry.member, a.entry.digest) == (b.entry.member, b.entry.digest);
-        // Entries are sorted by member, so binary search works. It fails if the holder lacks one of the group's
-        // replicas.
+        // One source's copies are sorted by `member`, the hash of the replica labels, so binary search works. It finds
+        // nothing if that source lacks this HA replica.
         let covers = |own: &[SeriesCopy], copy: &SeriesCopy| {
             let found = own.binary_search_by_key(&copy.entry.member, |own| own.entry.member);
             found.is_ok_and(|index| is_same(&own[index], copy))
@@ -306,7 +308,8 @@ impl PushDownSet {
         true
     }
 
-    /// Requests one copy of each distinct version of a series. `copies` must be sorted by member, then by holder.
+    /// Requests one copy of each distinct version of a series. `copies` must be sorted by HA replica (`member`), then
+    /// by source (`holder`).
     fn request(&mut self, copies: &[SeriesCopy], window: &mut Window) {
         for copies in copies.chunk_by(|a, b| a.entry.member == b.entry.member) {
             let all_agree = self.labels_only || copies.iter().all(|copy| copy.entry.digest == copies[0].entry.digest);
@@ -397,7 +400,8 @@ impl PushDownSet {
         Ok(Some(out))
     }
 
-    /// The first `limit` series in label order, or all for 0; `None` if there is no memory to sort them.
+    /// Collects and sorts all series, and returns the first `limit`, or all if `limit` is 0. Returns `None` if they
+    /// take too much memory.
     async fn into_sorted(mut self, limit: usize) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
         let (mut all, mut hold) = (Vec::new(), Hold::current());
         let mut bytes = 0;
@@ -451,7 +455,7 @@ impl SeriesSet for PushDownSet {
                     }
                 }
             };
-            // Free the scans now, so that they hold no memory while the query is evaluated.
+            // Close the sources' push-downs now, so that they hold no memory while the query is evaluated.
             self.holders.clear();
             result
         })

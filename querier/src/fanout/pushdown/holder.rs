@@ -1,4 +1,4 @@
-//! The querier's handle to one scan of a push-down, which runs in this process or in another.
+//! The querier's handle to one source's side of a push-down (a scan), which runs in this process or in another.
 
 use super::worker::{
     HeldScan,
@@ -10,7 +10,8 @@ use model::select::{SelectError, Series, Session};
 use proto::thanos::session::{Command, Fetch, Fetched, Page, decode, malformed};
 use std::{collections::VecDeque, sync::Arc};
 
-/// The next page is requested when fewer entries than this remain, so that the coordinator always has a large batch.
+/// The next page of series summaries is requested when fewer than this many remain, so that the querier always has a
+/// large batch to merge.
 const REFILL_ENTRIES: usize = 1 << 12;
 
 /// Where a scan runs.
@@ -20,22 +21,23 @@ pub(super) enum Scan {
     Remote(Box<dyn Session>, Arc<str>),
 }
 
-/// A scan, and the entries (one per series) that it has listed so far.
+/// One source's side of a push-down, with the series summaries that it has sent so far.
 pub(super) struct Holder {
     scan: Scan,
     probe: Probe,
-    /// Whether it reads the bucket, not a receiver's local data.
+    /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
-    /// Listed entries that the coordinator has not consumed yet, packed. No element is empty.
+    /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
     listed: VecDeque<Bytes>,
     is_listed: bool,
-    /// The position of the first of `listed` in the scan.
+    /// The position of the first entry of `listed` in the source's whole list of series.
     position: u32,
     /// The series that the next fetch requests.
     pub(super) wanted: Fetch,
 }
 
-/// The series that a holder returned, and its partial result.
+/// The response to one fetch of a push-down: the series that the source sent, and its partial result for those that it
+/// aggregated.
 pub(super) struct Delivery {
     pub(super) series: std::vec::IntoIter<Series>,
     pub(super) partial: Option<Bytes>,
@@ -65,7 +67,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Requests the next page if few entries are left.
+    /// Requests the next page of series summaries from the source if few are left.
     pub(super) async fn refill(&mut self) -> Result<(), SelectError> {
         if self.is_listed || self.listed.iter().map(Bytes::len).sum::<usize>() >= REFILL_ENTRIES * Entry::BYTES {
             return Ok(());
@@ -79,7 +81,7 @@ impl Holder {
         self.add(page)
     }
 
-    /// Returns whether all listed entries are consumed and the scan has more to list.
+    /// Returns whether all series summaries received so far are consumed, and the source has more to send.
     pub(super) fn needs_page(&self) -> bool {
         self.listed.is_empty() && !self.is_listed
     }
@@ -90,7 +92,8 @@ impl Holder {
         Entry::read(self.listed.front()?)
     }
 
-    /// Moves past the entry that [`Self::peek`] returned, and returns its position.
+    /// Moves past the series summary that [`Self::peek`] returned, and returns its position in the source's list of
+    /// series.
     #[inline]
     pub(super) fn advance(&mut self) -> u32 {
         if let Some(entries) = self.listed.front_mut() {
@@ -101,7 +104,7 @@ impl Holder {
         self.position.wrapping_sub(1)
     }
 
-    /// Fetches what is [`wanted`](Self::wanted).
+    /// Fetches from the source the series and the partial aggregation that [`wanted`](Self::wanted) asks for.
     pub(super) async fn fetch(&mut self) -> Result<Delivery, SelectError> {
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());

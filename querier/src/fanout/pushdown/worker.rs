@@ -1,7 +1,7 @@
-//! Scans: the part of a push-down that runs where the data is.
+//! Scans: the part of a push-down that runs in the process that has the data.
 //!
-//! A process selects series and lists an identity and a digest of each. The coordinator then names those that it should
-//! load, to send or aggregate them.
+//! The process selects series, and sends the querier a hash of each one's labels and a digest of its samples. The
+//! querier then names the series that the process should load, and whether to send or aggregate them.
 
 pub(super) mod packed;
 mod loaded;

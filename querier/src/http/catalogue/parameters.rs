@@ -27,7 +27,7 @@ pub(super) const fn repeated(parameter: Parameter) -> Parameter {
     }
 }
 
-/// The empty example, for parameters whose value can only come from an earlier response.
+/// An empty example value, for parameters whose value can only come from an earlier response.
 pub(super) const NO_EXAMPLE: &str = "";
 
 pub(super) const QUERY: Parameter = required(parameter(

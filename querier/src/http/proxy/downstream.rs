@@ -21,7 +21,7 @@ const IDENTIFYING: [&str; 4] = ["authorization", TENANT_HEADERS[0], TENANT_HEADE
 /// Headers that differ for each request, so they cannot be in a cache key.
 const TRACING: [&str; 2] = ["traceparent", "tracestate"];
 
-/// Request headers that describe the body or the client. A downstream may still choose a result by them.
+/// Request headers that describe the body or the client. The downstream server's result may still depend on them.
 const DESCRIPTIVE: [&str; 12] = [
     "accept",
     "cache-control",

@@ -122,7 +122,7 @@ struct Remote<'a> {
     headers: HeaderMap,
     /// Whether the downstream has accepted a part of this request.
     is_accepted: AtomicBool,
-    /// Start and end, if they differ from those that the client sent.
+    /// The query's start and end after alignment to the step, if they differ from those that the client sent.
     aligned: Option<TimeRange>,
 }
 
@@ -326,7 +326,7 @@ fn cut_matrix(body: &[u8], cutter: &mut Cutter) -> Option<()> {
     Some(())
 }
 
-/// Removes the versions from the end of a response, and returns them.
+/// Removes the JSON member with the data versions from the end of a response body, and returns those versions.
 fn take_versions(body: &mut Bytes) -> Option<Read> {
     let tail = body.len().saturating_sub(MEMBER_BYTES_MAX);
     let mut windows = body[tail..].windows(VERSIONS_MEMBER.len());
@@ -359,8 +359,8 @@ impl Backend for Remote<'_> {
         }
     }
 
-    /// Evaluates the steps, and takes the data versions from the response itself: behind a load balancer, only the
-    /// querier that evaluated knows which versions it read.
+    /// Evaluates `steps` downstream, and takes the data versions from the same response. Behind a load balancer, a
+    /// separate request for versions could reach a querier that has read different data.
     async fn evaluate_cells(
         &self,
         steps: Option<TimeRange>,
@@ -387,8 +387,9 @@ impl Backend for Remote<'_> {
             Some(read) if !is_foreign => read,
             _ if before.iter().any(|version| version.starts_with(CONFIRMING)) => Read::new(),
             Some(read) if read.is_empty() => read,
-            // The response has no versions (another server, or an earlier release), so request them again. If the route
-            // is still unknown right after a successful query, remember that the downstream lacks it.
+            // The response has no data versions (it is from another kind of server, or an earlier release), so request
+            // them separately. If the versions route is unknown even right after a successful query, remember that the
+            // downstream lacks it.
             _ => {
                 let read = self.request_versions(cells).await.unchanged(before);
                 if is_foreign && read.iter().all(Option::is_some) {

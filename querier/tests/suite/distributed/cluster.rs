@@ -47,11 +47,11 @@ pub(super) type Block = (String, i64, Data);
 pub(super) enum Fault {
     /// Every read fails.
     Down,
-    /// The node lists blocks in its catalog, but does not find them when they are assigned to it.
+    /// The node lists blocks as available, but does not find them when it is asked to read them.
     MissesBlocks,
     /// Every read fails after its first series.
     FailsMidway,
-    /// A scan fails after it has listed its series.
+    /// A push-down fails when series are fetched, after their summaries were listed.
     FailsFetch,
 }
 
@@ -325,8 +325,8 @@ impl Cluster {
         all.len()
     }
 
-    /// Returns the value of the scan metric whose line contains `name`, such as `sent` or `fallbacks`, summed over all
-    /// nodes.
+    /// Returns the value of the push-down metric whose line contains `name`, such as `sent` or `fallbacks`, summed over
+    /// all nodes.
     pub(super) fn count(&self, name: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();

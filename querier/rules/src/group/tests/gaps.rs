@@ -308,7 +308,7 @@ async fn catch_up_waits_for_every_group_that_records_the_input_metric() {
 }
 
 #[tokio::test]
-async fn gap_is_caught_up_despite_a_changed_schedule_and_other_writers_of_the_metric() {
+async fn missed_evaluations_are_repeated_despite_a_changed_schedule_and_other_writers_of_the_metric() {
     for (offset, restart) in [(0, 6), (0, 20), (7000, 6), (7000, 20)] {
         let site = Site::new();
         load(&site, "level{n='own'} 1x40", 0).await;
@@ -346,7 +346,7 @@ impl Sink for Stuck {
 }
 
 #[tokio::test(start_paused = true)]
-async fn catch_up_writes_one_evaluation_and_waits_for_its_delivery() {
+async fn catch_up_repeats_no_further_evaluation_until_the_previous_output_is_delivered() {
     let (site, sink) = (Site::new(), Arc::new(Stuck(Mutex::default())));
     let context = Context {
         sink: sink.clone(),

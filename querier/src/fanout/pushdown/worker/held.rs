@@ -1,5 +1,5 @@
-//! The state that a scan keeps between requests: a summary of each series, and one inventory per head or block from
-//! which the series can be loaded.
+//! The state that a source keeps between the requests of a push-down: a summary of each series, and for each head or
+//! block an `Inventory` from which the series can be loaded.
 
 use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
@@ -16,29 +16,31 @@ use std::{mem::take, sync::Arc};
 use storage::{chunk::digest, merge::select_identified};
 use tokio::task::yield_now;
 
-/// The most entries per page. A page may exceed it so that its last replica group is not split.
+/// The most series summaries per page. A page may exceed it, so that the HA replicas of its last series stay together.
 const PAGE_ENTRIES: usize = 1 << 15;
 
 /// Maximum number of series parts for which capacity is reserved up front.
 const ROOM_PARTS_MAX: usize = 1 << 17;
 
-/// The number of parts to load before yielding to other tasks.
+/// The number of series parts (portions of a series in one head or block) to process before yielding to other tasks.
 const LOAD_PARTS: usize = 1024;
 
-/// How many parts ahead to prefetch into the CPU cache while building a page.
+/// How many series parts ahead to prefetch into the CPU cache while building a page of series summaries.
 const PREFETCH_AHEAD: usize = 16;
 
-/// The memory of one listed part, here and in its inventory.
+/// The memory of one series part (the portion of a series in one head or block), including its entry in that head's or
+/// block's inventory.
 const PART_BYTES: usize = size_of::<Part>() + 24;
 
 /// The memory of a loaded series besides its labels and chunks.
 const SERIES_BYTES: usize = 160;
 
-/// The fixed memory charge of a scan. It bounds the number of idle sessions.
+/// The memory charged for each open scan (a source's side of a push-down), whatever its size. This lets the memory
+/// quota bound the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
-/// Maximum bytes that a scan may hold from the bucket or another process; `SERIES_BYTES_MAX` is the limit for one
-/// series. A larger read is streamed in label order instead.
+/// Maximum bytes of series from the bucket or another process that a push-down may hold in memory per source.
+/// `SERIES_BYTES_MAX` is the limit for one series. A larger read is streamed in label order instead.
 const BUCKET_BYTES_MAX: usize = 64 << 20;
 const SERIES_BYTES_MAX: u32 = 4 << 20;
 
@@ -46,34 +48,38 @@ const SERIES_BYTES_MAX: u32 = 4 << 20;
 struct Part {
     /// The sort key: the upper and lower halves of [`Entry::group`], then [`Entry::member`].
     key: [u64; 3],
-    /// The digest and size of the part. The size includes the labels.
+    /// The digest of this part's samples, and its size including the labels.
     contents: Contents,
 }
 
-/// The series that a scan selected from a source. Their parts are numbered consecutively across all inventories.
+/// The series that one source has selected for a push-down. Their parts (one per head or block) are numbered
+/// consecutively across all heads and blocks.
 pub(in crate::fanout) struct HeldScan {
-    /// Each inventory with the exclusive end of its range of part numbers.
+    /// The inventory of each head or block, from which its series parts are loaded, paired with the exclusive end of
+    /// its range of part numbers.
     inventories: Vec<(Box<dyn Inventory>, u32)>,
     parts: Vec<Part>,
-    /// The numbers of the parts, ascending by key and then by number.
+    /// The indices into `parts`, sorted by each part's key and then by index.
     order: Vec<u32>,
-    /// The index in `order` at which each listed series starts, followed by the end of the last series.
+    /// For each series in the list sent to the querier, the index in `order` of its first part. A final element marks
+    /// the end of the last series.
     starts: Vec<u32>,
     blocks: Vec<String>,
     warnings: Vec<String>,
     account: Arc<dyn Account>,
-    /// The bytes charged to `account` for the series of the last load.
+    /// The bytes charged to `account` for the series that were loaded last.
     loaded_bytes: usize,
 }
 
-/// The error text for an oversized scan. It is matched as text because a session carries only an error's message.
+/// The error text for a push-down whose series are too large to hold. It is matched as text, because errors from other
+/// processes carry only their message.
 const TOO_LARGE: &str = "the series are too large to hold";
 
 fn too_large() -> SelectError {
     SelectError::Limit(TOO_LARGE.to_owned())
 }
 
-/// Whether a scan, here or in another process, has failed for its size alone.
+/// Returns whether a push-down, in this process or another, failed only because its series are too large to hold.
 pub(in crate::fanout) fn is_too_large(error: &SelectError) -> bool {
     error.to_string().contains(TOO_LARGE)
 }
@@ -153,7 +159,7 @@ impl HeldScan {
         self.order = words.iter().map(|word| *word as u32).collect();
     }
 
-    /// Lists the next page of entries.
+    /// Returns the next page of series summaries for the querier.
     pub(in crate::fanout) fn page(&mut self) -> Result<Page, SelectError> {
         let mut start = self.starts.last().map_or(0, |start| *start as usize);
         let (rest, part) = (&self.order[start..], |number: &u32| &self.parts[*number as usize]);
@@ -194,7 +200,7 @@ impl HeldScan {
         })
     }
 
-    /// The numbers of the parts of the series at a position of the list.
+    /// Returns the numbers of the parts that make up the series at `position` in the list sent to the querier.
     fn numbers(&self, position: u32) -> Result<&[u32], SelectError> {
         let [start, end] = *(self.starts.get(position as usize..))
             .and_then(<[u32]>::first_chunk)
@@ -202,20 +208,22 @@ impl HeldScan {
         Ok(&self.order[start as usize..end as usize])
     }
 
-    /// Returns the lengths of the runs in `positions` that belong to one replica group. [`Self::load`] must have
-    /// accepted `positions`.
+    /// Splits `positions` into runs that each belong to one group of HA replicas, and returns their lengths.
+    /// [`Self::load`] must have accepted `positions`.
     pub(super) fn group_sizes(&self, positions: &[u32]) -> impl Iterator<Item = usize> {
         let first = |position: &u32| self.order[self.starts[*position as usize] as usize];
         let group = move |position: &u32| &self.parts[first(position) as usize].key[..2];
         positions.chunk_by(move |a, b| group(a) == group(b)).map(<[u32]>::len)
     }
 
-    /// Loads the series at these positions of the list. They are charged until the next load.
+    /// Loads the series at `positions` in the list that was sent to the querier. Their memory stays charged until the
+    /// next load.
     pub(in crate::fanout) async fn load(&mut self, positions: &[u32]) -> Result<Loaded, SelectError> {
         if positions.len() >= self.starts.len() {
             return Err(malformed());
         }
-        // The number of each part, and the index of its series in `positions`.
+        // Each element packs a part's number (upper 32 bits) and the index of its series in `positions` (lower 32
+        // bits).
         let mut wanted: Vec<u64> = Vec::with_capacity(positions.len());
         for (index, position) in (0..).zip(positions) {
             let numbers = self.numbers(*position)?;
@@ -266,7 +274,8 @@ impl HeldScan {
     }
 }
 
-/// An inventory for a source that provides none. It holds the source's series fully in memory.
+/// A fallback for a source that cannot load series on demand through an `Inventory` of its own. It holds all selected
+/// series in memory.
 struct HeldSeries {
     summaries: std::vec::IntoIter<Summary>,
     /// The series by part number. An entry becomes `None` once it has been loaded.

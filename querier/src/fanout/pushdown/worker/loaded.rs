@@ -1,4 +1,4 @@
-//! The series that a scan has loaded for one request, and the join of their HA replicas.
+//! The series that a source has loaded for one fetch of a push-down, and the merging of their HA replicas.
 
 use model::{
     label::Labels,
@@ -8,11 +8,11 @@ use proto::thanos::session::malformed;
 use std::sync::Arc;
 use storage::merge::MergedSamples;
 
-/// The series at some positions of a scan.
+/// The series that one fetch of a push-down has loaded.
 pub(in crate::fanout) struct Loaded {
     /// The series in the source's order, which matches their layout in memory and so is the fastest to evaluate.
     pub(super) series: Vec<Series>,
-    /// For each requested position, the index of its series.
+    /// For each requested position, the index of the corresponding entry in `series`.
     pub(super) indices: Vec<u32>,
     /// The total size of the series when sent, in bytes.
     pub(super) bytes: usize,
@@ -44,7 +44,7 @@ impl Loaded {
             .collect();
     }
 
-    /// The series in the order of the request.
+    /// Returns the loaded series in the order in which they were requested.
     pub(in crate::fanout) fn into_requested(self) -> Vec<Series> {
         let mut series: Vec<_> = self.series.into_iter().map(Some).collect();
         let mut out = Vec::with_capacity(series.len());
@@ -73,14 +73,16 @@ impl Loaded {
     }
 }
 
-/// Makes one series of the HA replicas in a group.
+/// Merges the series of a group of HA replicas into one.
 pub(in crate::fanout) struct Replicas {
     labels: Arc<[String]>,
     join: JoinReplicas,
     is_projected: bool,
-    /// A further label, besides the replica labels, in which a group's series may differ. Such series are not joined.
+    /// A label, besides the replica labels, in which the series of one group of HA replicas may differ. Series with
+    /// different values of it are not merged.
     inseparable: Option<String>,
-    /// The labels of the previous series, with and without replica labels. Projected labels mostly repeat.
+    /// A cache of the previous series' labels, with and without replica labels. When only some labels are requested,
+    /// consecutive series mostly have the same ones.
     last: (Labels, Labels),
 }
 

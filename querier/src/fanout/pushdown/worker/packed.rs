@@ -1,5 +1,5 @@
-//! The binary encoding of entries and series in read session messages. It is hand-written because there can be
-//! millions.
+//! The binary encoding of series and their summaries in push-down messages. It avoids a general serializer because a
+//! read can have millions of them.
 
 use bytes::Bytes;
 use model::{
@@ -12,10 +12,11 @@ use storage::{
     cursor::{Cursor, put_uvarint, put_varint},
 };
 
-/// The summary of one series that a scan sends to the coordinator. Entries are sorted by group, then member.
+/// The summary of one series that a source sends to the querier during a push-down. Entries are sorted by `group`, then
+/// by `member`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::fanout) struct Entry {
-    /// The identity of the series without its replica labels.
+    /// A hash of the series' labels without the replica labels, so it is the same for all HA replicas of the series.
     pub(in crate::fanout) group: u128,
     /// A hash of the series' replica labels.
     pub(in crate::fanout) member: u64,
@@ -39,7 +40,7 @@ impl Entry {
         out.extend_from_slice(&bytes);
     }
 
-    /// The entry at the start of `bytes`.
+    /// Decodes the entry at the start of `bytes`. Returns `None` if `bytes` is too short.
     #[inline]
     pub(in crate::fanout) fn read(bytes: &[u8]) -> Option<Self> {
         let (group, rest) = bytes.split_first_chunk()?;

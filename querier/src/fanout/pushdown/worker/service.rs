@@ -1,4 +1,4 @@
-//! Answers the requests of a read session.
+//! Answers the requests that a querier sends in a read session, such as for the list of blocks or for a push-down.
 
 use super::{HeldScan, Replicas, packed::write_series};
 use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedup};
@@ -25,11 +25,11 @@ use std::sync::Arc;
 /// Approximate size of one step of a partial result with histograms, as a multiple of its size with floats.
 const HISTOGRAM_WEIGHT: usize = 32;
 
-/// The memory pool, hash seed and metrics that all scans of a process share.
+/// The memory pool, hash seed and metrics that all push-downs of a process share.
 pub struct Scans {
     env: Env,
     pub(in crate::fanout) pool: Arc<Pool>,
-    /// The hash seed for the series identities that this process requests from scans.
+    /// The seed with which sources hash label sets for the push-downs that this process coordinates.
     pub(in crate::fanout) key: u64,
     sent: Counter,
     aggregated: Counter,
@@ -38,7 +38,8 @@ pub struct Scans {
 }
 
 impl Scans {
-    /// Creates the shared state. All scans together may hold as much memory as `samples_max` samples take.
+    /// Creates the state that the push-downs of a process share. Together they may hold as much memory as `samples_max`
+    /// samples take.
     pub fn new(env: Env, samples_max: usize, registry: &mut Registry) -> Arc<Self> {
         let series = Family::<[(&str, &str); 1], Counter>::default();
         let help = "Series that this process sent to queriers in distributed reads, or aggregated for them";
@@ -66,7 +67,8 @@ impl Scans {
         compiled.ok_or_else(malformed)?
     }
 
-    /// Runs `parse`, off this thread unless it `is_quick`. `None` if it panicked.
+    /// Runs `parse` on this thread if `is_quick` is set, and otherwise on a blocking thread. Returns `None` if it
+    /// panicked there.
     async fn parse<T: Send + 'static>(&self, is_quick: bool, parse: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         match is_quick {
             true => Some(parse()),
@@ -74,7 +76,7 @@ impl Scans {
         }
     }
 
-    /// The serving side of a session over the data of `tenant`.
+    /// Creates the server side of a read session over the data of `tenant`.
     pub fn session(self: &Arc<Self>, data: Arc<dyn SelectTenants>, tenant: Tenant) -> Box<dyn Session> {
         Box::new(Served {
             scans: self.clone(),
@@ -141,8 +143,8 @@ impl Served {
         let (is_quick, task_pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
         let prepare = move || PartialAggregation::new(&open.task, task_pool).ok().map(Arc::new);
         let aggregation = self.scans.parse(is_quick, prepare).await.flatten();
-        // The coordinator appends the inseparable label to the replica labels, so that series differing only in it form
-        // one group.
+        // The querier appends the aggregation's `inseparable_label` to the replica labels, so that series differing
+        // only in that label form one group. Remove it again here.
         let inseparable = aggregation.as_ref().and_then(|task| task.inseparable_label());
         let replica_labels = match open.replica_labels.split_last() {
             Some((last, others)) if Some(&**last) == inseparable => others,
