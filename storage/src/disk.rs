@@ -181,7 +181,7 @@ impl Fs for Disk {
 /// File systems allocate space in multiples of this size.
 const PAGE_BYTES: u64 = 4096;
 
-/// Bytes checked for readability at a time.
+/// Size of the pieces in which a file is checked for read errors.
 const PIECE_BYTES: u64 = 8 << 20;
 
 /// Returns whether a byte range of the file can be read. Loads it into the page cache without keeping it in this

@@ -98,7 +98,8 @@ pub(super) fn open(mut config: AzureConfig, writes: bool, variables: &Variables,
         }
         None => format!("https://{account}.blob.core.windows.net"),
     };
-    // These variables make `object_store` choose an endpoint that it does not expose.
+    // With the emulator or Fabric setting, `object_store` chooses an endpoint that it does not expose, so the container
+    // cannot be created here.
     let is_redirected = [Key::UseEmulator, Key::UseFabricEndpoint]
         .iter()
         .any(|key| builder.get_config_value(key).is_some_and(|value| value != "false"));

@@ -25,7 +25,7 @@ const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Request bodies are sent in chunks of this size. Each chunk sent counts as progress for the stall timeout.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A response body may take this long, plus a millisecond for each byte received.
+/// Base time limit for receiving a response body. Each byte received adds a millisecond.
 const RESPONSE_TIME_BASE: Duration = Duration::from_secs(120);
 
 /// Maximum size of a response that is read as text: a listing page, an error or a token.
@@ -44,7 +44,8 @@ impl HttpConnector for Connector {
 #[derive(Debug)]
 pub(super) struct Transport {
     pub(super) client: reqwest::Client,
-    /// Overrides both default stall timeouts.
+    /// How long a request may make no progress. If set, it replaces the defaults for both small and large request
+    /// bodies.
     pub(super) stall_timeout: Option<Duration>,
     pub(super) connections: Arc<Semaphore>,
 }

@@ -1,7 +1,7 @@
 //! Applies the prefix and the part size to a store.
 //!
 //! A prefix is used byte for byte. Version 0.1 percent-encoded characters such as `~` and `é` in it, so a bucket that
-//! has blocks under the encoded prefix keeps using that one. The first request decides.
+//! has blocks under the encoded prefix keeps using that one. The choice is made at the first request.
 
 use super::parts::Parts;
 use bytes::Bytes;
@@ -67,8 +67,8 @@ impl Layout {
                 );
                 Ok(encoded)
             }
-            // An access policy may allow listing only the exact prefix. Match on the error text, because listing errors
-            // do not expose their HTTP status.
+            // Listing the percent-encoded prefix was forbidden: an access policy may allow only the prefix as
+            // configured. Match on the error text, because listing errors do not expose their HTTP status.
             Err(error) if error.to_string().contains("403 Forbidden") => {
                 self.has_blocks(exact).await?;
                 tracing::warn!("cannot check {encoded} for blocks of an earlier version: {error}");

@@ -165,8 +165,8 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
         },
         trace: config.trace.enable,
     };
-    // S3 Express bypasses the `Requests` layer, which signs requests again: only `object_store` holds the session
-    // credentials.
+    // S3 Express cannot use the `Requests` layer, because that layer signs requests again and only `object_store` holds
+    // the session credentials.
     let client = if is_express {
         tracing::warn!("AWS_S3_EXPRESS disables put_user_metadata, kms_encryption_context, send_content_md5 and trace");
         clients.store

@@ -15,7 +15,7 @@ impl Variables {
         Self(pairs.collect())
     }
 
-    /// An empty variable counts as unset.
+    /// Returns the value of the variable `name`. An empty variable counts as unset.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(Secret::expose).and_then(non_empty)
     }

@@ -123,7 +123,8 @@ pub(crate) async fn select_exemplars(
     Ok(found)
 }
 
-/// Whether a series matches one of the selectors. Costly patterns yield to other tasks, or are refused.
+/// Whether a series matches one of the selectors. Yields to other tasks during costly regex matching, and fails if a
+/// match would be too costly.
 pub async fn matches_any(
     selectors: &[Vec<Matcher>],
     labels: &Labels,

@@ -106,7 +106,7 @@ pub struct ThanosMeta {
     /// Format version of this section.
     #[serde(skip_serializing_if = "is_zero_u32")]
     pub version: u32,
-    /// External labels, which identify the block's stream.
+    /// External labels, which identify the block's origin and decide which blocks it may be compacted with.
     #[serde(deserialize_with = "nullable")]
     pub labels: BTreeMap<String, String>,
     /// Resolution of the samples.

@@ -116,8 +116,8 @@ impl Block {
     }
 }
 
-/// Copies up to `limit` items (0 for all) into a list. Fails if the copies exceed the current read's memory; the caller
-/// charges what it keeps.
+/// Copies up to `limit` items (0 for all) into a list. Fails if the copies would exceed the current query's memory
+/// quota. They are charged only during this call, so the caller must charge what it keeps.
 pub(crate) fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList, SelectError> {
     if limit > 0 {
         items.truncate(limit);
@@ -173,7 +173,8 @@ impl BlockSet {
         let left = if request.limit == 0 { usize::MAX } else { request.limit };
         let tombstones = block.tombstones();
         let scan = if block.meta.range().overlaps(range) {
-            // With tombstones, the chunk ranges are needed to tell whether a series has samples left.
+            // If the block has tombstones, even a labels-only query needs the chunks' time ranges, to tell whether a
+            // series has samples left.
             let without_chunks = labels_only && tombstones.is_empty();
             let mut pace = Pace::bounded();
             let matching = block.index.evaluate(&request.matchers, true, &mut pace).await;

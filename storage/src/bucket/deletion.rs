@@ -88,7 +88,8 @@ pub struct DeletionRequest {
 struct Terms {
     cancellable_until: Option<Timestamp>,
     purge: bool,
-    /// The time range as the user requested it. The request's own range is narrowed to the blocks that it covers.
+    /// The time range that the user asked to delete. The request's own range can be shorter, because it is narrowed to
+    /// the blocks that the request applies to.
     requested: Option<(Timestamp, Timestamp)>,
     /// The ring members that must apply the deletion.
     members: BTreeSet<String>,
@@ -103,12 +104,12 @@ struct Terms {
 struct BlockGroup {
     /// The external labels that the selectors see.
     visible_labels: BTreeSet<String>,
-    /// One ID from `compaction.sources` of each covered block.
+    /// One ID from `compaction.sources` of each block in this group.
     sources: BTreeSet<Ulid>,
 }
 
 impl DeletionRequest {
-    /// Creates a request that covers no block yet. The timestamp of `id` is its creation time.
+    /// Creates a request that applies to no block yet. The timestamp of `id` is its creation time.
     pub fn new(id: Ulid, tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
         let text = |matcher: &Matcher| {
             let operator = matcher.op.as_str().to_owned();
@@ -173,7 +174,8 @@ impl DeletionRequest {
         }
     }
 
-    /// Returns the original deletion that this request is a part of, without blocks.
+    /// Returns the original deletion request that this one extends (or a copy of this one, if it is the original), with
+    /// an empty block list.
     pub fn whole(&self) -> Self {
         let mut whole = self.without_blocks();
         whole.id = self.deletion_id();
@@ -245,8 +247,8 @@ impl DeletionRequest {
         requested.map_or(self.range(), |(min, max)| TimeRange::new(min, max))
     }
 
-    /// Returns the requested range, ending no later than the newest sample time written when the deletion was
-    /// requested.
+    /// Returns the requested range, with its end capped at the newest sample timestamp that had been written when the
+    /// deletion was requested.
     pub fn written_range(&self) -> TimeRange {
         let (requested, terms) = (self.requested_range(), self.terms.as_ref());
         let until = terms.and_then(|terms| terms.written_until).unwrap_or(self.created());
@@ -258,7 +260,7 @@ impl DeletionRequest {
         TimeRange::new(requested.min, requested.max.min(until))
     }
 
-    /// Returns [`Self::written_range`] with an open start clamped, so that it can be displayed as a date.
+    /// Returns [`Self::written_range`] with an unbounded start clamped, so that the start can be displayed as a date.
     pub(crate) fn shown_range(&self) -> TimeRange {
         let written = self.written_range();
         let earliest = if self.has_blocks() { self.min_time.min(0) } else { 0 };
@@ -266,12 +268,12 @@ impl DeletionRequest {
         TimeRange::new(min, written.max.max(min))
     }
 
-    /// Whether the request covers any block.
+    /// Whether the request applies to any block.
     pub fn has_blocks(&self) -> bool {
         !self.blocks.is_empty()
     }
 
-    /// Returns one ID from `compaction.sources` of each covered block.
+    /// Returns one ID from `compaction.sources` of each block that the request applies to.
     pub(crate) fn covered_sources(&self) -> impl Iterator<Item = &Ulid> {
         self.blocks.iter().flat_map(|group| &group.sources)
     }
@@ -281,7 +283,7 @@ impl DeletionRequest {
         self.group_of(meta).is_some()
     }
 
-    /// Whether the block, or one that it was made of, was in the bucket when the request was made.
+    /// Whether the block, or a block that it was derived from, was in the bucket when the request was made.
     pub(crate) fn knows(&self, meta: &BlockMeta) -> bool {
         self.covers(meta) || lineage(meta).any(|source| self.unaffected.contains(source))
     }
@@ -333,7 +335,7 @@ impl DeletionRequest {
     }
 
     fn group_of(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
-        // Earlier releases stored requests that end before they start.
+        // Check for an empty range too, because stored requests from earlier releases may end before they start.
         if self.range().is_empty() || !content_span(meta).overlaps(self.range()) {
             return None;
         }

@@ -71,7 +71,8 @@ impl<I: Injector> FaultyBucket<I> {
         })
     }
 
-    /// Returns a handle for streams, which cannot borrow the bucket.
+    /// Returns a handle to the same objects and injector. The returned `Stream`s need one because they cannot borrow
+    /// `self`.
     fn share(&self) -> Self {
         Self {
             objects: Arc::clone(&self.objects),

@@ -32,7 +32,7 @@ pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Resul
     super::mark::delete_object(store, &Path::from(format!("{REMOVED_DIR}/{ulid}.json"))).await
 }
 
-/// The level-1 blocks whose raw samples were recently removed on purpose.
+/// Returns the IDs of the level-1 blocks whose raw samples were recently deleted on purpose, such as by retention.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
     let mut blocks = BTreeSet::new();
     for record in list(store).await? {

@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Files above this size are uploaded in parts.
+/// Maximum size of a file that is uploaded in one request. Larger files use a multipart upload.
 const SINGLE_PUT_BYTES_MAX: usize = 16 << 20;
 /// Size of a multipart upload part. S3 allows 10,000 parts, so objects can reach about 156 GiB.
 const PART_BYTES: usize = 16 << 20;

@@ -12,7 +12,7 @@ pub(super) struct BitReader<'a> {
     rest: &'a [u8],
     /// The next bits, left-aligned. Bits past `valid` are either zero or a copy of the start of `rest`.
     window: u64,
-    /// Number of valid bits in the window, at most 63.
+    /// Number of valid bits in the bit buffer `window`, at most 63.
     valid: u32,
 }
 
@@ -30,7 +30,7 @@ impl<'a> BitReader<'a> {
         self.rest.len() * 8 + self.valid as usize
     }
 
-    /// Refills the window to at least 56 bits, or with all remaining input.
+    /// Refills the bit buffer `window` to at least 56 bits, or with all remaining input.
     #[inline(always)]
     pub(super) fn refill(&mut self) {
         if let Some(word) = self.rest.first_chunk::<8>() {

@@ -92,7 +92,7 @@ enum Fit {
 /// The changes needed to give the chunk and a sample the same buckets.
 #[derive(Default)]
 struct Widening {
-    /// The chunk's new positive and negative spans, if it lacks buckets.
+    /// The chunk's new positive and negative spans, if the sample has buckets that the chunk lacks.
     chunk: Option<(Vec<Span>, Vec<Span>)>,
     /// Whether the sample must be padded with empty buckets.
     sample: bool,

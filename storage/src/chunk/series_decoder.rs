@@ -11,8 +11,8 @@ use std::{cell::Cell, ops::Range};
 /// one.
 pub(super) const CHUNKS_MIN: usize = 6;
 
-/// Minimum average bits per sample for SIMD decoding. Denser chunks consist of runs of equal samples, which the scalar
-/// decoder handles faster.
+/// Minimum average bits per sample for SIMD decoding. Chunks with fewer consist of runs of equal samples, which the
+/// scalar decoder handles faster.
 const SAMPLE_BITS_MIN: usize = 6;
 
 thread_local! {

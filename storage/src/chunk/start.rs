@@ -15,9 +15,9 @@ pub(super) const COUNT_MASK: u16 = 0x3fff;
 #[derive(Debug)]
 pub(super) struct StartReader {
     first_known: bool,
-    /// Index of the first sample whose start changes; 0 if none does.
+    /// Index of the first sample whose start timestamp changes; 0 if none does.
     change: u16,
-    /// Start of the sample read last, 0 when unknown.
+    /// Start timestamp of the sample read last; 0 if unknown.
     start: Timestamp,
     /// The previous sample's timestamp minus the start timestamp.
     distance: i64,
@@ -39,7 +39,8 @@ impl StartReader {
         Self::new(0)
     }
 
-    /// Reads the start of sample `index`, whose timestamp is `at` and whose predecessor's is `previous`.
+    /// Reads the start timestamp of sample `index`. `at` is that sample's timestamp, and `previous` is the preceding
+    /// sample's.
     pub(super) fn read(
         &mut self,
         bits: &mut BitReader<'_>,

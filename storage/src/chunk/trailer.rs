@@ -83,7 +83,8 @@ impl StartRuns {
     }
 }
 
-/// Whether the data may end in a trailer. Sample bits that resemble one fail the checksum in [`split`].
+/// Whether the chunk data ends with the magic bytes of a trailer. If sample data ends that way by chance, the checksum
+/// in [`split`] rejects it.
 #[inline(always)]
 pub(super) fn is_marked(data: &[u8]) -> bool {
     data.last_chunk() == Some(&MAGIC)

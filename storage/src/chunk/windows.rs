@@ -28,17 +28,18 @@ pub fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
     )
 }
 
-/// Extends a range by two windows on each side, as needed for a selector narrower than the resolution.
+/// Extends a range by two downsampling windows on each side. A query needs these neighbours if its range selector is
+/// shorter than the resolution.
 pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
     let margin = resolution.saturating_mul(2);
     TimeRange::new(range.min.saturating_sub(margin), range.max.saturating_add(margin))
 }
 
-/// The window width of a chunk in milliseconds; 0 for raw samples.
+/// Returns the width of a chunk's downsampling windows in milliseconds; 0 for raw samples.
 ///
-/// Neither the chunk nor StoreAPI states the width, so it is inferred from the timestamps. Each is the end of a window,
-/// except the last one and, after a histogram reset, the first. A chunk whose timestamps fit both 5m and 1h windows
-/// counts as 5m.
+/// Neither the chunk nor StoreAPI states the width, so it is inferred from the timestamps. Each timestamp is the end of
+/// a window, except the last one and, after a histogram reset, the first. A chunk whose timestamps fit both 5m and 1h
+/// windows counts as 5m.
 pub fn resolution_of(chunk: &Chunk) -> i64 {
     if chunk.encoding != ENCODING_AGGREGATE {
         return 0;
@@ -87,11 +88,12 @@ struct CounterWindow {
 }
 
 impl Counter {
-    /// Decodes the counter of a chunk. Returns `None` for histograms, or if the min or max aggregate is missing.
+    /// Decodes the counter aggregate of a chunk. Returns `None` for histograms, or if the min or max aggregate is
+    /// missing.
     ///
-    /// The chunk stores the final raw counter value of its last window only. For any other window, that value is the
-    /// window's maximum if the counter was not reset in it. Otherwise it is derived from the part of the next window's
-    /// total that is due to resets.
+    /// The chunk stores the counter's final raw value only for its last window, so the other windows' values are
+    /// reconstructed. In a window without a reset, the final value is the maximum. In a window with one, it is derived
+    /// from how much of the next window's running total is due to resets.
     fn of(chunk: &Chunk) -> Result<Option<Self>, ChunkError> {
         let part = |aggregate| aggregate::find(&chunk.data, aggregate);
         let parts = (part(Aggregate::Counter)?, part(Aggregate::Min)?, part(Aggregate::Max)?);
@@ -133,7 +135,8 @@ impl Counter {
         Ok(Some(Self { first, windows }))
     }
 
-    /// The counter aggregate of the windows in `range`. It starts and ends with raw values, like that of a whole chunk.
+    /// Encodes the counter aggregate of the windows in `range`. Like the aggregate of a whole chunk, it starts and ends
+    /// with raw counter values.
     fn slice(&self, range: TimeRange, resolution: i64) -> Option<(u8, Vec<u8>)> {
         let start = self.windows.partition_point(|window| window.at < range.min);
         let windows = self

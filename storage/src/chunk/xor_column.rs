@@ -24,7 +24,7 @@ const PAGE_BYTES: usize = 1024;
 /// Maximum size of a sample in bits: a delta of deltas (4 + 64) and a value with a new window (13 + 64).
 const SAMPLE_BITS_MAX: usize = 145;
 
-/// A sample that starts before this bit position ends within the page.
+/// The bit position before which a sample must start to be sure of ending within the page.
 const PAGE_BITS: usize = PAGE_BYTES * 8 - SAMPLE_BITS_MAX;
 
 /// Number of valid bits in an eight-byte load at any bit offset.
@@ -35,10 +35,12 @@ const WINDOW_BITS: u32 = 57;
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
 
-/// A run of fewer than this many samples with equal intervals indicates that the timestamps jitter.
+/// Number of consecutive samples with equal intervals below which a run counts as short. Short runs indicate that the
+/// timestamps jitter.
 const SHORT_RUN: usize = 8;
 
-/// Jittered samples are checked, and compared with the end of the range, in batches of this size.
+/// Number of samples with jittering timestamps that are decoded at a time before they are validated and compared with
+/// the end of the requested range.
 const BATCH: usize = 32;
 
 /// A page of chunk data, padded so that nine bytes can be loaded at any offset.
@@ -320,7 +322,8 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
             value ^= bits >> (unused & 63) << (trailing & 63);
             value_bits += 64 - unused as usize;
         }
-        // The load does not depend on `extra`, so the CPU can overlap the work on two samples.
+        // Load the next bits before advancing by `extra`, and shift them instead. The load then does not wait for
+        // `extra`, so the CPU can overlap the work on two samples.
         position += 1 + value_bits;
         next = window(page, position) << extra;
         position += extra;
@@ -341,8 +344,8 @@ fn decode_jittered(begin: State, page: &Page, (timestamps, values): Columns<'_>)
     (deltas >> DELTA_BITS == 0).then_some((state, count, changes != 0))
 }
 
-/// Decodes values while the interval is unchanged, until `values` is full or the page ends. Returns the state, the next
-/// bit window and the number decoded.
+/// Decodes values while the time between samples is unchanged, until `values` is full or the page ends. Returns the
+/// state, the next bits of the stream and the number of values decoded.
 #[inline(always)]
 fn decode_even<const LAST: bool>(begin: State, page: &Page, values: &mut [f64]) -> Option<(State, u64, usize)> {
     // Destructure into locals: a struct that is passed on stays in memory, which would stall every sample.

@@ -27,7 +27,8 @@ use std::{
     },
 };
 
-/// The input files are mapped again after about this many bytes were read, which bounds resident memory.
+/// Number of input bytes, approximately, after which the input files are unmapped and mapped again. This bounds
+/// resident memory.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Estimated size of a series entry in bytes, excluding its chunks.
@@ -134,7 +135,8 @@ impl Build {
     }
 }
 
-/// One pass over the inputs. The pass is repeated if it discovers metrics whose replicas need special treatment.
+/// One attempt to write the new block from the inputs. It is repeated if it discovers metrics whose series are not HA
+/// replicas, or whose replicas' counters differ by an offset.
 struct Attempt<'a> {
     build: &'a Build,
     history: ReplicaHistory,
@@ -193,8 +195,8 @@ impl Attempt<'_> {
         thanos.labels.get(name).map(String::as_str)
     }
 
-    /// Writes the block. The attempt must be repeated if it adds to `learned`: metrics whose series are not HA
-    /// replicas, or whose replicas' counters differ by an offset.
+    /// Writes the block. Adds to `learned` any metrics whose series turn out not to be HA replicas, or whose replicas'
+    /// counters differ by an offset. If it adds any, the caller must write the block again.
     fn write(&self, learned: &mut ReplicaHistory) -> Result<Option<BlockMeta>, CompactError> {
         let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
@@ -343,7 +345,8 @@ impl Attempt<'_> {
             symbols.extend(input.index.symbols().map(Cow::Borrowed));
             return Ok(ids);
         }
-        // The label values of deleted series must not survive as symbols.
+        // Collect the symbols from the remaining series only, so that the label values of deleted series do not stay in
+        // the new index.
         let (all, entries) = (ids.clone(), input.map_entries()?);
         let (view, mut order) = (input.view(&entries), Vec::new());
         for id in ids {
@@ -373,7 +376,7 @@ impl Attempt<'_> {
         Ok(merge)
     }
 
-    /// The next series of an input that is not removed as a whole.
+    /// Returns the next series of an input, skipping series whose samples are all removed.
     fn next(
         &self,
         input: usize,

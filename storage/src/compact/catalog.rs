@@ -161,7 +161,7 @@ pub(super) struct Catalog {
     /// Errors from blocks that could not be read. Planning without such a block is safe, but may repeat work.
     pub(super) errors: Vec<BucketError>,
     pub(super) scanned_at: Timestamp,
-    /// The deletion requests that no job may apply.
+    /// The deletion requests that jobs must not apply, because they are cancelled or can still be cancelled.
     pub(super) held: Held,
     /// How many blocks are missing from `blocks` because of `errors`.
     pub(super) unread: usize,
@@ -334,8 +334,8 @@ pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
     sources
 }
 
-/// Returns the tenant and labels of a block whose tenant only Thanos serves. Such a block keeps all of its external
-/// labels.
+/// Returns the tenant and labels of a block whose tenant ID is valid in Thanos but not in Narthex. Such a block keeps
+/// all of its external labels.
 fn unserved_owner(meta: &BlockMeta) -> Option<(String, Labels)> {
     let labels = &meta.thanos.as_ref()?.labels;
     Some((labels.get(TENANT_LABEL)?.clone(), Labels::new(labels).ok()?))

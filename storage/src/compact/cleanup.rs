@@ -24,21 +24,21 @@ use object_store::ObjectStoreExt as _;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use ulid::Ulid;
 
-/// An upload without `meta.json` that has not changed for this long is abandoned.
+/// How long an upload without `meta.json` must stay unchanged to count as abandoned.
 const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 
-/// Hard links into a directory bucket keep their old modification time, so an upload in progress can look abandoned.
-/// It is deleted only if it is unchanged after this pause.
+/// The pause before an upload that looks abandoned is checked again; it is deleted only if it is still unchanged. An
+/// upload in progress can look abandoned because hard links into a directory bucket keep their old modification time.
 const RECHECK_AFTER: Duration = Duration::from_secs(5);
 
 /// A block that is due for deletion.
 pub(super) struct Garbage<'a> {
     pub(super) stored: &'a Stored,
-    /// The block's source IDs, if it is a raw block and no remaining raw block has them. They are recorded as removed
-    /// on purpose before the block is deleted.
+    /// The block's source IDs, if it is a raw block and no remaining raw block has them. Before the block is deleted,
+    /// they are recorded as intentionally removed, so that ingesters do not upload them again.
     orphaned: Option<Vec<Ulid>>,
-    /// The blocks that this one replaced. They must be deleted first; otherwise their replacement would appear to be
-    /// lost.
+    /// The blocks that this one replaced. They must be deleted first. Otherwise they would look like blocks whose
+    /// replacement has gone missing, and would be restored.
     pub(super) after: Vec<Ulid>,
 }
 

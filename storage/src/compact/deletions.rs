@@ -39,8 +39,8 @@ pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
 pub(super) struct Held(Vec<StoredDeletion>);
 
 impl Held {
-    /// Finalizes the requests whose delete delay has passed, and completes interrupted cancellations. A request stays
-    /// held if its decision cannot be stored.
+    /// Finalizes the requests whose delete delay has passed, and completes interrupted cancellations. If finalizing a
+    /// request cannot be recorded in the bucket, jobs still must not apply that request.
     pub(super) async fn settle(
         &mut self,
         store: &dyn ObjectStore,
@@ -116,20 +116,20 @@ fn is_ripe(stored: &StoredDeletion, settings: &CompactorSettings, now: Timestamp
     stored.state == DeletionState::Undecided && stored.request.has_blocks() && age >= millis(settings.delete_delay)
 }
 
-/// The deletion requests that overlap a block's time range but that no job may apply. They restrict how the block is
-/// merged.
+/// The cancellable or cancelled deletion requests that overlap a block's time range. Jobs do not apply them, but they
+/// restrict which blocks it may be merged with.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
     /// IDs of the requests made when the block, or one of its sources, was already in the bucket.
     earlier: BTreeSet<Ulid>,
-    /// Requests made before the block was uploaded.
+    /// IDs of the deletion requests that were made before the block was uploaded.
     later: BTreeSet<Ulid>,
     /// Whether the block must not be merged at all, because a request selects its series by a replica label.
     is_pinned: bool,
 }
 
 impl Coverage {
-    /// Combines the coverage of a job's inputs into the coverage of its result.
+    /// Combines how the deletion requests apply to each of a job's inputs into how they apply to its result.
     pub(super) fn union<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
         for input in inputs {
@@ -140,8 +140,8 @@ impl Coverage {
         all
     }
 
-    /// Whether every cancellable or cancelled request would delete the same samples from the merged block as from these
-    /// inputs.
+    /// Whether these inputs may be merged without changing which samples any cancellable or cancelled deletion request
+    /// selects.
     pub(super) fn allows_merge<'a>(inputs: impl IntoIterator<Item = &'a Self>) -> bool {
         let all = Self::union(inputs);
         !all.is_pinned && all.earlier.is_disjoint(&all.later)

@@ -21,7 +21,8 @@ const NEAR_MS: u64 = 300_000;
 /// Maximum relative difference between two replicas' rates of increase at which one may substitute for the other.
 const SPEED_TOLERANCE: f64 = 1e-3;
 
-/// The start and end time of a block, each with the replica that the adjacent merged block prefers, if there is one.
+/// The start and end time of a block. Each comes with the HA replica that was preferred when the adjacent block was
+/// merged, if there is such a block.
 #[derive(Clone, Default)]
 pub(super) struct Edges(Vec<(Timestamp, Option<Vec<String>>)>);
 
@@ -40,9 +41,9 @@ impl Edges {
         ])
     }
 
-    /// Returns the part of a counter that would cause a false reset or jump: it supplies the samples at the start or
-    /// end of the block, but comes from a different HA replica than the one expected there. The merged block prefers
-    /// the replica `preferred`.
+    /// Finds the input part of a counter that would cause a false reset or jump at a block boundary. Such a part
+    /// supplies the samples at the start or end of the block, but comes from a different HA replica than the one
+    /// expected there. `preferred` is the replica that the merged block prefers.
     pub(super) fn false_step<'a>(&self, parts: &'a [Part], preferred: &[String]) -> Option<&'a Part> {
         self.0.iter().find_map(|(at, neighbour)| {
             let expected = neighbour.as_deref().unwrap_or(preferred);
@@ -53,15 +54,16 @@ impl Edges {
             }
             let [own, other] = [expected, replica_of(used)].map(|replica| speed(parts, replica));
             let is_alike = |(own, other): (f64, f64)| (own - other).abs() <= own * SPEED_TOLERANCE;
-            // If the preferred replica is expected and both rise at the same rate, the merge shifts the substitute's
-            // samples to match it, so no false step occurs.
+            // If the preferred replica is the expected one, and the replica used in its place rises at the same rate,
+            // the merge shifts the latter's samples to match. No false reset or jump then occurs.
             let is_shifted = expected == preferred && own.zip(other).is_some_and(is_alike);
             (!is_shifted).then_some(used)
         })
     }
 }
 
-/// Returns the replica that a part comes from, or that an earlier merge preferred; empty if unknown.
+/// Returns the replica label values of the HA replica that `part` comes from. For a part that is already a merge of
+/// replicas, returns those of the replica that the merge preferred. Empty if unknown.
 fn replica_of(part: &Part) -> &[String] {
     match part.replica.iter().all(String::is_empty) {
         true => part.base.as_deref().unwrap_or_default(),

@@ -118,7 +118,7 @@ pub(super) struct Edit {
 }
 
 impl Edit {
-    /// The new labels of a series, and the intervals that it loses.
+    /// Returns the labels that a series has after the edit, and the time ranges that the edit deletes from it.
     pub(super) fn apply(&self, labels: &Labels) -> (Labels, Vec<TimeRange>) {
         let new = match &self.relabel {
             Some(relabel) => relabel(labels).filter(|labels| !labels.is_empty()),

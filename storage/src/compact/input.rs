@@ -30,7 +30,8 @@ const SERIES_ALIGNMENT: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Filter {
     pub(super) deletions: BlockDeletions,
-    /// Selectors over index labels whose series are past their retention.
+    /// Selectors for the series that are past their retention. They match the labels in the block's index, without
+    /// external labels.
     pub(super) expired: Vec<Vec<Matcher>>,
     /// Whether the block has exemplars, and all are past their retention.
     pub(super) drops_exemplars: bool,

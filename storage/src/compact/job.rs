@@ -178,8 +178,9 @@ impl JobRun<'_> {
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
     }
 
-    /// Prepares a merge of raw HA replicas from the other blocks of the compaction group. Records in `meta` the
-    /// counters known to differ by an offset, and returns the boundaries shared with those blocks.
+    /// Inspects the other raw blocks of the compaction group before HA replicas are merged. Records in `meta` the
+    /// counters that they know to differ by an offset between replicas, and returns which replica the adjacent blocks
+    /// prefer at each end of the new block.
     fn consult_neighbours(&self, meta: &mut BlockMeta) -> Edges {
         let labels = self.settings.replica_labels();
         if labels.is_empty() || self.job.kind != Kind::Merge || meta.resolution() > 0 {
@@ -337,8 +338,9 @@ impl JobRun<'_> {
         meta
     }
 
-    /// Adds source IDs to `result` until it has more than any marked or damaged block with the same data. Readers and
-    /// Thanos's compactor still see those blocks, and prefer the block with more sources, or the older one on a tie.
+    /// Adds source IDs to `result` until it has more of them than any block with the same data that is damaged or
+    /// marked for deletion. Readers and Thanos's compactor still see those blocks, and prefer the block with more
+    /// sources, or the older one on a tie.
     fn outrank_discarded(&self, result: &mut Candidate) {
         let is_rival = |(stored, meta): &(&Stored, &BlockMeta)| {
             let sources = &meta.compaction.sources;
@@ -436,7 +438,8 @@ impl JobRun<'_> {
                         exclude(self.store, &block.candidate, now).await?;
                     }
                 }
-                // Mark the derived blocks first. Once the inputs are gone, nothing would reveal that they are outdated.
+                // Mark the blocks that were downsampled from the inputs first. Once the inputs are gone, nothing would
+                // reveal that those blocks are outdated.
                 self.mark(&replaced, text, now).await?;
                 for input in inputs.iter().filter(|input| input.candidate.resolution == 0) {
                     record_removal(self.store, input.meta.ulid, &input.candidate.sources).await?;
@@ -449,8 +452,9 @@ impl JobRun<'_> {
     /// Marks blocks for deletion, all with the same time, so that readers drop all copies of a sample together.
     async fn mark(&self, blocks: &[&LiveBlock<'_>], text: &str, now: i64) -> Result<(), BucketError> {
         let mark = |block: &&LiveBlock<'_>| {
-            // Record the retention rules only in the marks of the job's inputs. Otherwise, removing a rule would
-            // restore a downsampled block that has been rebuilt.
+            // Record the series retention rules only in the deletion marks of the job's inputs. Removing a rule
+            // restores the blocks whose marks name it, and a downsampled block that has been rebuilt must not come
+            // back.
             let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
             rules.retain(|_| self.job.inputs.contains(&block.meta.ulid));
             let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();

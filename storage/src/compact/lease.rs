@@ -15,8 +15,8 @@ const LEASES_DIR: &str = "narthex-compactor/leases";
 pub(super) const LEASE_TTL_MS: i64 = 120_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Tolerated clock skew. A lease that ends later than the TTL plus this is ignored, because a wrong clock would
-/// otherwise block the work until then.
+/// Tolerated clock skew between compactors. A lease whose expiry is further ahead than the TTL plus this skew is
+/// ignored, because its holder's wrong clock would otherwise block the work until then.
 const CLOCK_SKEW_MAX_MS: i64 = 15 * 60_000;
 
 /// Size limit of a lease object. A larger object counts as an expired lease.
@@ -57,8 +57,8 @@ impl Leases {
         };
         delete_object(&*store, &path).await?;
         let put = async |text: &'static str, mode: PutMode| store.put_opts(&path, text.into(), mode.into()).await;
-        // Test each kind of conditional put with a true and a false condition, because a store may reject the first or
-        // accept the second.
+        // Test each kind of conditional put with both a true and a false condition, because a store may wrongly reject
+        // the true one or accept the false one.
         if put("1", PutMode::Create).await.is_ok() {
             leases.can_create = put("1", PutMode::Create).await.is_err_and(|error| is_conflict(&error));
         } else {

@@ -266,7 +266,7 @@ impl BlockEditor {
         Ok(true)
     }
 
-    /// The deletions of `rewrite` as requests that cover only `block`.
+    /// Converts the deletions of `rewrite` into deletion requests that apply only to `block`.
     fn requests(
         &self,
         block: &LiveBlock<'_>,
@@ -335,7 +335,8 @@ impl BlockEditor {
         }
         let own = &block.candidate;
         let contained = || lineage.relatives(own).filter(|other| other.is_within(own));
-        // Also merge in any restored parents, which still have the samples that the damaged block lost.
+        // When repairing, also merge in the blocks that the damaged block was compacted from, if they have been
+        // restored. They still have the samples that it lost.
         let live_parents =
             contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
         let mut job = Job::new(

@@ -89,8 +89,8 @@ impl Compactor {
 
     /// Does all the work that is due. It is safe to drop the future at any time.
     ///
-    /// Fails if the bucket cannot be listed, the lease probe cannot be written to it, or the work directory is
-    /// unusable. Other failures are in the report.
+    /// Fails if the bucket cannot be listed, the test object that checks its support for leases cannot be written, or
+    /// the work directory is unusable. Other failures are in the report.
     pub async fn run_once(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
         let result = self.pass(progress).await;
         let metrics = &self.metrics;
@@ -185,7 +185,7 @@ impl Compactor {
         Box::pin(pass.run(&mut self.catalog)).await
     }
 
-    /// Waits until no other process uses the work directory.
+    /// Locks the work directory, waiting until no other process uses it.
     async fn lock(&self) -> io::Result<Box<dyn Send + Sync>> {
         let dir = &self.settings.work_dir;
         self.env.fs.create_dir(dir)?;

@@ -28,7 +28,8 @@ use std::{
 };
 use ulid::Ulid;
 
-/// A compactor with `stand_down` set does nothing while another compactor's newest block is younger than this.
+/// How long a block from another compactor counts as recent. A compactor with `stand_down` set does nothing while the
+/// bucket has such a block.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
 
 /// The results of a pass.
@@ -202,8 +203,8 @@ impl Pass<'_> {
         {
             let lead = match clock::lead(self.store, &*self.env.clock, &self.leases.owner).await {
                 Ok(lead) => lead,
-                // The clock probe can fail, for example on a full disk. Use the time of the bucket's last write as its
-                // clock, so that whatever was due by then is still deleted.
+                // Writing the object that measures the bucket's clock can fail, for example on a full disk. Use the
+                // time of the bucket's last write instead, so that whatever was due by then is still deleted.
                 Err(error) => {
                     self.fail("read the bucket's clock", &error);
                     self.state.has_reported_clock = true;
@@ -275,7 +276,7 @@ impl Pass<'_> {
     /// nothing and returns `true`, so that the bucket is scanned again.
     async fn clean_up(&mut self, catalog: &Catalog) -> bool {
         let mut garbage = find_garbage(catalog, self.settings);
-        // Keep blocks that should have been restored but whose mark could not be removed.
+        // Do not delete blocks that should have been restored but whose deletion mark could not be removed.
         let wanted: HashSet<Ulid> = restorations(catalog, self.settings)
             .iter()
             .map(|block| block.ulid)
@@ -303,7 +304,7 @@ impl Pass<'_> {
         false
     }
 
-    /// Executes one plan per stream. Returns whether anything was attempted.
+    /// Plans and runs one round of work for each compaction group. Returns whether anything was attempted.
     async fn round(&mut self, catalog: &Catalog) -> Result<bool, CompactError> {
         let attempts = self.state.tried_jobs.len() + self.state.tried_marks.len();
         for stored in catalog.blocks.values() {
@@ -486,7 +487,7 @@ impl Pass<'_> {
     }
 }
 
-/// A recent block that a compactor other than `own_id` has written.
+/// Returns the ULID of a block that was recently written by a compactor other than `own_id`, if there is one.
 fn foreign_work(catalog: &Catalog, own_id: &str) -> Option<Ulid> {
     let mut metas = catalog.blocks.values().filter_map(|stored| stored.valid_meta());
     let foreign = metas.rfind(|meta| {

@@ -30,7 +30,8 @@ const HOUR: i64 = 3_600_000;
 /// Lengths of the aligned time ranges that blocks are merged into, in milliseconds.
 pub(super) const RANGES: [i64; 4] = [2 * HOUR, 8 * HOUR, 48 * HOUR, 14 * 24 * HOUR];
 
-/// Length of the aligned ranges for downsampling. A block is downsampled once the range in which it ends is complete.
+/// Length of the aligned time ranges that decide when to downsample. A block is downsampled once no more blocks are
+/// expected in the range in which it ends.
 const DOWNSAMPLING_RANGE: i64 = RANGES[2];
 
 /// How long to wait for late uploads. If no block reaches the end of a range, the range counts as complete this long
@@ -67,7 +68,7 @@ pub(super) struct Plan {
     pub(super) obstacles: Vec<Obstacle>,
 }
 
-/// Plans one round for the blocks of one stream.
+/// Plans one round of work for the blocks of one compaction group.
 pub(super) fn plan(blocks: &[Candidate], policy: &Policy) -> Plan {
     let mut plan = Plan::default();
     let mut live: Vec<&Candidate> = blocks.iter().collect();
@@ -105,7 +106,7 @@ struct Planner<'a> {
     lineage: Lineage<'a>,
     /// The blocks that need downsampling, with the target resolution and the reason.
     underived: HashMap<Ulid, (i64, Need)>,
-    /// The raw blocks in `underived` that may be downsampled.
+    /// The raw blocks that still need downsampling and are allowed to be downsampled.
     late: Vec<&'a Candidate>,
     fresh: Vec<&'a Candidate>,
     /// The downsampled blocks with samples that no raw block has any more.
@@ -150,8 +151,8 @@ impl<'a> Planner<'a> {
         )
     }
 
-    /// Whether a block's samples are still retained at `resolution`, possibly only because they are part of a longer
-    /// block.
+    /// Whether a block's samples are still retained at `resolution`. They may outlast their own retention period there,
+    /// if they are part of a longer block that has not expired.
     fn is_kept_at(&self, resolution: i64, block: &Candidate) -> bool {
         let is_kept = |other: &Candidate| other.is_mergeable() && !self.is_expired_at(resolution, other);
         !self.is_expired_at(resolution, block) || self.lineage.at(block, resolution).any(is_kept)
@@ -228,7 +229,7 @@ impl<'a> Planner<'a> {
         origins.any(|origin| !origin.quarantined && self.downsampling_due(origin).is_some())
     }
 
-    /// Whether no more blocks are expected before `end`.
+    /// Whether no more uploads are expected for times before `end`.
     fn is_complete(&self, end: Timestamp) -> bool {
         let now = self.policy.now;
         end <= now && (end <= self.newest || end.saturating_add(UPLOAD_GRACE) <= now)
@@ -303,7 +304,8 @@ impl<'a> Planner<'a> {
                 Ok(None)
             };
         }
-        // Rebuild at once to remove deleted samples from the downsampled blocks, even if another rebuild will follow.
+        // If the downsampled blocks still hold deleted samples, rebuild them at once, even if they will have to be
+        // rebuilt again later.
         let is_urgent = !block.needs_rewrite
             && self
                 .lineage

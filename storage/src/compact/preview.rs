@@ -35,8 +35,8 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
         write: settings.scope != Scope::Cleanup,
         merge: matches!(settings.scope, Scope::All | Scope::Downsample),
         downsample: settings.downsample,
-        // Limit the inputs to two fifths of the free space, so that with the result a fifth remains for others, such as
-        // the WAL.
+        // Limit the inputs to two fifths of the free space. The result may take as much again, which leaves a fifth for
+        // other users of the disk, such as the WAL.
         bytes_max: free / 5 * 2,
     }
 }

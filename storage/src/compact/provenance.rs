@@ -1,5 +1,5 @@
-//! The compactor's own section of `meta.json`. Thanos drops the key when it derives a block, so the section is never
-//! inherited by another compactor's work.
+//! The compactor's own section of `meta.json`. Thanos's compactor drops this section when it derives a block, so blocks
+//! written by Thanos never carry it.
 
 use super::{plan::Section, revision::is_manual_revision};
 use crate::{
@@ -12,7 +12,7 @@ use ulid::Ulid;
 
 const KEY: &str = "narthex";
 
-/// [`block_of_thanos`] reads this many of the newest blocks, and as many of the oldest.
+/// Number of newest blocks, and also of oldest blocks, that [`block_of_thanos`] inspects.
 const SAMPLED_BLOCKS: usize = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(super) struct Provenance {
     /// samples.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) nominal: Vec<Ulid>,
-    /// The time ranges that a downsampled block was merged from.
+    /// For a downsampled block, the time ranges of the blocks that it was merged from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) sections: Vec<Section>,
     /// Whether the compactor was running as a replacement for Thanos's. The flag persists after all blocks written by
@@ -60,7 +60,7 @@ impl Provenance {
     }
 }
 
-/// Whether Thanos wrote the block, or a compactor that replaces Thanos's.
+/// Whether the block was written by Thanos, or by a Narthex compactor that runs as a replacement for Thanos's.
 pub(super) fn is_of_thanos(meta: &BlockMeta) -> bool {
     // Narthex writes a `version` in the `thanos` section; Thanos omits it.
     meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0) || Provenance::of(meta).as_thanos

@@ -1,17 +1,19 @@
 //! Writes and parses the `details` of a deletion mark, which record why the block was marked.
 
-/// The block's samples are all in other blocks.
+/// The deletion mark's details for a block whose samples are all in other blocks.
 pub(super) const SUPERSEDED: &str = "superseded";
-/// The block is past its retention.
+/// The deletion mark's details for a block that is past its retention.
 pub(super) const EXPIRED: &str = "retention";
-/// Prefix for a block that was replaced. The ID of the new block follows.
+/// The start of the deletion mark's details for a block that was replaced. The ID of the new block follows.
 pub(super) const REPLACED_BY: &str = "replaced by ";
 pub(super) const EMPTIED: &str = "no sample is left";
-/// A manual rewrite removed all samples. Lifting a retention rule does not restore such a block.
+/// The deletion mark's details if a manual rewrite removed all of the block's samples. Removing a retention rule does
+/// not restore such a block.
 pub(super) const EMPTIED_BY_REWRITE: &str = "no sample is left after a rewrite";
 pub(super) const PARENTS_RESTORED: &str = "damaged; restored from its parents";
 
-/// Precedes the fingerprints of the series retention rules that were applied to the block.
+/// The text in a deletion mark's details that precedes the fingerprints of the series retention rules applied to the
+/// block.
 const RULES: &str = "; series retention ";
 const BY_TOOL: &str = " (tools bucket retention)";
 
@@ -42,8 +44,8 @@ pub(super) struct Reason {
     /// Fingerprints of the series retention rules that were due for the block when it was marked. The block still has
     /// the samples that they remove.
     pub(super) rules: Vec<String>,
-    /// Whether a separate retention tool or Thanos made the mark. A compactor without a retention setting must then not
-    /// assume that retention was lifted.
+    /// Whether the deletion mark was made by Thanos's retention or by a separate retention tool. If so, a compactor
+    /// that has no retention configured must not conclude that the block should be restored.
     pub(super) by_tool: bool,
 }
 

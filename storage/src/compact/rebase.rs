@@ -17,17 +17,18 @@ const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 /// Tolerance, in samples, for how far scrape latency and clock skew can shift a counter value in time between replicas.
 const SKEW_SAMPLES: usize = 2;
 
-/// Maximum distance from a replica switch at which samples are used to compare bases.
+/// Maximum time between a switch of HA replica and the samples that are used to detect an offset between the replicas'
+/// counters.
 const NEAR_MS: i64 = 300_000;
 
-/// A step in a counter counts as real if its rate is at most this many times the steepest rate observed. Used where no
-/// replica has samples on both sides of the step.
+/// Maximum ratio between the rate of a counter's step and the steepest rate observed, for the step to count as a real
+/// increase rather than an offset between replicas. Used where no replica has samples on both sides of the step.
 const BURST_FACTOR: f64 = 10.0;
 
 /// Length of a level-1 block in milliseconds. Block boundaries are multiples of it.
 const BLOCK_MS: i64 = super::plan::RANGES[0];
 
-/// Maximum number of points at which the bases of two replicas are compared.
+/// Maximum number of points at which two replicas' counters are compared to detect an offset.
 const BASE_CHECKS: usize = 8;
 
 /// A counter's value.
@@ -125,7 +126,7 @@ fn histograms(samples: &SampleBuffer) -> Vec<Point<Arc<Histogram>>> {
 #[derive(Default)]
 pub(super) struct Rebased {
     pub(super) is_changed: bool,
-    /// Whether the replicas count from different bases.
+    /// Whether the replicas' counter values differ by an offset.
     pub(super) bases_differ: bool,
 }
 
@@ -147,8 +148,8 @@ pub(super) fn rebase(
     }
 }
 
-/// Corrects the block-long stretches of a counter that an earlier merge took entirely from a replica with a different
-/// offset. Returns whether any sample changed.
+/// Corrects a counter in the two-hour block ranges that an earlier merge took entirely from an HA replica whose values
+/// differ by an offset. Returns whether any sample changed.
 pub(super) fn rebase_blocks(merged: &mut SampleBuffer) -> bool {
     let (float_changes, histogram_changes) = (block_changes(&floats(merged)), block_changes(&histograms(merged)));
     apply(merged, &float_changes, &histogram_changes)
@@ -165,8 +166,9 @@ fn bases_differ<V: Value>(replicas: &[Vec<Point<V>>]) -> bool {
     })
 }
 
-/// Computes the corrections for blocks that came from a replica with another base. They appear as a growing counter
-/// that jumps at one block boundary and jumps back at a later one. A single jump is left alone, since it may be real.
+/// Computes the corrections for blocks that came from an HA replica whose counter differs by an offset. The sign of
+/// such a block is that a growing counter jumps at one block boundary and jumps back at a later one. A single jump is
+/// left alone, since it may be real.
 fn block_changes<V: Value>(points: &[Point<V>]) -> Vec<Point<Option<V>>> {
     let rise = |from: usize, to: usize| points[to].1.size() - points[from].1.size();
     let elapsed = |from: usize, to: usize| points[to].0.saturating_sub(points[from].0);
@@ -350,7 +352,8 @@ struct Fill<'a, V> {
 }
 
 impl<V: Value> Fill<'_, V> {
-    /// Returns the value to store for each point.
+    /// Returns the value to store for each of `points`: shifted if the replica's counter has an offset, and `None` if
+    /// the sample is dropped.
     fn values(&self) -> Vec<Option<V>> {
         let (first, last) = (&self.points[0], &self.points[self.points.len() - 1]);
         let verdicts = [self.before, self.after].map(|anchor| has_base_of(self.replica, anchor?));
@@ -437,8 +440,8 @@ impl<V: Value> Fill<'_, V> {
             values.push(total.clone());
             previous = value.clone();
         }
-        // If the preferred replica increased less in the same time, scale the filled values down so that they stay
-        // below `after`.
+        // If the preferred replica's counter increased less over the gap than the one that fills it, scale the filled
+        // values down so that they stay below `after`.
         if let Some(after) = self.after.filter(|after| !after.1.is_reset_since(&before.1)) {
             let (room, used) = (after.1.size() - before.1.size(), total.size() - before.1.size());
             if used > room {

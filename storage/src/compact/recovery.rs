@@ -45,7 +45,8 @@ impl Holdings {
         holdings
     }
 
-    /// Whether a coarser resolution that is still retained lacks data that only this block can supply.
+    /// Whether the block `meta` is still needed for downsampling: a coarser resolution is still within its retention,
+    /// but this set lacks some of the block's sources at that resolution.
     fn lack_windows_of(&self, meta: &BlockMeta, periods: Periods, now: Timestamp) -> bool {
         let coarser = [RESOLUTION_5M, RESOLUTION_1H]
             .into_iter()
@@ -99,7 +100,8 @@ pub(super) fn is_given_up(stored: &Stored) -> bool {
 pub(super) struct Orphans {
     /// The blocks to restore: the fewest that together have all the samples.
     pub(super) needed: Vec<Ulid>,
-    /// The other orphans, whose samples are in the `needed` blocks.
+    /// The blocks that also lack a replacement but need not be restored, because their samples are in the `needed`
+    /// blocks.
     pub(super) redundant: HashSet<Ulid>,
 }
 
@@ -135,8 +137,8 @@ impl Orphans {
             } else if own_sources(meta).into_iter().any(|id| restored.has(meta, id)) {
                 orphans.redundant.insert(meta.ulid);
             }
-            // Add the sources even of a redundant block. If Thanos rewrote it, only its sources show that the original
-            // block was replaced.
+            // Add the block's source IDs to `safe` even if the block is redundant. If it is the result of a Thanos
+            // rewrite, those IDs are the only evidence that the original block was replaced.
             safe.add(meta);
         }
         orphans
@@ -267,8 +269,11 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
 }
 
 /// Builds the `meta.json` for restoring a block after the series retention rule that caused its deletion mark was
-/// removed. The restored block supersedes a replacement with the same level-1 sources, and is merged with any other
-/// replacement. Returns `None` if restoring would undo an operator's change to a replacement.
+/// removed.
+///
+/// If the block that replaced it has the same level-1 sources, the restored block supersedes that one; otherwise the
+/// two are merged. Returns `None` if restoring is not safe, for example because it would undo an operator's change to
+/// the replacement.
 fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason) -> Option<BlockMeta> {
     if catalog.unread > 0 || stored.is_damaged() || reason.cause == Cause::Manual {
         return None;

@@ -56,14 +56,15 @@ impl ReplicaHistory {
         }
     }
 
-    /// Whether the configured replica label `name` identifies a replica when it appears on `series`. It does not if it
-    /// was an external label, or if the metric's series are known not to be replicas.
+    /// Whether the configured replica label `name` identifies an HA replica when it appears on `series`. It does not if
+    /// `name` was an external label, or if the metric's series are known not to be replicas of each other.
     pub(super) fn is_replica_label(&self, series: &Labels, name: &str) -> bool {
         !self.external.contains(name) && !self.distinct_metrics.contains(metric_name(series))
     }
 }
 
-/// Makes the merge that writes `meta` look for the replica labels `names` only among external labels, as Thanos does.
+/// Records in `meta` that its merge must look for the replica labels `names` only among external labels, as Thanos
+/// does. Series labels with those names are then kept.
 pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
     let mut history = ReplicaHistory::of(meta);
     history.external.extend(names.iter().cloned());

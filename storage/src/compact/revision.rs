@@ -14,8 +14,8 @@ const TAG: u128 = 0xff_4e58_5256;
 const HASH_BITS: u32 = 37;
 const MANUAL: u128 = 1 << (HASH_BITS + 2);
 
-/// Adds a revision to the sorted `sources` of a block. The same `seed` gives the same revision, so that two compactors
-/// that run the same job write interchangeable blocks.
+/// Adds a revision, an artificial source ID that records a change to a block, to the block's sorted `sources`. The same
+/// `seed` gives the same revision, so that two compactors that run the same job write interchangeable blocks.
 pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: bool, seed: &[Ulid]) {
     let mut hasher = Xxh3::new();
     seed.iter()

@@ -51,7 +51,7 @@ impl From<Vec<Chunk>> for Merged {
     }
 }
 
-/// Describes how the inputs of a merge of windows can overlap.
+/// Describes how the inputs can overlap when downsampled blocks are merged.
 pub(super) struct Relations {
     /// Whether two parts can contain the same raw sample.
     pub(super) may_repeat: bool,
@@ -101,8 +101,8 @@ fn merge_ha(
     })
 }
 
-/// Whether `merge` treats counters differently from other series. Only deduplication that picks a replica per query
-/// window does.
+/// Whether the deduplication function `merge` treats counters differently from other series. Only one that picks a
+/// replica for each PromQL range does.
 pub(super) fn treats_counters(merge: ReplicaMerge) -> bool {
     let pair = vec![samples_of(Vec::new()), samples_of(Vec::new())];
     merge(pair).windowed().is_some()
@@ -120,8 +120,8 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
         }
         let replicas = Vec::from_iter(replicas.into_values().map(distinct));
         if replicas.len() > 1 && !replicas.contains(&all) {
-            // An input that is itself a merge of HA replicas has the counter values of the replica that it preferred,
-            // so that replica's samples need no offset correction.
+            // An input that is itself a merge of HA replicas already has the counter values of the replica that this
+            // earlier merge preferred. Further samples from that replica (`twin`) therefore need no offset correction.
             let base = ranked().find_map(|(part, rank)| part.base.as_deref().filter(|_| rank == 0));
             let twin = ranked().find(|(part, _)| base == Some(&part.replica[..]));
             return merge_ha(metric, (replicas, twin.map(|(_, rank)| rank)), all, merge);

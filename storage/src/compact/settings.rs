@@ -16,7 +16,8 @@ pub struct Deduplication {
     pub merge: ReplicaMerge,
 }
 
-/// The part of the work that a compactor does. Every scope marks blocks whose samples are all in another block.
+/// The part of the work that a compactor does. In every scope, it marks for deletion the blocks whose samples are all
+/// in another block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scope {
@@ -24,7 +25,7 @@ pub enum Scope {
     All,
     /// Downsampling, and the merges and rewrites that must precede it.
     Downsample,
-    /// Only retention and deletion requests, with the downsampled blocks that they change.
+    /// Only applies retention and deletion requests, and rebuilds the downsampled blocks that they affect.
     Retention,
     /// Only the deletion of marked blocks and abandoned uploads.
     Cleanup,
@@ -38,7 +39,7 @@ pub struct CompactorSettings {
     pub work_dir: PathBuf,
     /// The tenant of blocks without a tenant label.
     pub default_tenant: Tenant,
-    /// How long a new block is left alone, so that its other copies can arrive.
+    /// How long compaction of a new block is delayed, so that other ring members can upload their copies of its data.
     pub consistency_delay: Duration,
     /// How long a block stays in the bucket after it was marked for deletion.
     pub delete_delay: Duration,

@@ -15,13 +15,14 @@ use std::{collections::BTreeMap, fmt};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Stream {
     pub(super) tenant: String,
-    /// The visible labels, and the tenant label if the blocks have it.
+    /// The external labels that queries see, and the tenant label if the blocks have it.
     labels: BTreeMap<String, String>,
     source: &'static str,
 }
 
 impl Stream {
-    /// The stream of a block whose series show the external labels `visible`, with `replica_labels` removed.
+    /// Returns the compaction group of a block. It is identified by the tenant and the external labels `visible` that
+    /// queries see, except `replica_labels`.
     pub(super) fn new(meta: &BlockMeta, tenant: &str, visible: &Labels, replica_labels: &[String]) -> Self {
         let is_kept =
             |name: &String| name == TENANT_LABEL || (visible.get(name).is_some() && !replica_labels.contains(name));

@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-/// Bytes freed per step. Files up to this size are removed at once.
+/// Bytes freed by each truncation of an unlinked file. Files up to this size are removed at once.
 const STEP_BYTES: u64 = 4 << 20;
 
 /// Pause between two truncations of an unlinked file.
@@ -55,7 +55,8 @@ impl Mapping {
         let inode = inode(&file.metadata()?);
         MAPPED.lock().entry(inode).or_default().mappings += 1;
         let mut mapping = Self { map: None, inode };
-        // Check after registering: a file that was already unlinked may be shrinking.
+        // Reject a file that has already been unlinked, because it may be being truncated. Check this only after
+        // registering the mapping, which prevents any later truncation.
         let metadata = file.metadata()?;
         if metadata.nlink() == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "it was just removed"));
@@ -95,7 +96,8 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
         .then(|| OpenOptions::new().write(true).open(path).ok())
         .flatten();
     fs::remove_file(path).map_err(|error| with_context(error, "remove", path))?;
-    // The file may have another hard link, or may have been replaced before the unlink.
+    // Check the link count before truncating: the opened file may have another hard link, or the path may have been
+    // replaced before the unlink.
     let unlinked = file.and_then(|file| Some((file.metadata().ok()?, file)));
     // Sync the unlink first, so that a power loss cannot bring back a truncated file.
     let is_gone =

@@ -16,7 +16,8 @@ use ulid::Ulid;
 /// The key under which the backfill records are stored in `meta.json`.
 const KEY: &str = "narthex_backfill";
 
-/// Describes backfill in a downsampled block: the shorter of two blocks whose windows were added together.
+/// A record that two unrelated downsampled blocks overlapped and had their windows added together. The shorter block
+/// counts as the backfill, and `sources` are its source IDs.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Backfill {
     min_time: Timestamp,
@@ -31,13 +32,13 @@ impl Backfill {
         stored.unwrap_or_default()
     }
 
-    /// Returns the time in which the two blocks overlapped, extended to whole hours.
+    /// Returns the time range in which the backfilled block overlapped the existing one, extended to whole hours.
     pub(crate) fn span(&self) -> TimeRange {
         TimeRange::new(self.min_time, self.max_time)
     }
 
-    /// Copies the backfill records of `inputs` to `result`, and adds one for each overlap of unrelated downsampled
-    /// inputs.
+    /// Copies the backfill records of `inputs` to `result`, and adds a record for each pair of downsampled inputs that
+    /// overlap in time but have no source block in common.
     pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta) {
         let mut all = BTreeSet::from_iter(inputs.iter().flat_map(|meta| Self::of(meta)));
         let mut inputs = Vec::from_iter(inputs.iter().filter(|meta| meta.resolution() > 0));

@@ -144,8 +144,9 @@ fn could_contain(whole: &Window, part: &Window) -> bool {
     is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
 }
 
-/// Finds the windows that one or two `raw` samples appear to duplicate, judging only by value. A window with a single
-/// sample does not record its time, so a new sample of the same value is indistinguishable.
+/// Returns the single-sample windows of `coarse` that `raw` seems to duplicate, where only equal values suggest so.
+/// Such a window does not record its sample's time, so a new sample with the same value looks like a copy. Returns
+/// nothing if `raw` has more than two samples, or one at a sample time that `coarse` is known to have.
 pub(super) fn matched_by_value(coarse: Run<'_>, raw: &[Window]) -> Vec<TimeRange> {
     let (ends, schedule) = (coarse.ends(), coarse.schedule());
     let is_known = |at: Timestamp| ends.contains(&Some(at)) || schedule.as_ref().is_some_and(|of| of.has(at));
@@ -188,8 +189,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
         crowded.iter().filter(|(own, other)| test(own, other)).count() * 2 >= crowded.len()
     };
     let usual = coarse.steady_count();
-    // A late sample remains available as raw data for a while after it was added to its downsampled window. Detect this
-    // by the window having more samples than usual.
+    // A late sample remains available as raw data for a while after it was added to its downsampled window. Such a
+    // window is recognised by having more samples than usual.
     let was_added = |own: &Window, other: &Window| {
         fine.resolution == 0 && usual.is_some_and(|usual| own.count - other.count >= usual) && could_contain(own, other)
     };
@@ -218,8 +219,8 @@ pub(super) fn are_copies(coarse: Run<'_>, fine: Run<'_>, has_backfill: bool) -> 
     mostly(&is_identical) || (is_steady && mostly(&|a, b| could_contain(a, b) || could_contain(b, a)))
 }
 
-/// Whether the `raw` samples, grouped into windows, reproduce the windows of `coarse`. This also works for an
-/// intermittent series without full windows. The first and last raw window may be incomplete.
+/// Whether the `raw` samples, grouped into downsampling windows, reproduce the windows of `coarse`. This test also
+/// works for an intermittent series whose windows are never full. The first and last window of `raw` may be incomplete.
 fn adds_up_to(coarse: Run<'_>, raw: &[Window]) -> bool {
     let mut is_any_identical = false;
     for (position, own) in raw.iter().enumerate() {

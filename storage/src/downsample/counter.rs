@@ -1,8 +1,8 @@
-//! Joins the pieces of a counter.
+//! Joins a counter's values from several aggregate chunks and raw samples into one sequence.
 //!
-//! Each aggregate chunk holds a running total that starts at the chunk's first raw value and leaves out the resets
-//! inside the chunk. Totals of different chunks therefore have different bases. Each piece is shifted to continue the
-//! one before it, so that `rate` sees neither a false reset nor a false jump.
+//! Each aggregate chunk holds a running total that starts at the chunk's first raw value and is corrected for the
+//! resets inside the chunk. The totals of different chunks therefore differ by an offset. Each piece is shifted to
+//! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::part::{AggregateChunk, Piece, Projection, within};
 use crate::chunk::{
@@ -91,8 +91,8 @@ impl<'a> Run<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Spacing {
-    /// Keeps one sample per window. `rate` extrapolates by the average sample interval, so an extra sample causes a
-    /// dip.
+    /// Keeps one sample per downsampling window. `rate` extrapolates by the average sample interval, so an extra sample
+    /// would make it dip.
     Even,
     /// Keeps all samples, as Thanos does.
     Stored,
@@ -290,8 +290,9 @@ fn histogram_offset(
     if !first.histogram.is_reset_since(&before.histogram) {
         return Ok(last.offset);
     }
-    // Histogram counter aggregates do not record the last raw value. After a reset inside the earlier chunk, its total
-    // is too high to compare. The averages of the two windows still show whether the counter kept growing.
+    // The drop may not be a real reset. Histogram counter aggregates do not record the last raw value, and after a
+    // reset inside the earlier chunk, that chunk's running total is too high to compare. So compare the averages of the
+    // two windows to see whether the counter kept growing.
     let (earlier, later) = (last.run.average(before)?, run.average(first)?);
     if last.run.chunk.is_none() || later.count < earlier.count {
         // The counter was really reset. For downsampled data with an unchanged bucket layout, carry the previous total

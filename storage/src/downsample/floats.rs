@@ -97,8 +97,8 @@ impl FloatWindows {
         }
     }
 
-    /// Adds raw samples with start timestamps, which reveal resets that the values may hide. Each sample of a delta
-    /// series counts as a reset.
+    /// Adds raw samples with start timestamps, which reveal counter resets that the values may hide. In a series with
+    /// delta temporality, each sample counts as a reset.
     pub(super) fn add_started_samples(&mut self, samples: &SampleBuffer, out: &mut Vec<Chunk>) {
         let all = samples.timestamps.iter().zip(&samples.values).zip(&samples.starts);
         for ((&at, &value), &start) in all.filter(|((_, value), _)| !value.is_nan()) {
@@ -188,8 +188,8 @@ impl FloatWindows {
         }
     }
 
-    /// Returns the window that contains `at`, and writes the previous one if it is complete. A new chunk starts its
-    /// counter with `first_raw`.
+    /// Returns the downsampling window that contains `at`, and writes the previous window if it is complete. If this
+    /// begins a new chunk, `first_raw` becomes the first sample of its counter aggregate.
     fn window_for(&mut self, at: Timestamp, first_raw: (Timestamp, f64)) -> Window {
         let (last, lost) = match self.open {
             Some(open) if at <= open.end => return open,

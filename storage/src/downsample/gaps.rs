@@ -13,7 +13,8 @@ use serde::Deserialize;
 /// The key under which the gaps are stored in `meta.json`, as a list of inclusive start and end times.
 const KEY: &str = "narthex_gaps";
 
-/// The gaps of a block, ascending and disjoint. If none are recorded, they are those between its parents.
+/// Returns the time ranges within a block for which none of its inputs had data, ascending and disjoint. If `meta.json`
+/// does not record them, they are derived from the time ranges of its parents.
 pub(crate) fn gaps_of(meta: &BlockMeta) -> Vec<TimeRange> {
     let stored = meta.unknown.get(KEY).map(Vec::<(Timestamp, Timestamp)>::deserialize);
     if let Some(Ok(stored)) = stored {
@@ -46,7 +47,8 @@ pub(crate) fn record_gaps(inputs: &[&BlockMeta], result: &mut BlockMeta) {
     }
 }
 
-/// Returns the parts of a block's time range, in whole 5m windows, that none of the `spans` overlaps.
+/// Returns the parts of a block's time range that none of the `spans` overlaps, after extending each span to whole 5m
+/// windows.
 fn uncovered(meta: &BlockMeta, spans: impl Iterator<Item = TimeRange>) -> Vec<TimeRange> {
     let mut covered = Vec::new();
     for span in spans.filter(|span| !span.is_empty()) {

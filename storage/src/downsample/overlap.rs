@@ -34,7 +34,7 @@ pub struct Overlapping {
     chunks: Vec<AggregateChunk>,
     /// The raw samples of each HA replica.
     raw: Vec<Vec<Window>>,
-    /// Pairs of source blocks that are known to share samples.
+    /// Pairs of input blocks, by index, that are known to share samples.
     related: Vec<(usize, usize)>,
     has_backfill: bool,
 }
@@ -47,8 +47,8 @@ struct Cell {
     window: Window,
     /// Whether `window` differs from what the chunk has.
     is_amended: bool,
-    /// Set if a window that starts earlier was added to this one: the chunk and time span from which the counter's
-    /// earlier values are read.
+    /// The chunk and time span from which the counter's earlier values are read. Set only if a downsampling window that
+    /// starts earlier was merged into this one.
     lead: Option<Piece>,
 }
 
@@ -202,8 +202,8 @@ impl Overlapping {
             windows: &members[member],
             resolution: self.chunks[chunks[member]].resolution,
         };
-        // Whether `other` has a sample at a time at which the chunk `to` records added backfill. If so, `other` is a
-        // copy of that backfill.
+        // Whether `other` has a sample at a timestamp where, according to its note, the chunk `to` had a backfilled
+        // sample added. If so, `other` is a copy of that backfill.
         let was_added = |to: usize, other: Run<'_>| {
             let mut times = self.chunks[chunks[to]].note.sample_times();
             times.any(|at| self.chunks[chunks[to]].span.contains(at) && other.has_sample_at(at))
@@ -277,8 +277,8 @@ impl Overlapping {
         cell.chunk.map_or(0, |chunk| self.chunks[chunk].resolution)
     }
 
-    /// Returns the time spans that count as backfill: those of the chunks outside the family (group of copies) with the
-    /// most samples.
+    /// Returns the time spans that count as backfill. Each of `families` is a group of copies of the same data. The
+    /// group with the most samples counts as the original, and the chunks of all others as backfill.
     fn backfill(&self, families: &[Vec<Cell>]) -> Vec<TimeRange> {
         let samples = |index: &usize| families[*index].iter().map(|cell| cell.window.count).sum::<f64>();
         let largest = (0..families.len()).max_by(|a, b| samples(a).total_cmp(&samples(b)));
@@ -296,8 +296,8 @@ impl Overlapping {
         added.any(|span| span.overlaps(cell.window.span)) && uncertain::look_alike(&window.window, &cell.window)
     }
 
-    /// Adds up several families (groups of copies) that hold different samples. Each window or raw sample is added to
-    /// the window in which it ends, if that window is at least as wide.
+    /// Combines groups of windows that hold different samples, such as original data and backfill. Each window or raw
+    /// sample is added to the downsampling window that contains its end, if that window is at least as wide.
     fn add_up(&self, mut families: Vec<Vec<Cell>>, uncertain: &mut Vec<TimeRange>) -> Vec<Cell> {
         if families.len() == 1 {
             return families.remove(0);
@@ -305,7 +305,8 @@ impl Overlapping {
         let resolution = |cell: &Cell| self.resolution(cell);
         let (mut cells, mut shared, mut repeated) = (families.concat(), Vec::new(), Vec::new());
         let fullest = cells.iter().map(|cell| cell.window.count).fold(0.0, f64::max);
-        // If two windows of a counter end at the same time, the one with the larger average holds the later samples.
+        // If two windows of a counter end at the same time, order them by their average: a counter grows, so the larger
+        // average belongs to the later samples.
         let average = |cell: &Cell| cell.window.sum / cell.window.count;
         cells.sort_by(|a, b| {
             let order = (a.window.span.max, resolution(a)).cmp(&(b.window.span.max, resolution(b)));
@@ -431,7 +432,8 @@ pub struct Resolved {
     pub(super) chunks: Vec<AggregateChunk>,
     /// The time spans that are read from aggregate chunks, sorted and disjoint. `Piece::chunk` is always set.
     pub(super) pieces: Vec<Piece>,
-    /// The windows that differ from what their chunk has, ascending.
+    /// The downsampling windows whose aggregates were changed by resolving overlaps, and so differ from those stored in
+    /// their chunk. Ascending.
     amended: Vec<Window>,
     /// The time ranges that contain backfill or whose counts may be wrong. Includes both those found while resolving
     /// overlaps and those recorded in the chunks.

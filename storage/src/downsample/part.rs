@@ -29,17 +29,19 @@ pub enum Projection {
     Sum,
     /// The number of samples.
     Count,
-    /// The total of a counter at the end of the window, without its resets.
+    /// A counter's running total at the end of the window, corrected for resets.
     Counter,
 }
 
 impl Projection {
-    /// The projection for a selector directly inside this function or aggregation.
+    /// Returns what to read from downsampled data for a selector that is a direct argument of the PromQL function or
+    /// aggregation `function`.
     pub fn of(function: &str) -> Self {
         match function {
             "min" | "min_over_time" | "ts_of_min_over_time" => Self::Min,
             "max" | "max_over_time" | "ts_of_max_over_time" => Self::Max,
-            // The engine divides the sums by the counts, which weights each window by its samples.
+            // For `avg_over_time`, the engine divides the sums by the counts, so that each downsampling window is
+            // weighted by its number of samples.
             "sum_over_time" | "avg_over_time" => Self::Sum,
             "count_over_time" => Self::Count,
             "rate" | "irate" | "increase" | "resets" => Self::Counter,
@@ -153,7 +155,8 @@ impl Window {
 /// An aggregate chunk and what is known of it without decoding.
 pub(super) struct AggregateChunk {
     pub(super) chunk: Chunk,
-    /// The time from the chunk's first raw sample, or the earliest time it can have, to its last.
+    /// The time range from the chunk's first raw sample to its last. If the first sample's time is unknown, the range
+    /// starts at the earliest possible time.
     pub(super) span: TimeRange,
     pub(super) resolution: i64,
     /// The HA replica's position in the order of preference.
@@ -195,7 +198,7 @@ impl AggregateChunk {
         chunks.into_iter().map(describe).collect()
     }
 
-    /// Encoding and data of an aggregate that every chunk has.
+    /// Returns the encoding and data of `aggregate`, or an error if the chunk lacks it.
     pub(super) fn required(&self, aggregate: Aggregate) -> Result<(u8, &[u8]), ChunkError> {
         aggregate::find(&self.chunk.data, aggregate)?.ok_or(ChunkError::Malformed("an aggregate is missing"))
     }

@@ -81,7 +81,8 @@ impl Resolved {
             floats.add_window(at, aggregates, first, &counter.values[next..end], out);
             next = end;
         }
-        // Readers compare the last raw value with the first one of the next chunk.
+        // Store the last raw counter value, because readers compare it with the next chunk's first value to detect a
+        // reset.
         let last_raw = last.chunk.map(|chunk| self.chunks[chunk].last_raw(last.span.max));
         if let Some(value) = last_raw.transpose()?.flatten() {
             floats.set_last_raw(value);

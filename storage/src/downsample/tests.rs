@@ -330,7 +330,7 @@ fn raw_samples_of_a_constant_series_on_another_scrape_schedule_are_added_to_wind
 }
 
 #[test]
-fn late_sample_with_the_value_of_a_single_sample_window_counts_as_a_copy_with_a_warning() {
+fn late_sample_equal_to_the_only_sample_of_its_window_is_not_counted_and_causes_a_warning() {
     let stored = ones([0, 7, 21, 33, 58, 71].into_iter(), 7);
     let chunks = downsample(&floats(stored.clone()), RESOLUTION_5M).unwrap();
     assert_eq!(counted(&chunks, &ones([22].into_iter(), 40)), (6.0, true));

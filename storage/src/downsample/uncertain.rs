@@ -22,9 +22,9 @@ fn total(windows: &[Window]) -> Option<Window> {
     Some(total)
 }
 
-/// Finds the windows in which a discarded copy may have samples that the `chosen` windows lack. That is the case if the
-/// copy's minimum or maximum lies outside theirs, or if its count or sum differs and they have fewer samples than
-/// usual. `chosen` must be sorted and not empty.
+/// Finds the windows in which one of the discarded `copies` may have samples that the `chosen` windows lack. That is
+/// the case if the copy's minimum or maximum lies outside the chosen windows' range of values, or if its count or sum
+/// differs and the chosen windows have fewer samples than usual. `chosen` must be sorted and not empty.
 pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64) -> Vec<TimeRange> {
     let run = |windows| Run { windows, resolution };
     let grouped = run(chosen).at_resolution(resolution);

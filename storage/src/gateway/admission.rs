@@ -11,10 +11,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// Estimated share of the query memory pool that a large query needs per block.
 const BLOCK_BYTES: u64 = 16 << 10;
 
-/// A query loses its admission lease if the client does not request the next batch within this time.
+/// How long an admitted query may wait for its client to request the next batch before it stops counting against the
+/// admission limit.
 const IDLE_MAX: Duration = Duration::from_millis(500);
 
-/// A query loses its admission lease if producing one batch takes this long.
+/// How long an admitted query may take to produce one batch before it stops counting against the admission limit.
 const WORK_MAX: Duration = Duration::from_secs(15);
 
 /// How often a waiting query checks whether it can be admitted.
@@ -38,7 +39,7 @@ struct Query {
 }
 
 impl Query {
-    /// Returns whether the query holds a lease that has not lapsed.
+    /// Returns whether the query has been admitted and has not been idle or stalled for long enough to lose its place.
     fn is_active(&self, now: Duration) -> bool {
         match self.phase {
             Phase::Waiting => false,
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_lease_admits_exactly_one_more_query() {
+    fn stalled_query_lets_exactly_one_waiting_query_start() {
         let clock = TestClock::with(0, Sleep::Yield);
         let admission = Admission::new(clock.clone(), 0);
         let _stuck = admission.enter(100).now_or_never().unwrap();

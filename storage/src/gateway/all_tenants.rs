@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// Takes the tenant and the stored labels of a block, and returns the labels to show; `None` leaves the block out.
 pub(super) type OwnLabels = Box<dyn Fn(&Tenant, &Labels) -> Option<Labels> + Send + Sync>;
 
-/// How a gateway that replaces a Thanos component shows blocks.
+/// Which blocks a gateway serves, and with which labels, when it replaces a Thanos component.
 pub(super) enum StoredView {
     /// Shows every block with its stored labels, as a Thanos store gateway does.
     Whole,
@@ -18,7 +18,7 @@ pub(super) enum StoredView {
         labels: OwnLabels,
         /// A random ID that distinguishes this view from those of other processes.
         id: u64,
-        /// Whether single-tenant reads are also limited to this process's blocks.
+        /// Whether reads of a single tenant, like reads of all tenants, see only this process's blocks.
         is_exclusive: bool,
     },
 }

@@ -31,15 +31,15 @@ use std::{collections::VecDeque, sync::Arc};
 /// Maximum number of series per batch.
 const BATCH_SERIES: usize = 8192;
 
-/// Batch size with a small memory pool or a local bucket: about five hundred series over a day. A single series may
-/// exceed it.
+/// Maximum chunk bytes per batch if the memory pool is small or the bucket is a local directory: about five hundred
+/// series over a day. A single series may exceed it.
 const BATCH_BYTES: u64 = 12 << 20;
 
 /// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory.
 const LARGE_BATCH_BYTES: u64 = 6 << 20;
 
-/// Batch size for a remote bucket. [`STREAM_BYTES_MIN`] is added for each block, and the total is capped at a quarter
-/// of the pool.
+/// Base chunk bytes per batch for a remote bucket. [`STREAM_BYTES_MIN`] is added for each block, and the total is
+/// capped at a quarter of the query memory pool.
 const DISTANT_BATCH_BYTES: u64 = 24 << 20;
 
 /// Memory per chunk besides its data: its `ChunkWant`, its part of the read plan, and its slot in the series.
@@ -87,7 +87,7 @@ struct ReadContext {
     blocks: Vec<Arc<RemoteBlock>>,
     /// Each block's name for error messages.
     origins: Vec<Arc<str>>,
-    /// Records the data missing from the result.
+    /// Collects the warnings about data that is missing from the result.
     gaps: Arc<Gaps>,
 }
 
@@ -248,7 +248,7 @@ impl RemoteSet {
         }
     }
 
-    /// Queues the read of a batch. Returns false if it has to wait for the memory of earlier ones.
+    /// Queues the read of a batch. Returns `false` if the batch must wait until earlier batches release their memory.
     fn request(&mut self, batch: Batch) -> Result<bool, SelectError> {
         let context = self.context.clone();
         let labels = batch.series.iter().map(|series| series.labels.text_len());
@@ -291,7 +291,8 @@ impl RemoteSet {
         }
     }
 
-    /// Collects the series of the next batch. The flag is set if more index entries must be read to continue.
+    /// Collects the series of the next batch. Also returns `true` if more index entries must be fetched before the
+    /// batch can be completed.
     fn gather(&mut self) -> Result<(Batch, bool), SelectError> {
         let room = self.context.shared.memory.room(self.batch_bytes_max());
         let mut batch = self
@@ -360,7 +361,8 @@ impl ReadContext {
         wants.iter().flatten().for_each(|want| counts[want.series] += 1);
         let mut chunks: Vec<Vec<Chunk>> = counts.into_iter().map(Vec::with_capacity).collect();
         let in_flight = self.shared.reads.concurrency();
-        // A block's read plan and an in-flight read each take kilobytes, so create them only when a slot is free.
+        // A block's read plan and the future of a read each take kilobytes of memory, so create them only when the
+        // concurrency limit lets a read start.
         let (mut blocks, mut reads) = (wants.iter().enumerate(), FuturesUnordered::new());
         let mut planned: VecDeque<(usize, _)> = VecDeque::new();
         loop {

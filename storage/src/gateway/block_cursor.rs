@@ -1,7 +1,7 @@
-//! A cursor over the matching series of one block, in the order of their visible labels.
+//! A cursor over the matching series of one block, in the order of the labels that queries see.
 //!
-//! The block's header identifies the series. Their index entries are fetched in windows, so that a query holds one
-//! window per block, and the next one if it reads ahead.
+//! The block's index header determines which series match. Their index entries are fetched in batches, called windows.
+//! A query holds one window per block, or two if it reads ahead.
 
 use super::{
     Shared,
@@ -25,7 +25,7 @@ use model::{
 };
 use std::{collections::VecDeque, sync::Arc};
 
-/// Minimum number of series per window of index entries, so that each request is worthwhile.
+/// Minimum number of series whose index entries are fetched from a block at once, so that each request is worthwhile.
 const WINDOW_SERIES_MIN: u64 = 16;
 const WINDOW_SERIES_MAX: u64 = 65_536;
 
@@ -77,12 +77,12 @@ pub(super) struct BlockCursor {
     pub(super) skipped: Vec<TimeRange>,
     /// The time range that is read.
     range: TimeRange,
-    /// The scan position and the fetched entries of the current window.
+    /// The scan position in the current batch of fetched index entries, and those entries.
     window: Option<(Scan, Entries)>,
-    /// The read-ahead of the next window of index entries, which starts at `next`.
+    /// The background read of the next batch of index entries, which starts at `next`.
     ahead: Option<Ahead<Entries>>,
     order: Order<Part>,
-    /// Records the data missing from the result.
+    /// Collects the warnings about data that is missing from the result.
     gaps: Arc<Gaps>,
     /// Set if a series label has the name of an external label. All series must then be buffered and sorted.
     sorts_all: bool,
@@ -161,7 +161,7 @@ impl BlockCursor {
         Ahead::new(async move { block.entries(&shared, &index, &ids, streams, windows.caching).await })
     }
 
-    /// Fetches windows of index entries until a series is ready or none is left. Returns the numbers of series and
+    /// Fetches batches of index entries until a series is ready or none is left. Returns the numbers of series and
     /// chunks found.
     pub(super) async fn read(
         &mut self,
@@ -176,7 +176,7 @@ impl BlockCursor {
             let ids = self.next_ids(windows);
             let (entries, ids) = match self.gaps.tolerate("a part of a block", entries)? {
                 Some(entries) => (entries, ids.to_vec()),
-                // The block's remaining entries would fail too, so skip them.
+                // The fetch found the block damaged, and its remaining entries would fail too, so skip them.
                 None => {
                     self.next = self.ids.len();
                     (Entries::default(), Vec::new())

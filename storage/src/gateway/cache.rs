@@ -25,13 +25,14 @@ use ulid::Ulid;
 
 /// Memory per part besides its bytes: its map and queue slots, and allocator rounding.
 const OVERHEAD_BYTES: u64 = 240;
-/// Memory per part on disk: its slot in a map that is half empty after growing, and its share of the write buffer.
+/// Memory used for each part that is cached on disk: its slot in the index map, which is half empty after growing, and
+/// its share of the write buffer.
 const LOCATION_BYTES: u64 = 160;
-/// The disk tier's index may use the cache's memory limit divided by this number.
+/// The in-memory index of the disk cache may use at most 1/N of the cache's memory limit, where N is this number.
 const LOCATIONS_SHARE: u64 = 4;
 /// Size of a cache file. This much is buffered in memory before it is written.
 const FILE_BYTES: usize = 256 << 10;
-/// When the disk tier is full, this fraction (one in N) of its files is removed at once, oldest first.
+/// When the disk tier is full, the oldest 1/N of its files are removed at once, where N is this number.
 const FILES_REMOVED_SHARE: usize = 16;
 /// Maximum number of mapped files, since touched pages count as process memory while mapped.
 const MAPPED_FILES_MAX: usize = 8;
@@ -40,7 +41,8 @@ const SHRINK_CAPACITY_MIN: usize = 4096;
 /// Maximum size of a cached part. Larger parts are not cached.
 const PART_BYTES_MAX: usize = 256 << 10;
 
-/// The cache key of a part. Kept small because there are many.
+/// The cache key of a part: a series entry, a chunk, or a piece of an exemplars or metadata file. Kept small because
+/// there are many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Part {
     /// The ULID of the block, in bytes.
@@ -86,7 +88,7 @@ impl Part {
 pub(super) struct Cache {
     memory: Mutex<Memory>,
     disk: Mutex<DiskTier>,
-    /// The budget charges of the memory tier and of the disk tier's index.
+    /// The memory budget reservations of the memory tier and of the disk tier's index.
     charges: [Charge; 2],
 }
 
@@ -146,7 +148,7 @@ impl Cache {
         held.or_else(|| self.disk.lock().get(part))
     }
 
-    /// About how many parts of this size both tiers hold together.
+    /// Estimates how many parts of `part_bytes` bytes fit in the memory and disk tiers together.
     pub(super) fn capacity(&self, part_bytes: u64) -> u64 {
         let in_memory = self.memory.lock().bytes_max / (part_bytes + OVERHEAD_BYTES);
         let disk = self.disk.lock();
@@ -197,7 +199,7 @@ struct Slot {
     bytes: Bytes,
     /// Whether the part was read since it was last queued.
     referenced: bool,
-    /// Whether the part is in [`Memory::probation`].
+    /// Whether the part is in [`Memory::probation`], the queue of recently added parts.
     on_probation: bool,
 }
 
@@ -325,7 +327,7 @@ struct DiskTier {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     files_max: usize,
-    /// Maximum number of indexed parts.
+    /// Maximum number of parts that the disk tier's index may hold.
     locations_max: usize,
     /// Number of the oldest file. Files are numbered consecutively.
     first: u32,
@@ -513,7 +515,8 @@ mod tests {
         }
         let known = cache.disk.lock().locations.len() as u64;
         let most = (1 << 20) / LOCATIONS_SHARE / LOCATION_BYTES;
-        // Parts in the write buffer are indexed too; the limit is enforced when it is flushed.
+        // The index may exceed its limit by the parts in the write buffer, because the limit is enforced only when that
+        // buffer is flushed.
         let buffer = FILE_BYTES as u64 / 100 + 1;
         assert!(known <= most + buffer, "{known} of {most}");
     }

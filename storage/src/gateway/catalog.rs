@@ -1,4 +1,5 @@
-//! Tells a querier which blocks this gateway has for a read, so that it can choose and divide them among several.
+//! Tells a querier which blocks this gateway has for a read, so that the querier can choose the blocks to read and
+//! divide them among several gateways.
 
 use super::{
     Gateway,
@@ -72,7 +73,7 @@ impl TenantBlocks {
         catalog
     }
 
-    /// Returns this process's ID if it serves only its own blocks, in which case no other gateway can replace it.
+    /// Returns this process's ID if it serves only its own blocks, so that no other gateway can answer in its place.
     fn own_part(&self) -> Option<u64> {
         match &**self.shared.stored_view.get()? {
             StoredView::Own { id, is_exclusive, .. } if *is_exclusive || self.tenant.is_all() => Some(*id),
@@ -86,8 +87,8 @@ impl TenantBlocks {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
         let oldest = firsts.map(|block| block.ulid()).min();
-        // A bucket that was listed and found empty has no oldest block. Use the nil ULID instead, so that its gateways
-        // still compute the same view ID.
+        // A bucket that was listed and found empty has no oldest block. Use the nil ULID instead, so that all gateways
+        // of that bucket still compute the same ID.
         let is_empty = || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;
         let oldest = oldest.or_else(|| is_empty().then(ulid::Ulid::nil))?;
         Some(BucketView {

@@ -1,4 +1,4 @@
-//! Chooses the blocks that a query reads, so that it sees each source block once, at the best resolution.
+//! Chooses the blocks that a query reads, so that it sees the data of each uploaded block once, at the best resolution.
 
 use super::{
     remote::RemoteBlock,
@@ -65,8 +65,8 @@ pub(super) struct Chosen {
     pub(super) skipped: HashMap<Ulid, Vec<TimeRange>>,
 }
 
-/// Returns the blocks in or near `range` that are not replaced, plus any that overlap those and so may hold the same
-/// samples.
+/// Returns the blocks in or near `range`, plus any that overlap those and so may hold the same samples. Blocks in
+/// `replaced` are left out.
 pub(super) fn around<'a>(
     blocks: &'a [Arc<RemoteBlock>],
     replaced: &HashSet<Ulid>,
@@ -82,7 +82,7 @@ pub(super) fn around<'a>(
     blocks.iter().filter(is_current).collect()
 }
 
-/// Chooses which of `blocks` to read when no querier has chosen for the gateway.
+/// Chooses which of `blocks` to read. Used when the request does not come with a querier's choice of blocks.
 pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Chosen {
     let mut chosen = Chosen::default();
     let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
@@ -97,7 +97,8 @@ pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution:
     chosen
 }
 
-/// Returns the `blocks` to offer to a querier, which makes the final choice based on what its other sources have.
+/// Returns those of `blocks` that a querier could use for `range`. The querier makes the final choice, based on what
+/// its other endpoints have.
 pub(super) fn offer(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
     let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
     let near = candidates(&lineage, with_neighbours(range, RESOLUTION_1H), resolution);

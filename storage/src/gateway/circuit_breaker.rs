@@ -21,7 +21,8 @@ use std::{
     time::Duration,
 };
 
-/// The breaker opens after this many ticks without progress. A disk that has to spin up takes almost as long.
+/// Number of `TICK` intervals without progress after which the circuit breaker opens. It allows just enough time for a
+/// disk to spin up.
 const TICKS_MAX: u32 = 5;
 const TICK: Duration = Duration::from_secs(1);
 

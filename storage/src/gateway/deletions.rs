@@ -32,18 +32,18 @@ use ulid::Ulid;
 /// memory.
 const TENANT_REQUESTS_MAX: usize = 10_000;
 
-/// When a tenant reaches the request limit, requests that apply to no block and have been final for this long are
-/// removed.
+/// How long a request must have been final before it may be removed. Requests that apply to no block are removed when
+/// their tenant reaches the request limit.
 const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 
-/// When a deletion is cancelled, samples that were overwritten in the meantime stay deleted. These two constants limit
-/// the number of series and of distinct time intervals that such samples may span.
+/// Limits on the samples that stay deleted after a cancellation because they were overwritten in the meantime: the
+/// number of series, and the number of distinct time intervals.
 const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 
 impl Gateway {
-    /// Wraps `inner` so that a deletion extends to this bucket. `inner` must reach every ingester first: a request
-    /// covers only the blocks that are in the bucket when it is made.
+    /// Wraps `inner` so that a deletion also applies to this bucket. `inner` runs first and must send the deletion to
+    /// every ingester, because the stored request applies only to blocks that are already in the bucket.
     pub fn deleting_after(&self, inner: Arc<dyn Administer>) -> Arc<dyn Administer> {
         let shared = self.shared.clone();
         Arc::new(BucketDeletion { inner, shared })
@@ -59,8 +59,9 @@ impl Gateway {
         Ok(warnings)
     }
 
-    /// Like [`Self::store_deletion`], but another node stores the original request, perhaps in another bucket. This
-    /// stores an extension of it for the matching blocks of this bucket, if there are any.
+    /// Like [`Self::store_deletion`], for a deletion whose original request is stored by another node, perhaps in
+    /// another bucket. Stores an additional request that extends the deletion to the matching blocks of this bucket, if
+    /// there are any.
     pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
         let shared = &self.shared;
         let mut warnings = shared.sync_for_deletion().await?;
@@ -72,8 +73,9 @@ impl Gateway {
         Ok(warnings)
     }
 
-    /// Applies a deletion that this node missed to blocks that no stored request covers yet: the `local` blocks that
-    /// the node has uploaded since, or all earlier blocks if this bucket never received the request.
+    /// Applies a deletion that this node missed to further blocks: the `local` blocks, which the node has uploaded
+    /// since, and also all blocks older than the deletion if this bucket never received its request. Blocks to which it
+    /// already applies are skipped.
     pub async fn extend_deletion(&self, missed: &DeletionRequest, local: &BTreeSet<Ulid>) -> Result<(), String> {
         let shared = &self.shared;
         shared.sync_for_deletion().await?;
@@ -92,7 +94,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// The requests of the tenant's deletion `id`.
+    /// Returns the stored requests that make up the tenant's deletion `id`: the original and any that extend it to more
+    /// blocks.
     pub async fn deletion_parts(&self, tenant: &Tenant, id: Ulid) -> Result<Vec<StoredDeletion>, String> {
         self.shared.parts_of(tenant.as_str(), id).await
     }
@@ -123,7 +126,8 @@ impl Gateway {
             other => return Ok(other),
         };
         shared.sync_listing().await.map_err(text)?;
-        // Read the stored decision, which may come from an earlier attempt to cancel rather than this one.
+        // Read back the stored cancellation record, because an earlier attempt to cancel may have written it with other
+        // corrections.
         let decision = read_decision(&*shared.bucket, id).await.map_err(text)?;
         let is_recent = |decision: &Decision| shared.env.clock.now() < decision.at.saturating_add(CORRECTION_TIME_MS);
         if let Some(decision) = decision.filter(is_recent) {
@@ -146,8 +150,8 @@ impl Gateway {
         Ok(Cancellation::Done(warnings))
     }
 
-    /// Deletes from the blocks of a cancelled request the samples that `corrections` replace. Returns a warning instead
-    /// if a limit is exceeded.
+    /// Deletes the old samples that `corrections` overwrote from the blocks of a cancelled request, so that the
+    /// cancellation does not restore them. Returns a warning instead if a limit is exceeded.
     async fn delete_replaced(
         &self,
         tenant: &Tenant,
@@ -256,9 +260,11 @@ impl Gateway {
     }
 }
 
-/// Builds a request that extends a deletion to those blocks in `copies` that it would have applied to had they been in
-/// the bucket. Returns `None` if there are none. `parts` are the deletion's existing requests, `known` are all blocks
-/// of the bucket, and `random` is the random part of the new ID.
+/// Builds a request that extends a deletion to those blocks in `copies` that it would have applied to if they had been
+/// in the bucket. Returns `None` if there are none.
+///
+/// `parts` are the deletion's existing requests, `known` are all blocks of the bucket, and `random` is the random part
+/// of the new ID.
 pub fn part_for_copies(
     parts: &[&DeletionRequest],
     copies: &[&BlockMeta],
@@ -426,8 +432,8 @@ impl Shared {
                 unaffected.push(meta);
             }
         }
-        // Narrow the request to the time span of the covered blocks. An open-ended range would otherwise delete later
-        // samples if a compactor that ignores requests merged them into these blocks.
+        // Narrow the request to the time span of the blocks that it applies to. Otherwise, if a compactor that ignores
+        // deletion requests merged later samples into these blocks, an open-ended range would delete those samples too.
         request.narrow(span.map_or(request.shown_range(), |span| range.intersect(span)));
         if request.has_blocks() && request.cancellable_until().is_some() {
             let range = request.range();

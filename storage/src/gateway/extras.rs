@@ -33,7 +33,7 @@ use std::{
 /// Maximum number of files or pages that one query reads concurrently.
 const READS_IN_FLIGHT: usize = 8;
 
-/// Byte ranges are cached in pieces of at most this size.
+/// Maximum size of one cache entry for an exemplars or metadata file. Longer byte ranges are split.
 const PIECE_BYTES: u64 = 128 << 10;
 
 /// Estimated bytes of memory after decoding, per byte read from the bucket.

@@ -27,7 +27,7 @@ pub(super) struct Want {
     pub(super) begin: u64,
     /// The end offset, which may be an estimate.
     pub(super) end: u64,
-    /// The caller's index for this part.
+    /// The number by which the caller identifies this byte range.
     pub(super) number: usize,
 }
 
@@ -64,7 +64,8 @@ impl Fetch {
         self.wants.push(want);
     }
 
-    /// For each run: its offset in the file, its range within the concatenated runs, and its parts.
+    /// Yields, for each contiguous byte range in `runs`, its offset in the file, its position in the concatenation of
+    /// all runs, and the wanted parts that it contains.
     pub(super) fn layout(&self) -> impl Iterator<Item = (u64, Range<usize>, &[Want])> {
         let (mut wants, mut end) = (&self.wants[..], 0);
         self.runs.iter().map(move |run| {
@@ -83,7 +84,7 @@ pub(super) struct PlanBounds {
     pub(super) gap_bytes_max: u64,
     /// Maximum length of a range, unless a single part is longer.
     pub(super) fetch_bytes_max: u64,
-    /// Maximum gap bytes read, as a percentage of the wanted bytes.
+    /// Maximum unwanted bytes that are read between wanted ranges, as a percentage of the wanted bytes.
     pub(super) waste_percent: u64,
     /// Number of parallel requests into which a long range is split.
     pub(super) streams: usize,
@@ -95,8 +96,8 @@ pub(super) fn streams_for(series: usize, total: usize) -> usize {
     (STREAMS * series / total.max(1)).clamp(1, STREAMS)
 }
 
-/// Coalesces parts into range requests. The shortest gaps are read through while the waste stays within its limit;
-/// longer gaps start a new request.
+/// Coalesces the wanted byte ranges into range requests. The shortest gaps between them are read and discarded, as long
+/// as the wasted bytes stay within their limit; longer gaps start a new request.
 pub(super) fn plan(mut wants: Vec<Want>, bounds: &PlanBounds) -> Vec<Fetch> {
     wants.sort_by_key(|want| (want.file, want.begin));
     let gap_max = longest_gap(&wants, bounds);
@@ -125,7 +126,8 @@ fn stream_bytes(wants: &[Want], gap_max: u64, streams: usize) -> u64 {
     }
     let total = wants.iter().map(|want| want.end - want.begin).sum::<u64>();
     let total = total + gaps(wants).filter(|gap| *gap <= gap_max).sum::<u64>();
-    // Add `REQUEST_BYTES` to each share, so that a small remainder does not need a request of its own.
+    // Divide the bytes among the streams, and add `REQUEST_BYTES` to each stream's size so that a small remainder does
+    // not need a request of its own.
     (total / streams as u64 + REQUEST_BYTES).max(STREAM_BYTES_MIN)
 }
 
@@ -136,7 +138,7 @@ fn gaps(wants: &[Want]) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Returns the length of the longest gap between the sorted `wants` that is read through.
+/// Returns the length of the longest gap between the sorted `wants` that is read and discarded to save a request.
 fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
     if bounds.waste_percent == u64::MAX {
         return bounds.gap_bytes_max;
@@ -150,7 +152,8 @@ fn longest_gap(wants: &[Want], bounds: &PlanBounds) -> u64 {
     for gap in gaps {
         match left.checked_sub(gap) {
             Some(rest) if gap <= bounds.gap_bytes_max => (left, longest) = (rest, gap),
-            // Gaps up to the last length that fit are read through; longer ones split the request.
+            // This gap is too long or exceeds the remaining waste budget. Gaps up to `longest` are read and discarded;
+            // longer ones split the request.
             _ => break,
         }
     }
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_reads_the_shortest_gaps_within_the_waste_limit() {
+    fn plan_reads_through_the_shortest_gaps_until_the_waste_limit_is_reached() {
         // A thousand parts of 300 bytes each, separated by gaps of 30 to 30,000 bytes in shuffled order.
         let (mut at, mut wants) = (0, Vec::new());
         for number in 0..1000u64 {

@@ -10,7 +10,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Sync periods that may pass without a listing before responses warn.
+/// Number of sync intervals that may pass without a successful bucket listing before responses get a warning.
 const PERIODS_MAX: u32 = 3;
 
 /// Extra time allowed on top of `PERIODS_MAX` sync periods, so that a short sync interval tolerates a busy machine.
@@ -19,7 +19,7 @@ const GRACE: Duration = Duration::from_secs(5);
 /// How long after startup queries wait for the first sync.
 const STARTUP_WAIT: Duration = Duration::from_secs(2);
 
-/// The age of the block list. All times are monotonic.
+/// Tracks how long ago the bucket's blocks were last listed. All times come from the monotonic clock.
 #[derive(Default)]
 pub(super) struct Freshness {
     /// When periodic syncing started, and its interval. Without a schedule the list never goes stale.

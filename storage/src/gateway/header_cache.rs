@@ -14,13 +14,13 @@ use std::{
 };
 use ulid::Ulid;
 
-/// The default bound on the headers on disk.
+/// Default limit on the total size of the index headers cached on disk.
 const DISK_BYTES_DEFAULT: u64 = 10 << 30;
 
 /// Disk space that cached headers must leave free, since the WAL may be on the same disk.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// Name of a header in the directory of its block.
+/// File name of a cached index header within its block's cache directory.
 const HEADER_FILE: &str = "header";
 
 /// Minimum size of a header that is memory-mapped. Smaller ones are read, because a mapping takes whole pages and the
@@ -171,8 +171,8 @@ impl HeaderCache {
         }
     }
 
-    /// Removes unused header files to free `least` bytes, or `wanted` bytes if that much can be freed. Returns the
-    /// bytes freed.
+    /// Removes header files that are not in use, least recently used first. Frees `wanted` bytes if that much can be
+    /// freed, and in any case tries to free `least` bytes. Returns the bytes freed.
     fn free(&self, state: &mut State, wanted: u64, least: u64) -> u64 {
         if wanted.max(least) == 0 {
             return 0;
@@ -193,15 +193,15 @@ impl HeaderCache {
         before - state.disk_bytes
     }
 
-    /// Records an open header, and keeps it open if there is room.
+    /// Registers an index header that was just opened, and keeps it open for later queries if the memory budget allows.
     pub(super) fn put(&self, ulid: Ulid, index: &Arc<Index>, location: Location) {
         let mut state = self.state.lock();
         self.close(&mut state, ulid);
         let entry = state.touch(ulid);
         entry.index = Arc::downgrade(index);
         let resident = match location {
-            // Charge only part of a mapped header: the kernel can evict its pages, so only the sampled offsets on the
-            // heap must stay in memory.
+            // Charge only part of a memory-mapped header to the memory budget: the kernel can evict its pages, so only
+            // the sampled offsets on the heap must stay in memory.
             Location::Disk => index.size().min(MAPPED_BYTES_MIN).max(index.size() / 32) as usize,
             Location::Memory => index.size() as usize,
             Location::Temporary => return,

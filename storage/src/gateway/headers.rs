@@ -24,14 +24,16 @@ use object_store::path::Path as ObjectPath;
 use std::{cmp::Reverse, collections::HashSet, io, ops::Range, path::Path, sync::Arc};
 use ulid::Ulid;
 
-/// An index up to this size is read whole, which costs no more than two further requests.
+/// Maximum size of an index that is downloaded whole. Up to this size, that costs no more than the two further requests
+/// needed to fetch only its header.
 const WHOLE_BYTES_MAX: u64 = 2 * REQUEST_BYTES;
 
-/// Bytes first read from the end of a larger index. They cover the table of contents and usually part of the postings
-/// offset table.
+/// Size of the first read, taken from the end of an index that is too large to download whole. It covers the table of
+/// contents and usually part of the postings offset table.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// A sync preloads the headers of up to `PRELOAD_BLOCKS_MAX` blocks that end within this time of the newest.
+/// Maximum time by which a block may end before the newest block and still have its index header preloaded. A sync
+/// preloads at most `PRELOAD_BLOCKS_MAX` headers.
 const PRELOAD_MS: i64 = 48 * 3_600_000;
 const PRELOAD_BLOCKS_MAX: usize = 64;
 
@@ -43,7 +45,7 @@ struct Tail {
     plan: HeaderPlan,
 }
 
-/// A header in memory, charged for as long as it exists.
+/// An index header in memory, which counts against the memory budget for as long as it exists.
 struct Resident {
     bytes: Vec<u8>,
     _charge: Charge,

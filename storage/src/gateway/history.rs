@@ -1,5 +1,5 @@
-//! Persists when this disk was first used and when the bucket was last listed. `coverage` uses both to decide whether
-//! local data can answer a query.
+//! Persists when this disk was first used and when the bucket was last listed. The `coverage` module uses both times to
+//! decide whether local data can answer a query.
 
 use super::{Shared, cache_file::CacheFile, state::State};
 use crate::block::BlockMeta;
@@ -9,14 +9,15 @@ use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Name of the history file in the cache directory. If it is lost, local data is only trusted for a shorter time range.
+/// Name of the history file in the cache directory. If the file is lost, queries rely on local data alone for a shorter
+/// time range.
 const FILE: &str = "listed.json";
 
-/// While the set of blocks is unchanged, the history file is rewritten at most this often.
+/// Minimum interval between rewrites of the history file while the set of blocks is unchanged.
 const REFRESH_MS: i64 = 600_000;
 
-/// Number of source-block hashes that identify a bucket (the smallest ones are used). It is large enough that some stay
-/// in the set when the bucket grows tenfold.
+/// Number of hashes in a bucket's fingerprint, which consists of the smallest hashes of its source block IDs. The
+/// number is large enough that some hashes stay in the fingerprint when the bucket grows tenfold.
 const ANCHORS: usize = 32;
 
 #[derive(Clone)]
@@ -50,7 +51,7 @@ impl History {
     }
 }
 
-/// Returns the smallest hashes of the blocks' sources; see
+/// Returns a fingerprint of the bucket's contents: the smallest hashes of the blocks' source IDs. See
 /// [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
 pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u64> {
     let mut smallest = BTreeSet::new();
@@ -77,8 +78,8 @@ fn hash(blocks: &[Ulid]) -> u64 {
 }
 
 impl Shared {
-    /// Loads the saved history, if it matches the cached `blocks`. `state` builds the gateway state from their cached
-    /// metadata.
+    /// Loads the history file, if it was saved for the same set of blocks as `blocks`. The callback `state` builds the
+    /// gateway state from those blocks' cached metadata.
     pub(super) fn recall_history(&self, blocks: &[Ulid], state: impl FnOnce() -> State) {
         let bytes = self.env.fs.read(&self.settings.cache_dir.join(FILE)).ok();
         let saved = bytes.and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());

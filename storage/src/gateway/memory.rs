@@ -10,7 +10,7 @@ use model::{
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::Arc;
 
-/// The smallest step, allowed even when nothing is free, so that every query makes progress.
+/// Bytes that a query may always read in one step, even if the memory pool is full, so that every query makes progress.
 pub(super) const STEP_BYTES_MIN: u64 = 256 << 10;
 
 /// The pool and its gauge. Clones share both.
@@ -38,8 +38,8 @@ impl Memory {
         self.pool.max() as u64
     }
 
-    /// Returns the bytes available for reading ahead. A quarter of the pool is reserved for steps that queries wait
-    /// for.
+    /// Returns the bytes available for reading ahead. A quarter of the pool is kept back for reads that a query is
+    /// already waiting for.
     pub(super) fn read_ahead_room(&self) -> u64 {
         (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
     }

@@ -26,8 +26,9 @@ const READS_IN_FLIGHT: usize = 64;
 /// Total number of series, over all blocks, that are decoded ahead of the merge.
 const READY_SERIES: usize = 4096;
 
-/// A query over at least `LARGE_BLOCKS` blocks with more than `LARGE_SERIES` candidates (counted per block) goes
-/// through admission control. With fewer blocks, its buffers can shrink to fit the free memory.
+/// Thresholds for admission control, which applies to a query over at least `LARGE_BLOCKS` blocks with more than
+/// `LARGE_SERIES` candidate series (counted once per block). A query over fewer blocks can instead shrink its buffers
+/// to fit the free memory.
 const LARGE_BLOCKS: usize = 100;
 const LARGE_SERIES: usize = 16_384;
 
@@ -89,7 +90,8 @@ pub(super) fn is_large(cursors: &[BlockCursor], settings: &GatewaySettings) -> R
 }
 
 impl CursorMerge {
-    /// Creates the merge over `cursors` without reading yet. A large query passes its `lease`.
+    /// Creates the merge over `cursors` without reading yet. `lease` is the admission permit, which only large queries
+    /// need.
     pub(super) fn new(
         shared: Arc<Shared>,
         request: SelectRequest,
@@ -137,12 +139,14 @@ impl CursorMerge {
         })
     }
 
-    /// Marks the query's lease, if any, as producing a batch.
+    /// Tells admission control that the query is producing a batch. Does nothing if the query is not subject to
+    /// admission control.
     pub(super) fn mark_working(&self) {
         self.lease.iter().for_each(Lease::mark_working);
     }
 
-    /// Marks the query's lease, if any, as waiting for the client.
+    /// Tells admission control that the query is waiting for the client. Does nothing if the query is not subject to
+    /// admission control.
     pub(super) fn mark_idle(&self) {
         self.lease.iter().for_each(Lease::mark_idle);
     }
@@ -190,7 +194,8 @@ impl CursorMerge {
     pub(super) async fn read(&mut self) -> Result<(), SelectError> {
         while !self.behind.is_empty() {
             let (shared, request) = (&self.shared, &self.request);
-            // An in-flight read takes kilobytes, so create each only when a slot is free.
+            // The future of a read takes kilobytes of memory, so create each one only when the concurrency limit lets
+            // it start.
             let mut left = self.cursors.iter_mut().filter(|cursor| cursor.is_behind());
             let mut reads = FuturesUnordered::new();
             let in_flight = shared.reads.concurrency().min(READS_IN_FLIGHT);

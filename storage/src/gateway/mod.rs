@@ -102,7 +102,7 @@ struct Shared {
     filters: OnceLock<u64>,
     /// See [`BucketStatus::name`](model::select::BucketStatus::name).
     name: OnceLock<u64>,
-    /// Reports the data held by the receiver in this process, if there is one.
+    /// A callback that reports which data the receiver in this process holds. Unset if the process has no receiver.
     local: OnceLock<LocalCheck>,
     /// How blocks are labelled and selected if this gateway replaces a Thanos component.
     stored_view: OnceLock<Arc<StoredView>>,
@@ -116,7 +116,7 @@ struct Shared {
     freshness: Freshness,
     /// The state carried between syncs, locked for the duration of a sync.
     syncing: tokio::sync::Mutex<Ledger>,
-    /// Held by the query that syncs because a block has vanished.
+    /// A lock held by the query that runs a sync because a block has vanished from the bucket.
     resyncing: tokio::sync::Mutex<()>,
     /// Ranged reads of the bucket.
     reads: Reads,
@@ -191,9 +191,9 @@ impl Gateway {
         self.shared.stored_view.get_or_init(|| Arc::new(StoredView::Whole));
     }
 
-    /// Limits reads of [`Tenant::all`] to the blocks that `own` accepts. It receives a block's tenant and stored
-    /// labels, and returns the labels to serve. If `is_exclusive`, other blocks are not served to any tenant. Call it
-    /// before the first sync.
+    /// Limits reads of [`Tenant::all`] to the blocks that the callback `own` accepts. `own` receives a block's tenant
+    /// and stored labels, and returns the labels to serve, or `None` to hide the block. If `is_exclusive`, reads of a
+    /// single tenant do not see the hidden blocks either. Call this before the first sync.
     pub fn show_own_blocks(
         &self,
         is_exclusive: bool,
@@ -228,8 +228,9 @@ impl Gateway {
         shared.freshness.expect_every(interval, shared.env.clock.monotonic());
     }
 
-    /// Whether the bucket may hold blocks that [`Self::holds`] does not cover. A querier that skipped this gateway by
-    /// its labels or time range would then miss the warning.
+    /// Whether the bucket may have data beyond what [`Self::holds`] reports, for example because the block list is
+    /// stale or a block is unreadable. A querier that skipped this gateway by its labels or time range would then miss
+    /// the warning about that data.
     pub fn may_hold_more(&self) -> bool {
         let (shared, state) = (&self.shared, self.shared.state());
         let is_stale = shared.freshness.warning(shared.env.clock.monotonic()).is_some();

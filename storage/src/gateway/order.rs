@@ -7,8 +7,8 @@
 use model::label::Labels;
 use std::collections::VecDeque;
 
-/// Reorders a stream of series by their labels including external ones. It holds back at most as many series as the
-/// largest series has labels.
+/// Reorders a stream of series into the order that their labels have once external labels are added. The number of
+/// series that it buffers is at most the largest number of labels in one series.
 pub(super) struct Order<T> {
     /// The greatest external label name; `None` if there are no external labels and the order is unchanged.
     last_added: Option<String>,

@@ -4,8 +4,8 @@ use super::{GatewaySettings, streams::Streams};
 use crate::block::BlockMeta;
 use model::{label::Labels, tenant::Tenant};
 
-/// The tenant and the visible external labels of each block of a bucket; `None` for a block that is not served. A label
-/// that only some readers show counts as visible.
+/// Returns the tenant and the visible external labels of each block, or `None` for a block whose labels are invalid. A
+/// label counts as visible even if gateways with other settings would hide it.
 pub(crate) fn owners(default_tenant: &Tenant, blocks: &[&BlockMeta]) -> Vec<Option<(Tenant, Labels)>> {
     let mut settings = GatewaySettings::new("");
     settings.default_tenant = default_tenant.clone();

@@ -33,7 +33,7 @@ use tokio::sync::Semaphore;
 const ATTEMPTS_MAX: usize = 3;
 /// Number of recent latencies kept.
 const LATENCY_SAMPLES: usize = 256;
-/// With fewer latency samples than this, [`DELAY_UNKNOWN`] is assumed.
+/// Minimum number of latency measurements needed to derive the hedge delay. With fewer, [`DELAY_UNKNOWN`] is assumed.
 const LATENCY_SAMPLES_MIN: usize = 16;
 const DELAY_UNKNOWN: Duration = Duration::from_millis(50);
 /// Minimum hedge delay. Below this, network jitter alone would trigger hedges.
@@ -67,7 +67,7 @@ pub(super) struct Reads {
     gate: Semaphore,
     /// Total number of permits in `gate`.
     gate_units: u32,
-    /// Set once a response was a local file.
+    /// Set once the store has answered a read with a local file, which shows that the bucket is a directory.
     is_local: AtomicBool,
 }
 
@@ -230,7 +230,7 @@ impl Reads {
                 (None, None) => return Err(failed(path, "no response")),
             }
             if failure.is_some() {
-                // The client has already retried, so a hedge would not help.
+                // The object store client has already retried, so a duplicate (hedged) request would not help.
                 may_hedge = false;
             }
         }
@@ -324,7 +324,8 @@ mod tests {
     fn read_concurrency_scales_with_minimum_latency() {
         let mut tracker = tracker();
         assert_eq!(tracker.concurrency(), usize::MAX, "nothing is known");
-        // All but the fastest read include queueing time.
+        // Simulate queueing: each read takes longer than the one before, so only the first shows the store's own
+        // latency.
         (0..LATENCY_SAMPLES).for_each(|number| tracker.record(Duration::from_micros(500 + 100 * number as u64)));
         assert_eq!(tracker.concurrency(), CONCURRENCY_MIN + 4);
         (0..LATENCY_SAMPLES).for_each(|_| tracker.record(Duration::from_millis(30)));

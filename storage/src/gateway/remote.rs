@@ -72,7 +72,7 @@ pub(super) struct BlockStatus {
     deleted_series: tokio::sync::OnceCell<Vec<u32>>,
     /// Set when a query could not get one of the block's files.
     pub(super) missing: AtomicBool,
-    /// Set once `missing` has triggered a sync.
+    /// Set once a query has triggered a sync because one of the block's files was missing.
     pub(super) resynced: AtomicBool,
     /// Set once a sync has tried to load the block's index header.
     pub(super) prepared: AtomicBool,
@@ -87,7 +87,7 @@ pub(super) struct BlockStatus {
     logged: AtomicBool,
 }
 
-/// Whether a query uses the cache for its series entries, or for its chunks.
+/// Whether a query uses the cache. This is decided separately for its series entries and for its chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
     On,
@@ -374,8 +374,9 @@ impl RemoteBlock {
         Part::chunk(self.ulid(), chunk.segment(), chunk.offset())
     }
 
-    /// Returns the byte ranges to read for a series' chunks. `behind` is the chunk after the last one. Chunks that lie
-    /// outside their segment are skipped and recorded in `gaps`.
+    /// Returns the byte ranges to read for a series' chunks. `behind` is the chunk that follows the last of `chunks`,
+    /// and is used to estimate where that one ends. Chunks that lie outside their segment are skipped and recorded in
+    /// `gaps`.
     pub(super) fn wants(&self, chunks: &[ChunkRef], behind: Option<&ChunkRef>, gaps: &Gaps) -> Vec<ChunkWant> {
         let stats = self
             .meta()
@@ -470,7 +471,7 @@ impl RemoteBlock {
                     }
                     Ok(frame) => {
                         needed += frame.len;
-                        // A cached slice would keep the whole buffer alive.
+                        // Copy the chunk, because caching a slice would keep the whole buffer alive.
                         let whole = Bytes::copy_from_slice(&run[offset..offset + frame.len]);
                         // The checksum follows the data.
                         let end = whole.len() - CHECKSUM_BYTES;

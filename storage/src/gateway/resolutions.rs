@@ -28,7 +28,8 @@ const SKIPPED: &str = "__block_skip";
 pub struct Choice {
     /// The block's index among the candidate blocks.
     pub index: usize,
-    /// The times that are read from blocks of another resolution, ascending and disjoint.
+    /// The time ranges to skip in this block, because they are read from blocks of another resolution. Ascending and
+    /// disjoint.
     pub skipped: Vec<TimeRange>,
 }
 
@@ -37,7 +38,7 @@ pub fn skip_matcher(block: &str, span: TimeRange) -> Matcher {
     Matcher::not_equal(SKIPPED, &format!("{block} {} {}", span.min, span.max))
 }
 
-/// The times of a block that `request` skips, ascending and disjoint.
+/// Returns the time ranges of `block` that `request` asks to skip, ascending and disjoint.
 pub(super) fn skipped_by(request: &SelectRequest, block: &str) -> Vec<TimeRange> {
     let span = |matcher: &Matcher| {
         let (min, max) = matcher.value.strip_prefix(block)?.trim_start().split_once(' ')?;
@@ -128,9 +129,9 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
 
 /// Chooses the blocks to read for `range`, in the order of `blocks`.
 ///
-/// A finer block replaces its time span, less its gaps, in each coarser block with which it shares a source. Where a
-/// coarser block has added backfill to other windows, that time is replaced only if finer blocks exist for both the
-/// backfill and the original data.
+/// If a finer and a coarser block share a source block, the finer one is read for the times for which it has data, and
+/// the coarser one is skipped there. Where the coarser block combines backfill with original data, it is skipped only
+/// if finer blocks exist for both.
 pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Resolution) -> Vec<Choice> {
     let coarsest = blocks.iter().map(|block| block.resolution).max().unwrap_or(0);
     let choice = |index| Choice {
@@ -155,8 +156,8 @@ pub fn choose_resolutions(blocks: &[&Lineage], range: TimeRange, resolution: Res
             for covered in held.flat_map(|held| outside(whole_windows(held, coarse.resolution), &uncovered)) {
                 add_interval(&mut choices[position].skipped, covered);
             }
-            // In the `uncovered` spans the coarse block is read, and it already includes the finer block's samples, so
-            // skip the finer block there.
+            // In the `uncovered` spans, the finer blocks lack some data, so the coarse block is read. It already
+            // includes this finer block's samples, so skip the finer block there.
             if block(other).sources.iter().all(|source| has(coarse, source)) {
                 for backfill in uncovered.iter().filter(|backfill| backfill.overlaps(span)) {
                     add_interval(&mut choices[*other].skipped, *backfill);

@@ -11,7 +11,8 @@ use std::{
 use ulid::Ulid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Maximum entries per tenant. Beyond it they are merged into one, which is safe but invalidates more cached results.
+/// Maximum number of undone changes tracked per tenant. Beyond it the entries are merged into one, which is safe but
+/// invalidates more cached results.
 const ENTRIES_MAX: usize = 256;
 
 /// The served blocks of each tenant, and those among them that are replaced.

@@ -46,13 +46,13 @@ use std::{
 };
 use ulid::Ulid;
 
-/// How warnings refer to a skipped block.
+/// The phrase that warnings use for a block that was skipped.
 const A_BLOCK: &str = "a block";
 
 /// How long a query waits for the sync that looks for the replacement of a missing block.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Blocks with their headers, and the times to skip in them.
+/// The blocks to read, each with its index header and the time ranges to skip in it.
 type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 
 /// The component that chose the blocks of a read.
@@ -60,9 +60,10 @@ type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
 enum Choice {
     /// This gateway.
     Own,
-    /// The blocks were chosen by a querier from the gateways' catalogs. It has already received the catalogs' warnings.
+    /// A querier chose the blocks from the block lists (catalogs) that gateways publish. It has already received the
+    /// warnings that come with those lists.
     Assigned,
-    /// The blocks were chosen by a caller that selects them by ID without using catalogs.
+    /// The caller selected the blocks by ID, without consulting the block lists (catalogs) that gateways publish.
     Named,
 }
 
@@ -241,7 +242,8 @@ impl TenantBlocks {
         }
     }
 
-    /// Runs [`Self::resync`] with a timeout, and flags the blocks so that no later query waits for them.
+    /// Runs [`Self::resync`] with a timeout. Then flags the `missing` blocks, so that later queries do not wait for
+    /// another sync because of them.
     pub(super) async fn resync_briefly(&self, missing: &[Arc<RemoteBlock>]) {
         select(
             Box::pin(self.resync(missing)),
@@ -253,7 +255,7 @@ impl TenantBlocks {
             .for_each(|block| block.status.resynced.store(true, Ordering::Relaxed));
     }
 
-    /// Syncs, at most once for each missing block.
+    /// Syncs with the bucket, unless each of the `missing` blocks has already triggered a sync.
     async fn resync(&self, missing: &[Arc<RemoteBlock>]) {
         let _resyncing = self.shared.resyncing.lock().await;
         if missing

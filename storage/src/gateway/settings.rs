@@ -49,14 +49,16 @@ pub struct GatewaySettings {
     pub writes_manifest: bool,
     /// Selects the blocks to serve.
     pub selector: Selector,
-    /// Minimum age of a served block, except for compacted ones. For stores with eventually consistent listings.
+    /// Minimum age of a block before it is served; compacted blocks are exempt. Meant for object stores whose listings
+    /// are eventually consistent.
     pub consistency_delay: Duration,
     /// How long a block is still served after it is marked for deletion, so that all readers can discover its
     /// successor.
     pub deletion_marks_delay: Duration,
     /// Maximum gap between two needed parts that is read and discarded to save a request, in bytes.
     pub gap_bytes_max: u64,
-    /// Maximum gap bytes read, as a percentage of the needed bytes; `u64::MAX` for no limit.
+    /// Maximum unneeded bytes that are read between needed ranges, as a percentage of the needed bytes; `u64::MAX` for
+    /// no limit.
     pub waste_percent: u64,
     /// Maximum size of a range request, unless a single chunk is larger.
     pub fetch_bytes_max: u64,
@@ -75,11 +77,11 @@ pub struct GatewaySettings {
     pub open_header_bytes: u64,
     /// Maximum number of index headers that a sync or a query loads concurrently.
     pub loads_in_flight: usize,
-    /// A query that finds more series is rejected.
+    /// Maximum number of series that a query may find. A query that finds more is rejected.
     pub query_series_max: usize,
-    /// A query that finds more chunks is rejected.
+    /// Maximum number of chunks that a query may find. A query that finds more is rejected.
     pub query_chunks_max: usize,
-    /// A query that would read more chunk bytes is rejected.
+    /// Maximum chunk bytes that a query may read. A query that would read more is rejected.
     pub query_bytes_max: u64,
 }
 

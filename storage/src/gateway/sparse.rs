@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
-/// Longest gap that is read through in a local file. A system call costs about as much as reading this many bytes.
+/// Longest gap between wanted ranges of a local file that is read and discarded. A system call costs about as much as
+/// reading this many bytes.
 const FILE_GAP_BYTES: u64 = 8 << 10;
 
 /// Maximum size of one read that combines several short byte ranges of a local file.

@@ -28,7 +28,7 @@ pub struct UnreadableBlock {
     pub range: Option<TimeRange>,
     /// Whether a retry may succeed without any change in the bucket.
     pub transient: bool,
-    /// The block's objects at the time of the failure.
+    /// The block's objects in the bucket when loading it failed.
     pub(super) listing: BlockListing,
     /// Whether the block's tenant ID is valid only in Thanos. No request can name such a tenant, so only reads of all
     /// tenants warn about the block.
@@ -62,7 +62,7 @@ pub enum Hidden {
     NoQuery,
     /// The block is younger than the consistency delay.
     Fresh,
-    /// The block is downsampled. Never reported, since downsampled blocks are served.
+    /// The block is downsampled. This variant is never produced, because downsampled blocks are served.
     Downsampled,
     /// The block is outside the served time range.
     Outside,

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashSet};
 pub(super) struct Streams<'a> {
     settings: &'a GatewaySettings,
     ha_labels: &'a [String],
-    /// The external label sets of blocks from sidecars and rulers. They identify compacted blocks of the same origin,
-    /// whose `source` has been overwritten.
+    /// The external label sets of blocks from sidecars and rulers. Compaction overwrites a block's `thanos.source`, so
+    /// these labels are used to recognise compacted blocks from the same uploaders.
     scraped: HashSet<&'a BTreeMap<String, String>>,
 }
 
@@ -67,8 +67,8 @@ impl<'a> Streams<'a> {
         self.settings.replica_labels.contains(name)
             && match &*thanos.source {
                 "receive" => true,
-                // An import with its own replica name comes from one Prometheus, which may be half of an HA pair, so
-                // the label stays visible.
+                // An imported block whose replica label is not the default `import` comes from one Prometheus, which
+                // may be half of an HA pair. The label therefore stays visible if it is one of the HA labels.
                 "import" => !self.ha_labels.contains(name) || thanos.labels[name] == "import",
                 // Any other block is treated as a receiver's if it has the tenant label, which every receiver sets, and
                 // no sidecar or ruler uses the same external labels.

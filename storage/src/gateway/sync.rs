@@ -36,8 +36,8 @@ use ulid::Ulid;
 /// Maximum concurrent reads of `meta.json` files and marks.
 const READS_IN_FLIGHT: usize = 32;
 
-/// How long a bucket that has suddenly become empty is assumed to be the wrong one, such as an unmounted directory. The
-/// right one would receive a new block much sooner.
+/// How long a bucket that has suddenly become empty is assumed to be misconfigured, such as an unmounted directory. A
+/// bucket that is really in use would receive a new block well within this time.
 const EMPTY_GRACE_MS: i64 = 24 * 3_600_000;
 
 /// The result of a sync.
@@ -76,7 +76,7 @@ pub(super) struct Ledger {
     pub(super) deletions: Vec<Arc<DeletionRequest>>,
     /// Deletion requests that cannot be read.
     unreadable_deletions: Vec<Ulid>,
-    /// The blocks and the tag of the bucket's manifest, as last read or written.
+    /// The blocks listed in the bucket's manifest and the manifest's version tag, as last read or written.
     manifest: Option<(Vec<Arc<ManifestBlock>>, String)>,
     /// The blocks whose metadata is saved in the cache directory.
     saved: Vec<Ulid>,

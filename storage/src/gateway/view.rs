@@ -1,14 +1,15 @@
 //! Label projection and series identities for query results.
 //!
-//! The blocks are merged by full label sets, which needs only a window of series per block however many blocks there
-//! are. Identities and projected labels are then computed once per merged series rather than once per block.
+//! The blocks are merged by full label sets, which needs only one batch of series per block in memory, however many
+//! blocks there are. Identities and projected labels are then computed once per merged series rather than once per
+//! block.
 
 use model::{identity::Identity, label::Labels, select::SelectRequest};
 use std::sync::Arc;
 
-/// Maps a series' labels to the identity and labels that the caller requested.
+/// Converts a series' labels to what the caller requested: an identity hash, a subset of the labels, or both.
 pub(super) struct View {
-    /// The hash key for identities, if they are requested.
+    /// The hash key for computing each series' identity hash; `None` if the caller did not request identities.
     key: Option<u64>,
     /// Names of the labels to return; `None` for all.
     shown: Option<Arc<[String]>>,

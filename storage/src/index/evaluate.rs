@@ -17,7 +17,8 @@ pub struct Matching {
     pub rest: Vec<Matcher>,
 }
 
-/// A matcher that tests at most this many values is never deferred.
+/// Maximum number of label values that a matcher may have to test and still count as cheap. A cheap matcher is never
+/// deferred.
 const CHEAP_VALUES: usize = 256;
 
 /// How one matcher is evaluated.
@@ -37,9 +38,9 @@ impl<'a> Plan<'a> {
     fn new(matcher: &'a Matcher, index: &Index) -> Self {
         let excludes = matcher.matches_empty();
         let negated = matches!(matcher.op, MatchOp::NotEqual | MatchOp::NotRegex);
-        // An including matcher needs the values that it accepts, and an excluding one those that it rejects.
-        // `candidates` lists the values that the pattern matches, which is the needed set only if `negated ==
-        // excludes`.
+        // A matcher that includes series needs the label values that it accepts, and one that excludes series needs
+        // those that it rejects. `candidates` lists the values that the pattern matches, so it gives the needed values
+        // only if `negated == excludes`.
         let scope = if negated == excludes {
             candidates(matcher)
         } else {
@@ -74,8 +75,8 @@ impl<'a> Plan<'a> {
         !value.is_empty() && (self.always || pace.matches(self.matcher, value) != self.excludes)
     }
 
-    /// Returns the postings lists of the wanted values, and their total number of series. With `among`, only the values
-    /// of those series are tried.
+    /// Returns the postings lists of the wanted label values, and their total number of series. If `among` is given,
+    /// only the values that occur in those series are tested.
     async fn lists<'i>(
         &self,
         index: &'i Index,
@@ -162,7 +163,8 @@ impl Index {
         let mut rest = Vec::new();
         for plan in expensive {
             let few = found.ids.as_deref().filter(|ids| ids.len() <= plan.cost);
-            // Defer only cheap matchers, because scans apply the remaining matchers without yielding.
+            // Defer a matcher only if checking it against the remaining series is quick, because a scan applies
+            // deferred matchers without yielding to other tasks.
             if defer && few.is_some_and(|ids| Pace::is_brief(plan.matcher, ids.len() * (rest.len() + 1))) {
                 rest.push(plan.matcher.clone());
                 continue;
@@ -203,10 +205,10 @@ impl Index {
     }
 }
 
-/// The candidate set during evaluation.
+/// The series that still match while a query's matchers are applied one by one.
 struct Found<'a> {
     index: &'a Index,
-    /// `None` means all series.
+    /// The IDs of the series that still match; `None` means all series.
     ids: Option<Vec<u32>>,
 }
 

@@ -20,7 +20,8 @@ const PART: &str = "index header";
 const HEADER_MAGIC: &[u8; 8] = b"NXHD\x01\0\0\0";
 /// Size of the header's fixed prefix: magic, index size and table of contents.
 const FIXED_BYTES: u64 = 8 + 8 + TOC_BYTES as u64;
-/// Bytes of the next series entry to fetch; usually enough to reach its first chunk reference.
+/// How many bytes of the following series entry are fetched along with a wanted entry. This usually includes its first
+/// chunk reference, which shows where the wanted series' last chunk ends.
 const HINT_BYTES: u64 = 512;
 
 /// The byte ranges of an index that make up its header.
@@ -50,7 +51,7 @@ impl HeaderPlan {
         self.toc.postings..self.size - TOC_BYTES as u64
     }
 
-    /// Returns the header's fixed prefix, which the two ranges follow.
+    /// Returns the fixed-size start of an index header: the magic bytes, the index size and the table of contents.
     pub fn begin(&self) -> Vec<u8> {
         let mut bytes = HEADER_MAGIC.to_vec();
         bytes.extend(self.size.to_be_bytes());
@@ -93,7 +94,7 @@ impl Index {
         Self::assemble(bytes, toc, &sections)
     }
 
-    /// Returns the byte ranges in the index of the entries of the ascending `ids`.
+    /// Returns, for each of the ascending series `ids`, the byte range of its entry in the index.
     pub fn entry_ranges(&self, ids: &[u32]) -> Result<Vec<EntryRange>, IndexError> {
         let section = self.series_section();
         let Some(mut rest) = self.all()? else {
@@ -130,7 +131,7 @@ impl Index {
 pub struct EntryRange {
     /// The series ID.
     pub id: u32,
-    /// From the start of this entry to the start of the next.
+    /// The byte range from the start of this entry to the start of the next.
     pub range: Range<u64>,
     /// The next series' ID, and the offset to read up to in order to find its first chunk. `None` if there is no next
     /// series or it is requested too.

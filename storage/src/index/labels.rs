@@ -4,11 +4,11 @@ use super::{Index, IndexError, RawSeries};
 use model::matcher::{Matcher, Pace};
 use std::collections::BTreeSet;
 
-/// If fewer than one in this many series match, their entries are read one by one, which is cheaper than scanning the
-/// label's postings.
+/// The threshold for scanning a label's postings. If fewer than one in this many series match, it is cheaper to read
+/// their index entries one by one.
 const POSTINGS_SCAN_RATIO: usize = 64;
 
-/// Number of series read between two chances to yield.
+/// Number of series that are read before the task may yield to other tasks.
 const STEP_SERIES: usize = 4096;
 
 impl Index {
@@ -96,7 +96,7 @@ impl Index {
         deleted: &[u32],
         pace: &mut Pace,
     ) -> Result<Vec<&str>, IndexError> {
-        // Matchers on this label alone can be applied directly to its values.
+        // If all matchers are on this label and no series is deleted, apply them directly to the label's values.
         let (own, ids) = match matchers.iter().all(|matcher| &*matcher.name == name) && deleted.is_empty() {
             true => (matchers, None),
             false => (&[][..], Some(self.matching_except(matchers, deleted, pace).await?)),

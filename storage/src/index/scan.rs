@@ -96,7 +96,8 @@ impl Scan {
         self
     }
 
-    /// Skips the lookup of [`FoundSeries::behind`], which only readers of byte ranges need.
+    /// Skips the lookup of the following chunk ([`FoundSeries::behind`]), which is needed only to fetch chunks by byte
+    /// range.
     pub(crate) fn without_next_chunks(mut self) -> Self {
         self.finds_next_chunks = false;
         self
@@ -107,8 +108,8 @@ impl Scan {
         (self.ids, self.rest, self.position) = (ids.collect(), Vec::new(), 0);
     }
 
-    /// Examines up to `count` further candidates without building their labels. `visit` gets the ID, label summary and
-    /// chunks of each series that [`Self::next_batch`] would return.
+    /// Examines up to `count` further candidate series without building their labels. Calls `visit` with the ID, label
+    /// summary and chunks of each series that [`Self::next_batch`] would return.
     pub(crate) fn describe(
         &mut self,
         index: &Index,
@@ -162,7 +163,8 @@ impl Scan {
         Ok(batch)
     }
 
-    /// Prefetches the start of an entry that is read soon, if the index has its entries.
+    /// Prefetches the start of a series entry that will be read soon. Does nothing for an index header, which has no
+    /// series entries.
     #[inline]
     fn prefetch(&self, index: &Index) {
         let entry = self

@@ -283,7 +283,7 @@ struct PairNumbers {
     next: u32,
 }
 
-/// Sentinel name of a value that has not been seen yet.
+/// Placeholder for the label name in `PairNumbers::first` while a symbol has not yet appeared as a label value.
 const NO_NAME: u32 = u32::MAX;
 
 impl PairNumbers {

@@ -52,7 +52,8 @@ pub struct SeriesParts {
     /// The labels of the first part.
     pub labels: Labels,
     first: Box<dyn Samples>,
-    /// Further parts. Most series have only one, and an empty vector does not allocate.
+    /// The series' samples from sources after the first. Most series have only one source, and an empty vector does not
+    /// allocate.
     more: Vec<Box<dyn Samples>>,
     /// Bytes charged for all parts.
     bytes: usize,

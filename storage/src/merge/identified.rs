@@ -92,7 +92,8 @@ impl WithLabels {
 #[derive(Clone)]
 struct Added {
     labels: Labels,
-    /// The previous series' labels before and after the addition, cached because projected labels mostly repeat.
+    /// The previous series' labels without and with the added labels. Cached because consecutive series are often equal
+    /// when only some of their labels are returned.
     last: (Labels, Labels),
 }
 
@@ -108,7 +109,8 @@ impl Added {
     }
 }
 
-/// Wraps an inventory and adds the labels of a [`WithLabels`] set to its summaries and series.
+/// Wraps a lazily loaded list of series (an `Inventory`), and adds the same labels as [`WithLabels`] to the summaries
+/// that it lists and the series that it loads.
 struct InventoryWithLabels {
     inventory: Box<dyn Inventory>,
     added: Added,

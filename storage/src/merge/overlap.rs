@@ -93,7 +93,8 @@ impl Mark {
 
 /// Merges the two sorted spans that begin at `begin` and `added`. Returns whether they conflict.
 fn reorder(buffer: &mut SampleBuffer, begin: Mark, added: Mark) -> bool {
-    // The span that starts later is moved out, so the samples before the overlap need no comparison.
+    // Move the span that starts later to a scratch buffer. The other span's samples before the overlap then stay in
+    // place without being compared.
     let earlier = added.oldest(buffer) < oldest_between(buffer, begin, added);
     let later = match earlier {
         true => take_span(buffer, begin, added),

@@ -13,7 +13,7 @@ use std::vec;
 /// Series per output batch: large enough to amortize a call, small enough to stream.
 const BATCH_SERIES: usize = 512;
 
-/// A batch ends early once its chunks are this large.
+/// Total chunk bytes at which an output batch ends, even if it has room for more series.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The policy for an input that fails while the response is streaming.
@@ -144,8 +144,9 @@ impl<F: OnFailure> MergedSet<F> {
         self
     }
 
-    /// Declares that the inputs from `first` on each read a part of a bucket that `gateways` processes can read. Each
-    /// earlier input is the local data of one process, unless [`Self::of_processes`] groups some. See [`VotedSamples`].
+    /// Declares that the inputs from index `first` on each read a different subset of one bucket, to which `gateways`
+    /// processes have access. Each earlier input is the local data of one process, unless [`Self::of_processes`] groups
+    /// some. This determines the votes on conflicting samples; see [`VotedSamples`].
     pub fn with_bucket_shares(mut self, first: usize, gateways: usize) -> Self {
         self.shares = Some((first, gateways));
         if self.local_count == self.inputs.len() {
@@ -212,8 +213,8 @@ impl<F: OnFailure> MergedSet<F> {
     fn begin(&mut self, index: usize, batch: Vec<Series>) -> Result<(), SelectError> {
         let input = &mut self.inputs[index];
         input.batch = batch.into_iter();
-        // The merge pauses while an input waits for its next batch, so the pending series is the last one that this
-        // input supplied.
+        // Check the sort order across batches. The merge pauses while an input waits for its next batch, so `pending`
+        // is the last series that this input supplied.
         let previous = self.pending.as_ref().map(|(labels, _)| labels);
         if let Some((labels, part)) = input.advance(index, previous, &mut self.on_failure)? {
             self.merge.push(index, labels, part);

@@ -8,9 +8,9 @@ use model::{
     time::TimeRange,
 };
 
-/// The local copies of a series and its part in the bucket.
+/// The samples of one series from several processes and from the bucket, with conflicts resolved by majority.
 ///
-/// Each process has one vote: for its local sample if it has one at that timestamp, otherwise for the bucket's.
+/// At each timestamp, a process votes for its local sample if it has one, and otherwise for the bucket's.
 pub struct VotedSamples {
     /// The distinct local copies, each with the number of processes that hold it.
     local: Vec<(Box<dyn Samples>, usize)>,
@@ -44,7 +44,8 @@ impl VotedSamples {
         self.bucket.as_deref().into_iter().chain(local)
     }
 
-    /// Returns the samples that each process would have returned.
+    /// Returns one buffer per voting process, with the samples that it would have returned from its local data and the
+    /// bucket.
     fn ballots(&self, range: TimeRange) -> Result<Vec<SampleBuffer>, SelectError> {
         let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
         let voters = self.local.iter().map(|(samples, votes)| (Some(&**samples), *votes));

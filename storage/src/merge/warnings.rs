@@ -3,7 +3,7 @@
 use model::select::SelectError;
 use parking_lot::Mutex;
 
-/// How warnings refer to a skipped chunk.
+/// The phrase that warnings use for a chunk that was skipped.
 pub(crate) const A_CHUNK: &str = "a chunk";
 
 /// Maximum number of corrupt parts reported per response, since every chunk of a block may be corrupt.

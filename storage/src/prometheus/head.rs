@@ -130,7 +130,8 @@ fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<DirEntry>> {
 fn segments(fs: &dyn Fs, dir: &Path, log: Log, report: &mut HeadReport) -> io::Result<Vec<PathBuf>> {
     let entries = list(fs, dir)?;
     let (mut paths, mut segments) = (Vec::new(), numbered(&entries, dir, ""));
-    // The out-of-order log is truncated without a checkpoint.
+    // The in-order log starts at segment 0 unless it has a checkpoint. The out-of-order log is truncated without a
+    // checkpoint, so it may start at any segment.
     let mut expected = (log == Log::InOrder).then_some(0);
     if let Some((newest, checkpoint)) = numbered(&entries, dir, "checkpoint.").pop() {
         let inside = numbered(&fs.list(&checkpoint)?, &checkpoint, "");
@@ -153,7 +154,7 @@ fn segments(fs: &dyn Fs, dir: &Path, log: Log, report: &mut HeadReport) -> io::R
 #[derive(Default)]
 struct Replay {
     min_time: Timestamp,
-    /// Head chunks by series reference, until a series record claims them.
+    /// Head chunks by series reference. They stay here until the WAL's series record for that reference is read.
     mapped: HashMap<u64, Mapped>,
     series: Vec<HeadSeries>,
     /// Indexes into `series`. One series can have several references.

@@ -32,7 +32,7 @@ type NewUlid<'a> = dyn Fn(Timestamp, &[(Labels, Vec<Chunk>)]) -> Ulid + 'a;
 /// Decompresses a WAL record, or returns `None` if it is invalid.
 type Decompress<'a> = dyn FnMut(WalCompression, &[u8]) -> Option<Vec<u8>> + 'a;
 
-/// The encoded series of one block range.
+/// The chunks of each series within one two-hour block range.
 type Window = BTreeMap<Labels, Vec<Chunk>>;
 
 /// Blocks with these hints hold only some samples of their time range, so the head may have others.
@@ -236,8 +236,8 @@ impl Import<'_> {
         let mut symbols = BTreeSet::new();
         series.keys().for_each(|labels| add_symbols(&mut symbols, labels));
         let series: Vec<_> = series.into_iter().collect();
-        // Limit the block to its samples' time range. The whole window would overlap the next block with these labels,
-        // which halts Thanos's compactor.
+        // Limit the block to its samples' time range. The full two-hour range would overlap the next block with these
+        // labels, and overlapping blocks halt Thanos's compactor.
         let chunks = || series.iter().flat_map(|(_, chunks)| chunks);
         let oldest = chunks().map(|chunk| chunk.min_time).min().unwrap_or(range.min);
         let newest = chunks().map(|chunk| chunk.max_time).max().unwrap_or(range.max);

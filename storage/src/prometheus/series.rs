@@ -62,7 +62,8 @@ pub(super) struct HeadSeries {
     open: Open,
     /// Start timestamps of the open chunk's samples.
     starts: StartRuns,
-    /// The last timestamp of the in-order chunks from `chunks_head`. WAL samples up to it are copies.
+    /// The last timestamp of the in-order chunks from `chunks_head`. WAL samples up to this time duplicate those
+    /// chunks.
     mapped_until: Option<Timestamp>,
     newest: Option<Timestamp>,
     late: Vec<(Timestamp, Value)>,
@@ -102,7 +103,8 @@ impl HeadSeries {
         if Some(at) <= self.newest {
             return Err(Skip::OutOfOrder);
         }
-        // A chunk stores differences of timestamps, which must not overflow.
+        // Start a new chunk after a very long gap, because a chunk stores differences of timestamps, which must not
+        // overflow.
         if self
             .newest
             .is_some_and(|newest| at.abs_diff(newest) > u64::from(u32::MAX))

@@ -14,7 +14,8 @@ pub(crate) enum Skip {
     OutOfOrder,
     /// A tombstone covers the sample.
     Deleted,
-    /// A later record removes the sample's series from the head, or creates the series again.
+    /// A later WAL record removes the sample's series from the head, or creates the series again, which discards its
+    /// earlier samples.
     Evicted,
     /// No series record defines the sample's series.
     UnknownSeries,

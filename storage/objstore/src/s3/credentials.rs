@@ -20,7 +20,8 @@ use object_store::{
 };
 use std::sync::Arc;
 
-/// Keys in a profile count as valid for this many milliseconds, so that rotated ones are picked up.
+/// How long keys read from a profile are cached, in milliseconds. The profile is then read again, so that rotated keys
+/// are picked up.
 const PROFILE_LIFETIME: i64 = 120_000;
 
 /// Maximum number of profiles in a chain linked by `source_profile`.

@@ -165,7 +165,8 @@ impl Requests {
                 };
                 (Ok(response.map(Into::into)), found)
             }
-            // A server may reject an upload by closing the connection.
+            // A server may reject an upload to the wrong region by closing the connection, so ask it for the bucket's
+            // region.
             Err(error) if request.method() == Method::PUT => (Err(error), self.location().await),
             other => (other, None),
         };

@@ -43,7 +43,8 @@ fn records<T>(page: &Page, bytes: &[u8], read: fn(&mut Cursor<'_>) -> Option<T>)
     (all.collect::<Option<_>>()).ok_or_else(|| format!("the page at offset {} is invalid", page.bytes.start))
 }
 
-/// Appends sorted exemplars. No page spans two windows of two hours, so a short range needs few pages.
+/// Appends sorted exemplars. Each page holds exemplars from a single two-hour range, so a short query range needs few
+/// pages.
 pub(crate) fn write_exemplars(writer: &mut PageWriter, all: &[ExemplarSeries]) -> io::Result<()> {
     let mut windows = BTreeMap::<_, Vec<_>>::new();
     for series in all {

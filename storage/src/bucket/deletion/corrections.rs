@@ -15,8 +15,8 @@ use model::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How long after a deletion is cancelled the restored samples that were overwritten in the meantime may still be
-/// deleted. During this time the compactor does not merge the restored blocks with those that hold the newer values.
+/// The time that a cancellation has to delete those restored samples that were overwritten while the deletion was in
+/// effect. During this time the compactor does not merge the restored blocks with those that hold the newer values.
 pub(crate) const CORRECTION_TIME_MS: i64 = 10 * 60_000;
 
 /// Estimated bytes that one sample takes in JSON.
@@ -79,8 +79,8 @@ impl Corrections {
         !self.is_empty() && self.0.contains_key(&labels.to_string())
     }
 
-    /// Returns sorted intervals that contain exactly those `deleted` samples whose timestamp has a correction with a
-    /// different value.
+    /// Returns sorted intervals that contain exactly those `deleted` samples that were overwritten with a different
+    /// value before the deletion was cancelled.
     pub fn replaced(&self, labels: &Labels, deleted: &SampleBuffer) -> Vec<TimeRange> {
         let Some(corrections) = self.0.get(&labels.to_string()) else {
             return Vec::new();

@@ -61,7 +61,8 @@ impl DeletionRequest {
         Some(format!("deletion {} is final: {reason}", self.deletion_id()))
     }
 
-    /// Describes the deletion at `now`, without counting its pending blocks.
+    /// Builds the status report of the deletion at `now`. Does not fill in the number of blocks to which it has yet to
+    /// be applied.
     pub fn report(&self, state: DeletionState, now: Timestamp) -> DeletionReport {
         let mut report = DeletionReport::from(DeletionStatus {
             id: self.deletion_id().to_string(),

@@ -50,7 +50,7 @@ impl UndoBlocks {
     }
 }
 
-/// The part of the bucket in which the undo blocks of the tenant's deletion `id` are staged.
+/// Returns the area of the bucket that temporarily stores the blocks needed to undo the tenant's deletion `id`.
 pub fn undo_staging(store: &Arc<dyn ObjectStore>, tenant: &str, id: Ulid) -> impl ObjectStore + use<> {
     let prefix = Path::from_iter([STAGING_DIR, tenant, &id.to_string()]);
     PrefixStore::new(Arc::clone(store), prefix)

@@ -17,8 +17,8 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) level: u32,
     /// The IDs of the block's level-1 uploads and of its revisions (see `revision`): sorted, distinct and not empty.
     pub(in crate::compact) sources: Vec<Ulid>,
-    /// Revisions that the block lists only so that it supersedes the blocks that had them. Their changes are not
-    /// applied to its samples.
+    /// Revision IDs that the block lists among its sources only so that it supersedes the blocks that had them. The
+    /// changes that these IDs record have not been applied to this block's samples.
     pub(in crate::compact) nominal: Vec<Ulid>,
     /// For a downsampled block, the time ranges and upload counts of the blocks that it was merged from; empty if
     /// unknown.

@@ -36,10 +36,10 @@ pub(in crate::compact) struct Job {
     pub(in crate::compact) bytes: u64,
     /// Whether the job updates existing downsampled data.
     pub(in crate::compact) is_rebuild: bool,
-    /// Downsampled blocks that the result replaces, because they were made from the input alone.
+    /// Existing downsampled blocks that the result replaces, because all their data came from the job's input.
     pub(in crate::compact) replaces: Vec<Ulid>,
-    /// Downsampled blocks to check before the job runs. If there are any, the job is needed only if one of them has
-    /// data to remove.
+    /// Downsampled blocks to inspect before the job runs. If this list is not empty, the job is skipped unless one of
+    /// these blocks has data that must be removed.
     pub(in crate::compact) checks: Vec<Ulid>,
     /// Time ranges dropped from the first input, because other inputs hold rebuilt data for them.
     pub(in crate::compact) cuts: Vec<(Timestamp, Timestamp)>,

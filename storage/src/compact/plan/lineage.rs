@@ -14,8 +14,8 @@ use ulid::Ulid;
 pub(super) enum Need {
     /// The coarser resolution lacks the block's data, or has an outdated version of it.
     Missing,
-    /// These coarser blocks have pending deletions. They are rebuilt, because deleting from them directly would drop
-    /// whole windows.
+    /// The listed coarser blocks have pending deletions. They are rebuilt from the finer block, because deleting from
+    /// them directly would drop whole downsampling windows.
     Pending(Vec<Ulid>),
 }
 
@@ -53,7 +53,8 @@ impl<'a> Lineage<'a> {
             .filter(move |other| other.resolution == resolution)
     }
 
-    /// Returns the finer-resolution blocks that share an upload with `block`, from which it was downsampled.
+    /// Returns the blocks from which `block` was downsampled: those of a finer resolution that share a level-1 source
+    /// block with it.
     pub(super) fn origins(&self, block: &Candidate) -> impl Iterator<Item = &'a Candidate> {
         let resolution = block.resolution;
         self.relatives(block).filter(move |other| other.resolution < resolution)

@@ -19,8 +19,8 @@ const INPUTS_MAX: usize = 96;
 /// Limit on the total index size of a merge's inputs, below the format's maximum of 64 GiB.
 pub(super) const INDEX_BYTES_MAX: u64 = 48 << 30;
 
-/// Overlapping blocks are merged across the aligned ranges up to this span: two of Prometheus's longest blocks. Without
-/// a limit, an import beside a year of live data would become one block.
+/// Maximum time span of a merge of overlapping blocks that crosses the aligned compaction ranges: twice Prometheus's
+/// longest block. Without a limit, an import that overlaps a year of live data would be merged with it into one block.
 const SPAN_MAX: i64 = 62 * 86_400_000;
 
 impl<'a> Planner<'a> {
@@ -72,7 +72,8 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// Merges each block into the largest complete range around it.
+    /// Plans merges of the blocks within each aligned time range, preferring the longest range that is ready to be
+    /// merged.
     fn range_merges(&self, mut left: Vec<&'a Candidate>, plan: &mut Plan) -> Vec<Job> {
         let longest = left.first().map_or(0, |block| self.longest_range(block.resolution));
         let mut jobs = Vec::new();
@@ -106,9 +107,10 @@ impl<'a> Planner<'a> {
         jobs
     }
 
-    /// If `group` overlaps a time range whose raw data has expired, keeps in it only blocks that overlap each other,
-    /// and returns the rest. Otherwise, backfill merged with raw data of another time would appear to cover the whole
-    /// span, and queries would skip the downsampled data in it.
+    /// If `group` overlaps a time range whose raw data has expired, reduces it to blocks that overlap each other, and
+    /// returns the blocks that were taken out. Without this, backfill could be merged with raw data of another time.
+    /// The result would appear to cover the whole span between them, and queries would skip the downsampled data in
+    /// that span.
     fn keep_backfill_apart(&self, group: &mut Vec<&'a Candidate>) -> Vec<&'a Candidate> {
         let is_in_expired_time = |block: &&Candidate| {
             let mut windows = self.without_raw.iter();
@@ -136,7 +138,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether merging `group` keeps all downsampled data visible. Queries and rebuilds prefer a raw block to the
-    /// windows derived from it, so the merged block must not extend over windows whose raw data has expired.
+    /// downsampled data derived from it, so the merged raw block must not extend over times for which only downsampled
+    /// data is left.
     fn hides_no_windows(&self, group: &[&Candidate]) -> bool {
         let job = Job::new(Kind::Merge, group);
         let is_safe = |block: &Candidate, windows: &Candidate| {
@@ -211,9 +214,9 @@ impl<'a> Planner<'a> {
         job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).max(longest)
     }
 
-    /// Whether all blocks of `group` were downsampled from the same finer blocks, or from none that still exists, and
-    /// none awaits a rebuild. Downsampled blocks are merged only then, so that each can be replaced as a whole when the
-    /// finer blocks change.
+    /// Whether all blocks of `group` were downsampled from the same finer blocks (or none of their finer blocks still
+    /// exists), and none awaits a rebuild. Downsampled blocks are merged only in that case, so that each can be
+    /// replaced as a whole when the finer blocks change.
     fn keeps_origins_apart(&self, group: &[&Candidate]) -> bool {
         let origins = |block| self.lineage.origins(block).map(|origin| origin.ulid);
         group

@@ -17,14 +17,15 @@ pub(in crate::compact) enum Why {
     Fresh,
     NoDownsampleMark,
     NoQueryMark,
-    /// The block's downsampled blocks are outdated, and downsampling is turned off.
+    /// Downsampling is turned off, so the outdated blocks that were downsampled from this one cannot be rebuilt.
     DownsamplingDisabled,
     NotDownsampled,
     /// The block is needed until the given overlapping block, which has late samples, has been downsampled.
     LateSamples(Ulid),
-    /// A deletion that can still be cancelled covers the block.
+    /// A deletion that can still be cancelled applies to the block.
     UndecidedDeletion,
-    /// A cancellable deletion covers only some inputs of the merge that starts with this block.
+    /// The merge that starts with this block must wait, because a deletion that can still be cancelled applies to only
+    /// some of its inputs.
     MergeAfterDeletion,
 }
 

@@ -47,7 +47,7 @@ impl Injector for FaultAt {
         }
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let lasts = matches!(self.fault, Fault::Hang | Fault::MetaNotFound | Fault::DeletionIgnored);
-        // Lets concurrent compactors interleave.
+        // Yield, so that the requests of concurrent compactors interleave.
         yield_once().await;
         match (self.fault, request) {
             _ if number < self.at || (number > self.at && !lasts) => Outcome::Success,

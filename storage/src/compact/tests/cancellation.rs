@@ -200,7 +200,7 @@ fn purge_ignores_delays_and_deletes_all_old_blocks() {
     assert_eq!(cancel(&world, &cancellable), DONE);
     assert_eq!(world.query("t"), without(&all, "a"));
 
-    // A reader must not mistake the emptied bucket for an unmounted one.
+    // After a purge empties the bucket, a gateway must not mistake it for an unmounted directory.
     let reader = gateway(&world);
     world.clock.set(world.clock.now() + 1);
     store(&world, request(&world, "b").with_purge());

@@ -24,7 +24,7 @@ use ulid::Ulid;
 const MINUTE: i64 = 60_000;
 const RING: &str = "receive tenant_id=t replica=0";
 
-/// Count and sum by series and window.
+/// The count and sum aggregates, keyed by series and downsampling window.
 type Windows = BTreeMap<(String, i64), [f64; 2]>;
 
 impl World {
@@ -136,7 +136,7 @@ fn raw_block_does_not_expire_until_late_samples_are_merged_into_it() {
     let mut world = World::new();
     world.upload_minutes(0);
     world.compact();
-    // This upload repeats one sample and adds others. Only raw data can distinguish the two cases.
+    // This upload repeats one existing sample and adds new ones. Only the raw block can show which samples are repeats.
     world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
     let raw = world.query("t");
     (world.settings.retention.default.raw, world.settings.consistency_delay) = (days(1), days(1));
@@ -191,7 +191,7 @@ fn rewrite_updates_existing_downsampled_blocks_even_if_downsampling_is_disabled(
 }
 
 #[test]
-fn rewrite_that_adds_no_revision_to_the_sources_still_updates_every_resolution() {
+fn rewrite_that_leaves_the_source_ids_unchanged_still_updates_every_resolution() {
     let world = World::new();
     let original = world.upload_minutes(0);
     world.compact();
@@ -289,7 +289,7 @@ fn downsampled_blocks_with_backfill_are_rebuilt_when_their_expired_raw_blocks_ar
     (world.settings.delete_delay, world.settings.retention.default.raw) = (days(2), days(1));
     world.upload_minutes(0);
     world.compact();
-    // This upload repeats one sample and adds others. Only raw data can distinguish the two cases.
+    // This upload repeats one existing sample and adds new ones. Only the raw block can show which samples are repeats.
     world.upload(0, RING, &["m=a"], 11..14, |minute| minute as f64);
     world.compact();
     world.settings.retention.default.raw = days(0);

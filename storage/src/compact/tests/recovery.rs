@@ -129,7 +129,7 @@ fn expired_block_is_restored_if_its_downsampled_blocks_are_missing() {
 }
 
 #[test]
-fn lifting_a_series_rule_does_not_restore_a_block_emptied_by_a_rewrite() {
+fn removing_a_series_retention_rule_does_not_restore_a_block_emptied_by_a_rewrite() {
     let mut world = World::new();
     world.settings.delete_delay = days(2);
     world.upload_copy(0, 12);
@@ -166,7 +166,7 @@ fn inputs_are_not_restored_if_the_merged_block_was_deleted_on_purpose() {
     for details in ["", "retention", "block exceeding retention of 24h0m0s"] {
         let (mut world, inputs, result) = merged();
         world.settings.scope = Scope::Cleanup;
-        // The merged block is due first, but must not be deleted before its inputs.
+        // The merged block's delete delay ends first, but the block must not be deleted before its inputs.
         block_on(mark_for_deletion(&*world.bucket, result, details, 0)).unwrap();
         assert_eq!(world.compact(), Report::default());
         world.clock.set(30 * DAY);
@@ -227,7 +227,7 @@ fn compactor_without_a_retention_setting_does_not_restore_blocks_expired_by_the_
 }
 
 #[test]
-fn lifting_a_series_rule_brings_the_series_back() {
+fn removing_a_series_retention_rule_restores_the_series() {
     for (series, is_merged_since) in [("a", false), ("a", true), ("", false)] {
         let mut world = World::new();
         world.settings.delete_delay = days(2);

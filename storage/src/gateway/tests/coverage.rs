@@ -59,7 +59,7 @@ fn read_from(world: &World, hour: f64) -> (usize, bool) {
 }
 
 #[test]
-fn overdue_listing_warns_only_for_times_before_the_local_data() {
+fn overdue_bucket_sync_warns_only_queries_that_start_before_the_local_data() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
     world.upload(

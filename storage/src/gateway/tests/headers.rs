@@ -142,7 +142,7 @@ fn queries_succeed_when_the_header_disk_is_full_or_failing() {
     world.fs.set_capacity(Some(world.fs.used()));
     world.read(1..=3);
     assert_eq!(world.on_disk(), [0; 0], "headers give way to other files");
-    // Without memory either, the query is rejected, and no block is marked unreadable.
+    // If the header fits neither on disk nor in memory, the query is rejected, and no block is marked unreadable.
     world.restart(100, 1000);
     let refused = world.world.read("t", vec![], weeks(0..=0));
     assert!(matches!(refused, Err(SelectError::Limit(_))), "{refused:?}");
