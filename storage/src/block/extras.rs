@@ -41,7 +41,8 @@ pub fn exemplar_span(span: TimeRange) -> TimeRange {
     TimeRange::new(span.min.saturating_sub(BLOCK_RANGE_MS), span.max)
 }
 
-/// The range that a block must overlap to have exemplars in `range`.
+/// Returns the time range that a block must overlap in order to hold exemplars from `range`. It ends one block range
+/// later, because an exemplar can be older than its block.
 pub fn holding_exemplars(range: TimeRange) -> TimeRange {
     match range.is_empty() {
         true => range,

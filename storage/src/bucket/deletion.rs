@@ -55,7 +55,7 @@ const REQUEST_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of deletion requests read from the bucket concurrently.
 const READS_IN_FLIGHT: usize = 16;
 
-/// The key in Thanos's part of `meta.json` that lists applied requests.
+/// The key in the `thanos` section of `meta.json` that lists the deletion requests already applied to the block.
 const REWRITES: &str = "rewrites";
 
 /// A request to delete samples from the blocks of a bucket.
@@ -158,7 +158,8 @@ impl DeletionRequest {
         })
     }
 
-    /// Returns a copy of this deletion with its requested range and no blocks.
+    /// Returns a copy of this request that applies to no block and has the time range that the user originally asked
+    /// for.
     pub fn without_blocks(&self) -> Self {
         let TimeRange { min, max } = self.requested_range();
         Self {

@@ -7,7 +7,7 @@ use super::{
 };
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span};
 
-/// The shared part of a chunk's histograms.
+/// The properties that all histograms of a chunk share.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Layout {
     pub(super) schema: i32,

@@ -30,8 +30,8 @@ const PAGE_BITS: usize = PAGE_BYTES * 8 - SAMPLE_BITS_MAX;
 /// Number of valid bits in an eight-byte load at any bit offset.
 const WINDOW_BITS: u32 = 57;
 
-/// Time deltas below 2^`DELTA_BITS` and timestamps up to `TIME_MAX` cannot overflow, so positive deltas imply
-/// increasing timestamps.
+/// Limits on time deltas (below 2^`DELTA_BITS`) and timestamps (up to `TIME_MAX`) that rule out overflow. Within them,
+/// positive deltas imply increasing timestamps.
 const DELTA_BITS: u32 = 40;
 const TIME_MAX: u64 = 1 << 62;
 
@@ -144,7 +144,7 @@ struct State {
 }
 
 impl State {
-    /// Returns whether the delta is positive and small enough to rule out overflow.
+    /// Returns whether the time between samples is positive and small enough to rule out overflow.
     #[inline(always)]
     fn has_safe_delta(&self) -> bool {
         self.delta.wrapping_sub(1) >> DELTA_BITS == 0

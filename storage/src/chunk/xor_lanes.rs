@@ -19,7 +19,7 @@ const SAMPLES_MAX: usize = 256;
 /// the group ends.
 const PADDING_BYTES: usize = SAMPLES_MAX / 4 + 16;
 
-/// Timestamps up to `TIME_MAX` and intervals up to `DELTA_MAX` cannot overflow within one chunk.
+/// Limits on timestamps and on the intervals between them, within which timestamps cannot overflow in one chunk.
 const TIME_MAX: u64 = 1 << 62;
 const DELTA_MAX: u64 = 1 << 40;
 

@@ -6,7 +6,7 @@ use super::{
 };
 use model::time::Timestamp;
 
-/// Header size: the sample count.
+/// Size of the chunk header, which holds only the sample count.
 pub(super) const HEADER_BYTES: usize = 2;
 
 /// Reads the samples of an XOR chunk one by one.

@@ -151,7 +151,7 @@ impl LiveBlock<'_> {
     }
 }
 
-/// The result of the last scan.
+/// The blocks and deletion requests that the compactor found when it last scanned the bucket.
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) blocks: BTreeMap<Ulid, Arc<Stored>>,

@@ -143,7 +143,8 @@ impl SeriesBytes for Entries {
     }
 }
 
-/// Short-lived mappings of an input.
+/// A reader of an input block's series and chunks. It is short-lived, so that the files that it maps do not stay
+/// resident in memory.
 pub(super) struct View<'a> {
     pub(super) input: &'a Input<'a>,
     series: SeriesReader<'a>,

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 const LEASES_DIR: &str = "narthex-compactor/leases";
 
-/// A lease that is not renewed for this long can be taken over.
+/// How long a lease lasts without renewal. After that, another compactor can take it over.
 pub(super) const LEASE_TTL_MS: i64 = 120_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -38,7 +38,8 @@ const DOWNSAMPLING_RANGE: i64 = RANGES[2];
 /// after its end.
 const UPLOAD_GRACE: i64 = 4 * HOUR;
 
-/// The settings and circumstances of a plan.
+/// The inputs to planning other than the blocks: the current time, retention, disk space and which kinds of work are
+/// allowed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Policy {
     pub(super) now: Timestamp,
@@ -64,7 +65,7 @@ pub(super) struct Plan {
     /// Blocks that are past their retention.
     pub(super) expired: Vec<Ulid>,
     pub(super) jobs: Vec<Job>,
-    /// Why due work cannot start. The list is complete only if the plan has no other work.
+    /// The reasons why work that is due cannot start. The list is complete only if the plan contains no work.
     pub(super) obstacles: Vec<Obstacle>,
 }
 
@@ -362,7 +363,7 @@ pub(super) fn range_start(at: Timestamp, length: i64) -> Timestamp {
 /// The outcome of planning until nothing is left to do.
 pub(super) struct Forecast {
     pub(super) rounds: Vec<Plan>,
-    /// The obstacles that leave work undone.
+    /// The reasons why some work would remain undone after all rounds.
     pub(super) obstacles: Vec<Obstacle>,
     /// All blocks that exist at any point of the forecast: the initial ones and every job's result.
     pub(super) blocks: HashMap<Ulid, Candidate>,

@@ -338,7 +338,7 @@ fn has_base_of<V: Value>(replica: &[Point<V>], (at, value): &Point<V>) -> Option
     (first.0 <= *at && *at <= last.0 && !is_reset).then_some(is_between)
 }
 
-/// Consecutive samples of a replica other than the preferred one.
+/// Consecutive samples that fill a gap in the merged series, taken from an HA replica other than the preferred one.
 struct Fill<'a, V> {
     points: &'a [Point<V>],
     /// All samples of the replica that `points` come from.
@@ -413,7 +413,8 @@ impl<V: Value> Fill<'_, V> {
         }
     }
 
-    /// Computes new values for the points by adding the replica's increases to `before`.
+    /// Computes new values for `points` that continue from the sample `before`, by adding their replica's increases to
+    /// it.
     fn continue_from(&self, before: &Point<V>) -> Option<Vec<V>> {
         let index = self.replica.partition_point(|(at, _)| *at < before.0);
         let (next, mut total) = (&self.replica[index], before.1.clone());

@@ -46,7 +46,7 @@ impl ReplicaHistory {
         }
     }
 
-    /// Adds the history of an input.
+    /// Adds what an input block has recorded about its HA replicas.
     pub(super) fn extend(&mut self, other: Self) {
         self.external.extend(other.external);
         self.distinct_metrics.extend(other.distinct_metrics);

@@ -50,7 +50,7 @@ impl Projection {
     }
 }
 
-/// A time span that is read from one chunk.
+/// A time span of a series that is read from one aggregate chunk, or from the raw samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Piece {
     /// The index of the chunk; `None` for the raw samples.
@@ -167,7 +167,7 @@ pub(super) struct AggregateChunk {
 }
 
 impl AggregateChunk {
-    /// The aggregate chunks among those of one replica.
+    /// Wraps the aggregate chunks among one HA replica's `chunks`, sorted by time. Raw chunks are left out.
     pub(super) fn all(chunks: &[Chunk], replica: usize, origin: usize) -> Vec<Self> {
         let mut chunks = Vec::from_iter(
             chunks

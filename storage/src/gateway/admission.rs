@@ -53,7 +53,7 @@ impl Query {
 #[derive(Clone)]
 pub(super) struct Admission {
     clock: Arc<dyn Clock>,
-    /// Limit on the total blocks of concurrently running queries. A query with more blocks runs alone.
+    /// Maximum number of blocks that all running large queries may read together. A query with more blocks runs alone.
     blocks_max: usize,
     /// The next sequence number, and the large queries in arrival order.
     queries: Arc<Mutex<(u64, BTreeMap<u64, Query>)>>,
@@ -99,7 +99,8 @@ impl Admission {
 }
 
 impl Lease {
-    /// Returns whether no earlier query is waiting and this one fits beside the active ones.
+    /// Returns whether this query may start: no earlier query is waiting, and either no query is active or the blocks
+    /// of the active ones and this one together are within the limit.
     fn can_start(&self) -> bool {
         let now = self.admission.clock.monotonic();
         let queries = self.admission.queries.lock();

@@ -48,7 +48,7 @@ const CHUNK_OVERHEAD_BYTES: u64 = 192;
 /// A series and the chunks to read for it, each with its block index.
 type Wanted = (JoinedSeries, Vec<(usize, ChunkWant)>);
 
-/// Series whose chunks are read batch by batch.
+/// The result stream of a query over the bucket. Reads the chunks of its series batch by batch.
 pub(super) struct RemoteSet {
     cursors: CursorMerge,
     view: View,

@@ -295,7 +295,7 @@ pub fn part_for_copies(
 }
 
 impl Shared {
-    /// Syncs from a listing, not from the manifest.
+    /// Syncs by listing the bucket. Repeats the sync if it only loaded the manifest.
     async fn sync_listing(&self) -> Result<(), BucketError> {
         while self.sync().await?.from_manifest {}
         Ok(())
@@ -389,8 +389,8 @@ impl Shared {
         }
     }
 
-    /// Extends `request` to cover the blocks of its tenant that `is_wanted` accepts and that may hold matching samples
-    /// in `range`, including blocks that this gateway does not serve.
+    /// Makes `request` apply to the blocks of its tenant that `is_wanted` accepts and that may hold matching samples in
+    /// `range`. This includes blocks that this gateway does not serve.
     async fn covering(
         &self,
         mut request: DeletionRequest,
@@ -414,7 +414,8 @@ impl Shared {
             };
             let own = rewrite_selectors(&selectors, &visible);
             let mut may_match = !own.is_empty();
-            // Exemplars can outlast the samples of their series, so the index does not rule them out.
+            // Use the index to skip blocks without a matching series, unless the block has exemplars: those can outlast
+            // their series' entry in the index.
             if may_match
                 && listed_size(meta, EXEMPLARS_FILE).is_none()
                 && served.contains(&meta.ulid)

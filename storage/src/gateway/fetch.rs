@@ -80,7 +80,7 @@ impl Fetch {
 /// Limits for [`plan`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanBounds {
-    /// A gap longer than this is never read.
+    /// Maximum length of a gap between wanted ranges that is read and discarded to save a request.
     pub(super) gap_bytes_max: u64,
     /// Maximum length of a range, unless a single part is longer.
     pub(super) fetch_bytes_max: u64,

@@ -22,7 +22,7 @@ const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// Tracks how long ago the bucket's blocks were last listed. All times come from the monotonic clock.
 #[derive(Default)]
 pub(super) struct Freshness {
-    /// When periodic syncing started, and its interval. Without a schedule the list never goes stale.
+    /// When periodic syncing started, and its interval. If this is `None`, the block list is never reported as stale.
     schedule: Mutex<Option<(Duration, Duration)>>,
     /// When the last successful listing ended, and how long it took.
     listing: Mutex<Option<(Duration, Duration)>>,

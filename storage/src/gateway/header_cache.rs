@@ -154,7 +154,8 @@ impl HeaderCache {
         self.state.lock().touch(ulid).loading.clone()
     }
 
-    /// Makes room for a new header of `bytes`. If it is not stored after all, call [`Self::discard`].
+    /// Makes room for a new index header of `bytes` bytes, and returns where to store it. If the header is not stored
+    /// after all, call [`Self::discard`].
     pub(super) fn reserve(&self, ulid: Ulid, bytes: u64) -> Location {
         let free = self.dir.ancestors().find_map(|dir| self.fs.free_space(dir).ok());
         let lacking = (bytes.saturating_add(FREE_BYTES_MIN)).saturating_sub(free.unwrap_or(u64::MAX));

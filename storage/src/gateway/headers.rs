@@ -67,7 +67,8 @@ impl Drop for Discard<'_> {
 }
 
 impl Shared {
-    /// The blocks whose headers are loaded before a query needs them: the newest, which most queries read.
+    /// Returns the blocks whose index headers are loaded before a query needs them. These are the newest blocks, which
+    /// most queries read.
     pub(super) fn preloaded(&self, state: &State) -> HashSet<Ulid> {
         let mut blocks = Vec::from_iter(state.blocks().filter(|block| !state.replaced.contains(&block.ulid())));
         blocks.sort_by_key(|block| Reverse((block.meta().max_time, block.ulid())));

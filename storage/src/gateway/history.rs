@@ -26,7 +26,7 @@ pub(super) struct History {
     pub(super) first_start: Timestamp,
     /// When the bucket was last listed and every `meta.json` read, by this process or an earlier one.
     pub(super) listed: Option<Timestamp>,
-    /// The block list that an earlier process saved, kept until this process has its own.
+    /// The block list that an earlier process saved to disk. It is kept until this process has built its own list.
     pub(super) recalled: Option<Arc<State>>,
     saved: Option<Saved>,
 }

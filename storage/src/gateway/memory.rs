@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// Bytes that a query may always read in one step, even if the memory pool is full, so that every query makes progress.
 pub(super) const STEP_BYTES_MIN: u64 = 256 << 10;
 
-/// The pool and its gauge. Clones share both.
+/// The query memory pool, and the gauge that reports its use. Clones share both.
 #[derive(Clone)]
 pub(super) struct Memory {
     pool: Arc<Pool>,

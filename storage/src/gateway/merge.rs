@@ -65,7 +65,8 @@ pub(super) struct CursorMerge {
     lease: Option<Lease>,
 }
 
-/// Returns the labels of a cursor's first ready series. A cursor that must fetch first is added to `behind`.
+/// Returns the labels of a cursor's next decoded series. If the cursor must first fetch more index entries, adds its
+/// `number` to `behind`.
 fn head(cursor: &BlockCursor, number: usize, behind: &mut Vec<usize>) -> Option<Labels> {
     if cursor.ready.is_empty() && cursor.is_behind() {
         behind.push(number);
@@ -189,8 +190,8 @@ impl CursorMerge {
         Ok(merged.map_or(Next::End, |(labels, _)| Next::Series(JoinedSeries { labels, parts })))
     }
 
-    /// Fetches entries until every unfinished cursor has a series ready. Cursors that will need entries soon fetch them
-    /// too.
+    /// Fetches index entries until every unfinished cursor has a series ready. Cursors that will soon run out of
+    /// entries fetch more in the same round.
     pub(super) async fn read(&mut self) -> Result<(), SelectError> {
         while !self.behind.is_empty() {
             let (shared, request) = (&self.shared, &self.request);

@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 pub(super) struct Order<T> {
     /// The greatest external label name; `None` if there are no external labels and the order is unchanged.
     last_added: Option<String>,
-    /// The held-back series with their stored labels. Each label set is a prefix of the next.
+    /// The buffered series whose position in the output is not known yet, with their stored labels. Each label set is a
+    /// prefix of the next.
     held: Vec<(Labels, T)>,
 }
 
@@ -25,7 +26,8 @@ impl<T> Order<T> {
         }
     }
 
-    /// Accepts the next series, with stored labels `own`, and moves the series whose position is final to `out`.
+    /// Accepts the next series, whose stored labels are `own`. Moves to `out` the buffered series that no later series
+    /// can precede.
     pub(super) fn push(&mut self, own: Labels, part: T, out: &mut VecDeque<T>) {
         let Some(last_added) = &self.last_added else {
             out.push_back(part);

@@ -49,7 +49,7 @@ const HEDGES_SAVED_MAX: u32 = 64;
 const CONCURRENCY_MIN: usize = 16;
 /// Additional read concurrency per millisecond of the store's lowest latency.
 const CONCURRENCY_PER_MS: usize = 8;
-/// Bytes per permit of the in-flight byte limit.
+/// Number of bytes that one permit stands for in the semaphore that limits in-flight bytes.
 const GATE_UNIT: u64 = 4096;
 /// Maximum bytes of one response that the HTTP client buffers.
 const CONNECTION_BYTES: u64 = 400 << 10;

@@ -55,9 +55,9 @@ pub(super) struct RemoteBlock {
     pub(super) segments: Vec<u64>,
     /// The level-1 blocks whose samples this block holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
-    /// The facts used to choose between this block and those of other resolutions.
+    /// The block's resolution, time range and sources, as needed to choose between it and blocks of other resolutions.
     pub(super) lineage: Lineage,
-    /// The samples that queries must not see.
+    /// The pending deletions, whose samples are still in the block but must be hidden from queries.
     pub(super) deletions: BlockDeletions,
     /// Mutable state, shared with the views of this block that [`Self::with_labels`] creates.
     pub(super) status: Arc<BlockStatus>,
@@ -140,7 +140,8 @@ impl Entries {
             return;
         };
         self.bytes.extend_from_slice(bytes);
-        // `wanted.behind` is `None` if the next entry is also wanted, so no ID is added twice.
+        // Also record the fetched start of the following entry. `wanted.behind` is `None` if that entry is itself
+        // wanted, so no ID is added twice.
         if let Some((next, _)) = wanted.behind.filter(|_| end > behind) {
             self.offsets.push((next, behind, end));
         }

@@ -99,7 +99,7 @@ impl Hidden {
 pub(super) struct State {
     /// Each tenant's served blocks, sorted by start time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
-    /// The blocks of [`Tenant::all`], once a read has asked for them.
+    /// The blocks that a read of all tenants ([`Tenant::all`]) sees. Computed on first use.
     pub(super) all: OnceLock<Vec<Arc<RemoteBlock>>>,
     pub(super) stored_view: Option<Arc<StoredView>>,
     /// See [`BucketStatus::anchors`](model::select::BucketStatus::anchors).

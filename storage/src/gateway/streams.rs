@@ -6,7 +6,7 @@ use crate::block::{BlockMeta, META_FILE, ThanosMeta};
 use model::{label::Labels, tenant::Tenant};
 use std::collections::{BTreeMap, HashSet};
 
-/// Classifies the blocks of one bucket listing.
+/// Determines the tenant and the visible external labels of the blocks found in a bucket.
 pub(super) struct Streams<'a> {
     settings: &'a GatewaySettings,
     ha_labels: &'a [String],

@@ -70,7 +70,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns whether the postings of `value` are selected for inclusion or exclusion.
+    /// Returns whether the series with the label value `value` are among those that this matcher includes, or, for an
+    /// excluding matcher, among those that it excludes.
     fn wants(&self, value: &str, pace: &mut Pace) -> bool {
         !value.is_empty() && (self.always || pace.matches(self.matcher, value) != self.excludes)
     }

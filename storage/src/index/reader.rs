@@ -220,7 +220,7 @@ impl<'a> SeriesReader<'a> {
         identifier.identify(&series.labels, |number| self.symbol(number, series))
     }
 
-    /// Returns the summary (`Description`) of a series' labels for a series listing.
+    /// Returns the identity hashes and the size of a series' labels, without building the label set.
     pub(super) fn describe(&self, series: &RawSeries, describer: &mut Describer) -> Result<Description, IndexError> {
         describer.describe(&series.labels, |number| self.symbol(number, series))
     }

@@ -71,7 +71,7 @@ impl WithExternalLabels {
         Ok(change.joining(merge).apply(set, &request))
     }
 
-    /// Whether a selected series may have its own label with the name of an external one.
+    /// Whether any series that `request` selects may already have a label with the same name as an external label.
     async fn may_collide(&self, request: &SelectRequest) -> Result<bool, SelectError> {
         for (name, _) in self.external.iter() {
             let values = |matchers| self.inner.label_values(name.to_owned(), matchers, request.range, 1);

@@ -27,7 +27,8 @@ pub struct JoinTable {
     held: usize,
 }
 
-/// Memory per part besides its labels and chunks: its entry, its hash slot and its boxed samples.
+/// Memory used by one source's part of a series, excluding its labels and chunks: its table entry, its hash slot and
+/// its boxed samples.
 const PART_BYTES: usize = size_of::<Entry>() + 8 + 64;
 
 fn part_bytes(series: &Series) -> usize {

@@ -9,7 +9,7 @@ use model::{
 };
 use std::{cell::RefCell, convert::Infallible};
 
-/// The samples of one series at the end of a buffer, in time order.
+/// Tracks a merge in progress: the samples of one series that lie, in time order, at the end of a buffer.
 pub(crate) struct Run {
     begin: Mark,
     newest: Option<Timestamp>,
@@ -237,7 +237,7 @@ fn interleave(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuf
     }
 }
 
-/// The usual case: floats without start timestamps.
+/// Interleaves two sample buffers in the usual case: floats without start timestamps.
 fn interleave_floats(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
     let (mut ours, mut theirs, mut differ) = (Cursor::new(ours), Cursor::new(theirs), false);
     let float = |of: &Cursor<'_>| Some((*of.samples.timestamps.get(of.float)?, *of.samples.values.get(of.float)?));
@@ -254,7 +254,7 @@ fn interleave_floats(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &Sa
     differ
 }
 
-/// The general case: floats and histograms, with or without start timestamps.
+/// Interleaves two sample buffers in the general case: floats and histograms, with or without start timestamps.
 fn interleave_all(buffer: &mut SampleBuffer, ours: &SampleBuffer, theirs: &SampleBuffer) -> bool {
     let mut differ = false;
     let mut ours = Cursor::new(ours);

@@ -113,7 +113,7 @@ impl Samples for MergedSamples {
 }
 
 /// Sorts chunks by start time and drops identical copies. In a group of overlapping chunks that are not all identical,
-/// every copy stays, because the reader counts them as votes.
+/// every copy stays, because conflicting values are later resolved by a majority of the copies.
 pub fn distinct(mut chunks: Vec<Chunk>) -> Vec<Chunk> {
     if chunks.is_sorted_by(|a, b| a.min_time < b.min_time) {
         return chunks;

@@ -137,8 +137,8 @@ impl<F: OnFailure> MergedSet<F> {
         }
     }
 
-    /// Declares that the first `local_count` inputs belong to one process and each other input to its own. Conflicting
-    /// values are then resolved by a majority of processes.
+    /// Declares that the first `local_count` inputs belong to one process, and that every other input is a separate
+    /// process. Conflicting values are then resolved by a majority of processes.
     pub fn of_processes(mut self, local_count: usize) -> Self {
         self.local_count = local_count;
         self

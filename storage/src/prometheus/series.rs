@@ -52,7 +52,7 @@ enum Open {
 
 pub(super) struct HeadSeries {
     pub(super) labels: Labels,
-    /// The series reference from this series' latest WAL series record.
+    /// The reference (Prometheus's numeric series ID) from the latest WAL record that defined this series.
     pub(super) reference: u64,
     /// Deleted time ranges, which also apply to samples that arrive later.
     pub(super) tombstones: Vec<TimeRange>,

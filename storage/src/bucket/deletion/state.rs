@@ -39,9 +39,9 @@ pub(super) fn path_of(id: Ulid, extension: &str) -> Path {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum DeletionState {
-    /// Readers hide the samples, but nothing may remove them yet.
+    /// The deletion is neither final nor cancelled. Readers hide the samples, but nothing may remove them yet.
     Undecided,
-    /// The samples may be removed.
+    /// The deletion can no longer be cancelled, so the samples may be removed.
     Final,
     /// The deletion was cancelled, so the samples are kept.
     Cancelled,

@@ -15,13 +15,14 @@ pub(in crate::compact) struct Candidate {
     /// End of the block's time range, exclusive.
     pub(in crate::compact) max_time: Timestamp,
     pub(in crate::compact) level: u32,
-    /// The IDs of the block's level-1 uploads and of its revisions (see `revision`): sorted, distinct and not empty.
+    /// The IDs of the level-1 blocks whose samples this block holds, and the IDs that record later changes to it (see
+    /// `revision`). Sorted, distinct and not empty.
     pub(in crate::compact) sources: Vec<Ulid>,
     /// Revision IDs that the block lists among its sources only so that it supersedes the blocks that had them. The
     /// changes that these IDs record have not been applied to this block's samples.
     pub(in crate::compact) nominal: Vec<Ulid>,
-    /// For a downsampled block, the time ranges and upload counts of the blocks that it was merged from; empty if
-    /// unknown.
+    /// For a downsampled block, the time range and the number of level-1 source blocks of each block that it was merged
+    /// from; empty if unknown.
     pub(in crate::compact) sections: Vec<Section>,
     pub(in crate::compact) bytes: u64,
     pub(in crate::compact) index_bytes: u64,

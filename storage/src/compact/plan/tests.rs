@@ -183,7 +183,7 @@ fn downsampled_blocks_with_partly_shared_sources_merge_without_dropping_windows(
         sources: sources.iter().map(|number| Ulid::from_parts(1, *number)).collect(),
         ..block(number, 0)
     };
-    // Upload 1 is in both blocks. Upload 0 covers the same time, but its raw data is gone.
+    // Both blocks contain source block 1. Source block 0 covers the same time, but its raw data is gone.
     let jobs = plan(&[coarse(8, &[0, 1]), coarse(9, &[1, 2])], &policy(90 * DAY, [0; 3])).jobs;
     assert_eq!(
         (jobs[0].kind, jobs[0].inputs.len(), jobs[0].cuts.len()),
@@ -198,7 +198,7 @@ fn raw_blocks_are_not_merged_across_time_ranges_that_have_only_downsampled_data(
         max_time: hours.end * HOUR,
         ..block(number, 0)
     };
-    // Upload 0 has expired, and upload 1 begins at hour 48.
+    // The raw data of source block 0 has expired, and source block 1 begins at hour 48.
     let windows = Candidate {
         resolution: RESOLUTION_5M,
         sources: [0, 1].map(|number| Ulid::from_parts(1, number)).into(),

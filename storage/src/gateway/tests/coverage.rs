@@ -140,7 +140,8 @@ fn restart_with_an_unreachable_bucket_uses_the_saved_listing_to_decide_on_warnin
         (read_from(&listed, 8.9), read_from(&listed, 9.0)),
         ((0, true), (0, false))
     );
-    // A block known only from the saved listing is not served, so queries for its time range get a warning.
+    // A block known only from the block list that an earlier process saved is not served, so queries for its time range
+    // get a warning.
     world.upload(1, 8, &OWN, &[up("x", &[9 * HOUR])]);
     let node = start(&world, world.bucket.clone(), &clock, i64::MIN, &[]);
     while node.sync().from_manifest {}
