@@ -19,7 +19,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # Compiles most tests without optimisation. Cargo keeps the workspace's crates of such a build apart from the others.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify deny api fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test peers verify checked deny api fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -41,6 +41,9 @@ verify: ## formatting, Clippy and rustdoc without warnings, for the fuzz targets
 	@# Nothing is linked, so naming a prebuilt libFuzzer saves compiling it. Fuzz targets use real files.
 	CUSTOM_LIBFUZZER_PATH=/dev/null $(CARGO) clippy --profile checked --manifest-path fuzz/Cargo.toml --all-features -- \
 		-D warnings -A clippy::disallowed_methods
+
+checked: ## all tests of the parsing, storage and query crates, with overflow checks and debug assertions in the libraries too (half an hour)
+	$(CARGO) test --profile checked --locked --no-fail-fast $(addprefix --package=,model config formats proto storage ingest promql querier)
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
 	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)
