@@ -176,7 +176,7 @@ async fn digests_are_equal_only_for_equal_samples() {
 }
 
 #[tokio::test]
-async fn digests_reflect_out_of_order_samples_histograms_and_newest_only_queries() {
+async fn digest_changes_with_ooo_samples_and_histograms_unless_only_the_newest_is_read() {
     let (ingester, all) = (open().await, samples());
     push(&ingester, &batch(&[0, 1, 2].map(|number| (series(number), &all[1..])))).await;
     push(&ingester, &batch(&[(series(1), &all[..1])])).await;

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn multipart_upload_is_hard_linked() {
+    async fn multipart_upload_of_a_local_file_hard_links_it_instead_of_copying() {
         let fixture = Fixture::new(Path::new("data/bucket"));
         let location = ObjectPath::from("block/index");
         let mut options = PutMultipartOptions::default();

@@ -189,7 +189,7 @@ async fn unsupported_or_invalid_options_are_rejected() {
 }
 
 #[tokio::test]
-async fn configured_tenant_overrides_apply_only_to_the_default_tenant() {
+async fn tenant_set_in_remote_write_headers_or_url_applies_only_to_the_default_tenant() {
     let (url, received) = receiver().await;
     for (path, keys, of_default) in [
         ("", "", vec!["acme"]),

@@ -35,7 +35,7 @@ fn request_applies_to_blocks_compacted_from_its_blocks_but_not_to_later_uploads(
 }
 
 #[test]
-fn deletion_selectors_match_only_external_labels_visible_to_queries() {
+fn deletion_selectors_match_series_labels_and_visible_but_not_hidden_external_labels() {
     let meta = block(1, &[1]);
     let series = Labels::new([("job", "x"), ("replica", "own")]).unwrap();
     let deletes = |selector: &[(&str, &str)]| {

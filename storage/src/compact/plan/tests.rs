@@ -132,7 +132,7 @@ fn short_retention_and_a_small_disk_keep_blocks_small() {
 }
 
 #[test]
-fn duplicate_results_of_one_job_leave_only_the_older_intact_block() {
+fn when_a_job_ran_twice_the_older_output_is_kept_unless_quarantined() {
     let mut blocks = history(1, 2)[..2].to_vec();
     let job = plan(&blocks, &policy(HOUR, [0; 3])).jobs.remove(0);
     let results =

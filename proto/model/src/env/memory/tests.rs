@@ -128,7 +128,7 @@ fn capacity_limits_writes_and_removal_frees_space() {
 }
 
 #[test]
-fn mutating_operations_fail_from_the_chosen_one_until_restart() {
+fn stop_at_fails_that_write_and_all_later_ones_until_power_loss() {
     let fs = MemoryFs::new();
     fs.stop_at(fs.steps() + 3);
     let mut file = fs.create(path("/a")).unwrap();
