@@ -6,7 +6,7 @@
 //!
 //! It is not fair: a thread that locks it in a loop gets it back before a waiter wakes, so commits would trail a
 //! checkpoint through the shards. Such loops use [`Mutex::lock_fair`]. Read-write locks still come from `parking_lot`,
-//! whose readers give way to a waiting writer, unlike the standard library's.
+//! whose readers yield to a waiting writer, unlike the standard library's.
 
 use std::sync::{PoisonError, TryLockError};
 

@@ -89,7 +89,7 @@ async fn damaged_checkpoint_is_repaired_from_parity() {
         })
         .unwrap();
         assert_eq!(start(&mut world, &mut fs).await, (10 * SERIES, 0), "from byte {begin}");
-        assert!(fs.read(&checkpoint).unwrap() == whole, "it is mended on the disk");
+        assert!(fs.read(&checkpoint).unwrap() == whole, "the file was not repaired");
     }
     // Ranges that the disk cannot read are repaired too.
     fs.lose(&checkpoint, 300..900).unwrap();
