@@ -480,7 +480,10 @@ impl Shared {
         if is_known {
             self.history.lock().recalled = None;
         }
-        self.freshness.installed();
+        match report.from_manifest {
+            true => self.freshness.installed_manifest(self.env.clock.monotonic()),
+            false => self.freshness.installed(),
+        }
         report
     }
 
